@@ -153,14 +153,14 @@ class TooLarge(StreamUnusable):
 class OtherOutbox(StreamUnusable):
     """The stream belongs to another outbox, whose tables were created separately in another database.
 
-    To do: give each outbox and its consumers distinct topics or a distinct ``OUTBOX_KEY_PREFIX``. If this database
-    replaces the other, run ``outbox new-epoch``.
+    To do: to share the topic, give this outbox an ``OUTBOX_NAME``. To keep two installations apart, give each its own
+    ``OUTBOX_KEY_PREFIX``. If this database replaces the other, run ``outbox new-epoch``.
     """
 
     def __init__(self) -> None:
         super().__init__(
-            "another outbox publishes to it, so this outbox does not. Outboxes that share a Redis need separate "
-            "topics or a separate OUTBOX_KEY_PREFIX. If this database replaces the other, run: outbox new-epoch",
+            "another outbox publishes to it, so this outbox does not. To share the topic, set OUTBOX_NAME; for a "
+            "separate installation, set OUTBOX_KEY_PREFIX. If this database replaces the other, run: outbox new-epoch",
             "OtherOutbox",
         )
 
@@ -189,7 +189,7 @@ class StaleRelay(OutboxError):
             f"stream {stream} is in epoch {epoch}, this relay's database in epoch {ours}: "
             "this database is not the active publisher, so its events are not published. After a failover, point "
             "this relay at the new primary. To make this database the publisher, run: outbox new-epoch. "
-            "Outboxes that share a Redis need separate topics or a separate OUTBOX_KEY_PREFIX"
+            "Outboxes that share a topic need an OUTBOX_NAME or a separate OUTBOX_KEY_PREFIX"
         )
         self.stream = stream
         self.epoch = epoch

@@ -256,6 +256,7 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("'{}'"),
             doc="topics that the outbox had published before, and that keep their unnamed streams",
         ),
+        Column("identity", Text, nullable=False, doc="distinguishes this outbox and its copies from other outboxes"),
         info={"doc": "The outbox's name. An unnamed outbox has no row."},
     )
     return meta

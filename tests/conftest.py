@@ -19,6 +19,7 @@ from outbox.logs import JsonFormatter, TextFormatter
 from pytest_outbox import missing, new_database, started
 from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
+from tests.support.shards import Shards
 from tests.support.versions import MATRIX_POSTGRES, MATRIX_REDIS
 
 _HINTS = {
@@ -225,3 +226,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     found = redis_servers()
     if absent := [hint for name, hint in _HINTS.items() if name not in found]:
         terminalreporter.write_line(f"servers not found: {', '.join(absent)}")
+
+
+@pytest.fixture
+def shards(new_database_url, redis_url, prefix):
+    with ExitStack() as stack:
+        yield Shards(stack, new_database_url, redis_url, prefix)

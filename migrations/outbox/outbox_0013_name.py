@@ -16,7 +16,8 @@ def upgrade(schema: str) -> None:
                                CONSTRAINT outbox_name_one_row CHECK (id),
         name           text    NOT NULL CONSTRAINT outbox_name_valid
                                CHECK (name ~ '^[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}$'),
-        unnamed_topics text[]  NOT NULL DEFAULT '{{}}'
+        unnamed_topics text[]  NOT NULL DEFAULT '{{}}',
+        identity       text    NOT NULL
     )""")
     op.execute(COPY_GRANTS.replace("{quoted}", schema.replace("'", "''")))
 

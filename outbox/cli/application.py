@@ -27,7 +27,7 @@ _GROUPS: dict[str, list[Callable[..., None]]] = {
     "Setup": [development.dev, setup.migrate, setup.roles, setup.acl],
     "Services": [services.relay, services.dashboard],
     "Monitoring": [monitoring.status, monitoring.top, monitoring.queues, trace.trace, monitoring.doctor],
-    "Recovery": [recovery.replay, recovery.drop_group, recovery.new_epoch],
+    "Recovery": [recovery.replay, recovery.drop_group, recovery.retire, recovery.new_epoch],
 }
 for _title, _commands in _GROUPS.items():
     for _command in _commands:

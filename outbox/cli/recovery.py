@@ -1,4 +1,4 @@
-"""The commands ``replay``, ``drop-group`` and ``new-epoch``."""
+"""The commands ``replay``, ``drop-group``, ``retire`` and ``new-epoch``."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from outbox.cli.commands import (
 from outbox.cli.options import Schema, relay_settings
 from outbox.envelope import is_queue
 from outbox.operations import replay as replays
+from outbox.operations import retirement
 from outbox.retry import Stop
 from outbox.text.counts import format_count
 from outbox.transport import replay_stream, streams_of
@@ -56,6 +57,25 @@ def drop_group(
     streams = operations.drop_group(relay_settings(schema), name, force=force)
     message = "\n".join(f"dropped group {name} from stream {stream}" for stream in streams)
     typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
+
+
+def retire(
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help="An outbox whose database is gone. Default: this database's.")
+    ] = None,
+    schema: Schema = None,
+    force: Annotated[bool, typer.Option("--force", help="Retire it even if events remain unacknowledged.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Retire an outbox whose events are all acknowledged. Consumers stop reading it and keeping ledger rows for it.
+
+    Stop its producers first, then its relay. Starting the relay again undoes the retirement.
+
+    Example: outbox retire
+    """
+    name, topics = retirement.retire(relay_settings(schema), name, force=force)
+    message = f"retired {f'outbox {name}' if name else 'the unnamed outbox'} from {', '.join(topics) or 'no topic'}"
+    typer.echo(json.dumps({"outbox": name, "topics": topics}) if as_json else message)
 
 
 def new_epoch(

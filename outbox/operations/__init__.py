@@ -7,6 +7,7 @@
 - `queue_status`: the status of job queues.
 - `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
 - `admin`: dropping a consumer group and starting a new epoch.
+- `retirement`: retiring an outbox.
 - `rates`: event rates.
 - `problems`: the current problems, derived from a snapshot.
 - `trace`, `trace_report`: locating one event, and describing its progress.

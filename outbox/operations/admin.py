@@ -70,10 +70,10 @@ def new_epoch(settings: RelaySettings) -> int:
         TransportError: A stream cannot be inspected.
     """
     with opened(settings) as (store, connection, transport):
-        if name := transport.namespace.outbox or settings.name:
+        if name := transport.namespace.outbox:
             transport.streams.outboxes.claim(name, store.epochs.identity(connection), force=True)
-            if not transport.namespace.outbox:
-                transport.select_namespace(assign_name(store, connection, transport, name))
+        elif settings.name:
+            transport.select_namespace(assign_name(store, connection, transport, settings.name, force=True))
         streams = {head.stream for head in store.batches.heads(connection)}
         for topic in store.status.unsealed(connection, STATUS_COUNT_LIMIT):
             streams.update(streams_of(topic, settings.lanes.get(topic, 1)))

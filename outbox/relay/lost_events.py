@@ -147,7 +147,7 @@ class LostEventFinder:
 
     def _list(self, connection: Connection, name: str, tail: _Tail, known: set[uuid.UUID]) -> None:
         """List the lost entries, except those that predate this outbox or whose rows retention may have deleted."""
-        created_seconds = int(self._context.store.epochs.identity(connection) or 0) / 1e6
+        created_seconds = self._context.store.epochs.created_microseconds(connection) / 1e6
         since_ms = 1000 * max(created_seconds, time.time() - self._context.settings.retention_seconds)
         lost = [
             receipt

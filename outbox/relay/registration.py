@@ -42,29 +42,25 @@ class Registrar:
         self._stream_count = 0  # at the last registration
 
     def load(self, connection: Connection) -> None:
-        """Use the stored name. Must precede any use of the streams.
+        """Use the stored name, or name an outbox that has never published. Must precede the lease and the streams.
 
         Raises:
-            SettingsError: ``OUTBOX_NAME`` differs from it.
+            SettingsError: ``OUTBOX_NAME`` differs from the stored name, or another database has it.
         """
-        self._select(self._store.names.namespace(connection, self._context.settings.name))
+        name = self._context.settings.name
+        self._select(self._store.names.namespace(connection, name))
+        if name and not self._context.namespace.outbox and not self._store.batches.newest(connection):
+            self._context.restores.require_complete(connection)  # a table may be empty only for now
+            self._assign(connection, name)
 
     def claim(self, connection: Connection) -> None:
-        """Claim the name, and store it on first use. Call it only while this database holds the lease.
+        """Name an outbox that has published before, and claim the name. Requires the lease, which refuses a copy.
 
         Raises:
             SettingsError: Another database has the name.
         """
-        name = self._context.settings.name
-        if name and not self._context.namespace.outbox:
-            self._select(assign_name(self._store, connection, self._context.transport, name))
-            kept = ", ".join(sorted(self._context.namespace.unnamed_topics))
-            _log.info(
-                "this outbox is now named %s%s",
-                name,
-                f"; these topics keep their unnamed streams: {kept}" if kept else "",
-                extra={"action": "outbox_named", "outbox": name},
-            )
+        if (name := self._context.settings.name) and not self._context.namespace.outbox:
+            self._assign(connection, name)
         self._verify_claim(connection)
         self._timer.trigger()
 
@@ -90,6 +86,16 @@ class Registrar:
                     error,
                     extra={"action": "registration_failed", "topic": topic},
                 )
+
+    def _assign(self, connection: Connection, name: str) -> None:
+        self._select(assign_name(self._store, connection, self._context.transport, name))
+        kept = ", ".join(sorted(self._context.namespace.unnamed_topics))
+        _log.info(
+            "this outbox is now named %s%s",
+            name,
+            f"; these topics keep their unnamed streams: {kept}" if kept else "",
+            extra={"action": "outbox_named", "outbox": name},
+        )
 
     def _select(self, namespace: Namespace) -> None:
         if namespace != self._context.namespace:
@@ -137,16 +143,20 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
     return Namespace(name, frozenset(used - foreign))
 
 
-def assign_name(store: Store, connection: Connection, transport: Transport, name: str) -> Namespace:
-    """Claim a name for an unnamed outbox and store it.
+def assign_name(
+    store: Store, connection: Connection, transport: Transport, name: str, force: bool = False
+) -> Namespace:
+    """Claim a name for an unnamed outbox and store it. With `force`, take it from another database.
 
     Raises:
         SettingsError: Another database has the name, or a concurrent call has stored another one.
     """
-    proposed = propose_namespace(store, connection, transport, name)
-    if not _registry(transport).claim(name, store.epochs.identity(connection)):
+    proposed, identity = propose_namespace(store, connection, transport, name), store.epochs.identity(connection)
+    if not store.batches.newest(connection):  # databases from one unused template are separate outboxes, not copies
+        identity = f"{store.epochs.created_microseconds(connection)}-{store.leases.database(connection).origin}"
+    if not _registry(transport).claim(name, identity, force=force):
         raise name_taken(name)
-    store.names.save(connection, proposed)
+    store.names.save(connection, proposed, identity)
     return store.names.namespace(connection, name)
 
 

@@ -28,16 +28,24 @@ class EpochQueries:
         return int(row[0] or 1)
 
     def identity(self, connection: Connection) -> str:
-        """Return the outbox's identity: the start time of its first epoch, in microseconds.
+        """Return the identity stored with the outbox's name, or else the start of its first epoch in microseconds.
 
         It survives restores, promotions and copies, and changes when the tables are recreated.
         """
-        row = connection.execute(
-            self._sql(
-                "SELECT (extract(epoch FROM opened_at) * 1000000)::bigint FROM {outbox_epoch} ORDER BY epoch LIMIT 1"
-            )
-        ).fetchone()
-        return str(row[0]) if row else ""
+        [(identity,)] = connection.execute(
+            self._sql("""
+            SELECT coalesce(
+                (SELECT identity FROM {outbox_name}),
+                (SELECT (extract(epoch FROM opened_at) * 1000000)::bigint::text FROM {outbox_epoch}
+                 ORDER BY epoch LIMIT 1),
+                '')
+            """)
+        ).fetchall()
+        return str(identity)
+
+    def created_microseconds(self, connection: Connection) -> int:
+        """Return the Unix time at which the tables were created. Every identity begins with it."""
+        return int(self.identity(connection).partition("-")[0] or 0)
 
     def began_on(self, connection: Connection) -> int | None:
         """Return the timeline on which the current epoch began, or None if it is unknown."""

@@ -30,9 +30,11 @@ class NameQueries:
             )
         return Namespace(row[0], frozenset(row[1])) if row else Namespace()
 
-    def save(self, connection: Connection, namespace: Namespace) -> None:
+    def save(self, connection: Connection, namespace: Namespace, identity: str) -> None:
         """Store a name, unless one is stored."""
         connection.execute(
-            self._sql("INSERT INTO {outbox_name} (name, unnamed_topics) VALUES (%s, %s) ON CONFLICT DO NOTHING"),
-            (namespace.outbox, sorted(namespace.unnamed_topics)),
+            self._sql("""
+            INSERT INTO {outbox_name} (name, unnamed_topics, identity) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
+            """),
+            (namespace.outbox, sorted(namespace.unnamed_topics), identity),
         )

@@ -10,13 +10,13 @@ from unittest import mock
 
 import psycopg
 
-from consumer.worker import Worker, maintenance, renewal
+from consumer.worker import Worker, maintenance, outboxes, renewal
 from consumer.worker.fetching import fetcher, reclaim, retries
 from consumer.worker.key_order import lanes, sequencer
 from outbox import scheduler
 
 #: The modules that set or compare a worker's due times.
-_SCHEDULING = scheduler, fetcher, lanes, maintenance, reclaim, renewal, retries, sequencer
+_SCHEDULING = scheduler, fetcher, lanes, maintenance, outboxes, reclaim, renewal, retries, sequencer
 
 
 @contextmanager

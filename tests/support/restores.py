@@ -15,7 +15,14 @@ from tests.support.waiting import eventually
 
 #: Long enough that no checkpoint becomes inactive by itself. Tests call `Scene.age` instead.
 TAKEOVER = 600
-RESTORED = ("effects", "processed_messages", "consumer_checkpoints", "consumer_positions", "consumer_gaps")
+RESTORED = (
+    "effects",
+    "processed_messages",
+    "consumer_checkpoints",
+    "consumer_positions",
+    "consumer_gaps",
+    "consumer_outboxes",
+)
 
 
 class Database:

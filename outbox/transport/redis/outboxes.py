@@ -22,6 +22,10 @@ from outbox.transport.redis.servers import Servers, run_command
 #: An outbox must stay registered while Redis is full.
 _FLAGS = "#!lua flags=allow-oom\n"
 _REGISTER = _FLAGS + "return redis.call('HSET', KEYS[1], ARGV[1], ARGV[2] .. ' ' .. redis.call('TIME')[1])"
+_RETIRE = f"""{_FLAGS}
+local lanes = string.match(redis.call('HMGET', KEYS[1], ARGV[1])[1] or '', '^%d+') or '1'
+return redis.call('HSET', KEYS[1], ARGV[1], lanes .. ' retired')
+"""
 _CLAIM = f"""{_FLAGS}
 if ARGV[2] == 'force' or redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSET', KEYS[1], 'outbox', ARGV[1]) end
 return redis.call('HMGET', KEYS[1], 'outbox')[1]
@@ -63,9 +67,9 @@ class OutboxRegistry:
         replies = zip(keys, self._servers.run(calls) if calls else [], strict=True)
         return {topic: reply for topic, reply in replies if isinstance(reply, TransportError)}
 
-    def retire(self, name: str, topic: str, lanes: int) -> None:
+    def retire(self, name: str, topic: str) -> None:
         """Tell a topic's consumers to stop reading an outbox, until it registers again."""
-        run_command(self._servers, self._key(topic), (b"HSET", self._key(topic), name, f"{lanes} retired"))
+        run_command(self._servers, self._key(topic), (b"EVAL", _RETIRE, 1, self._key(topic), name))
 
     def claim(self, name: str, identity: str, *, force: bool = False) -> bool:
         """Reserve a name for the outbox with this `EpochQueries.identity`. Return False if another one has it."""

@@ -249,6 +249,11 @@ class RelayedTransport:
         fields = ("keep", keep_seconds, "stays", stays_seconds, *(() if oldest is None else ("oldest", oldest)))
         self._pipeline([(stream, (b"HSET", f"{self._key(stream)}:relay", *fields)) for stream in streams])
 
+    def withdraw(self, streams: Sequence[str]) -> None:
+        """Delete the metadata that `leave` wrote. Ownership and markers remain."""
+        for stream in streams:
+            self._command(stream, b"HDEL", f"{self._key(stream)}:relay", "keep", "stays", "oldest")
+
     def info(self, stream: str) -> StreamInfo:
         found = self._command(
             stream, b"HMGET", f"{self._key(stream)}:relay", "lanes", "keep", "oldest", "stays", "replayed"

@@ -1,0 +1,96 @@
+"""Retire an outbox, so that consumers stop reading it and stop keeping ledger rows for it.
+
+The outbox's database does not record a retirement: a relay that starts again undoes it, and nothing is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from outbox.errors import SettingsError, TransportError
+from outbox.operations.connections import opened
+from outbox.operations.stream_status import STATUS_COUNT_LIMIT, groups_by_stream
+from outbox.relay.streams import is_other_outbox
+from outbox.settings import RelaySettings
+from outbox.store import Connection, Store
+from outbox.text.counts import format_count
+from outbox.transport import Router, is_queue, replay_stream, topic_of
+
+
+def retire(settings: RelaySettings, name: str | None = None, *, force: bool = False) -> tuple[str | None, list[str]]:
+    """Retire an outbox, and return its name and topics. Repeating the call is safe.
+
+    Args:
+        name: Default: the outbox in this database. Any other requires `force`, because its events cannot be checked.
+        force: Retire it even if events would remain unprocessed.
+
+    Raises:
+        SettingsError: Its relay is running, it has unfinished events, or no such outbox is known.
+        TransportError: Redis failed.
+    """
+    with opened(settings) as (store, connection, transport):
+        if name not in (None, transport.namespace.outbox):
+            return name, _retire_other(transport, str(name), force)
+        if not force and (unfinished := list(_unfinished(store, connection, transport))):
+            raise SettingsError(
+                f"the outbox was not retired: {'; '.join(unfinished)}. Stop its producers, and run its relay until "
+                "`outbox status` shows nothing unacknowledged. To abandon these events, use --force"
+            )
+        if store.status.relay_count(connection):
+            raise SettingsError("the outbox was not retired: its relay would register it again. Stop the relay first")
+        streams = {each.stream for each in (*store.batches.heads(connection), *store.groups.all(connection))}
+        identity = store.epochs.identity(connection)
+        owners = transport.owners(sorted(streams))
+        own = [stream for stream, owner in owners.items() if not is_other_outbox(owner, identity)]
+        for stream in own:
+            transport.inspect(stream, keep_seconds=0)  # no relay will trim it
+        transport.streams.withdraw([stream for stream in own if not transport.namespace.is_named(stream)])
+        topics = sorted(set(map(topic_of, own)))
+        for topic in topics:
+            outbox = transport.namespace.outbox if transport.namespace.is_named(topic) else None
+            transport.streams.outboxes.retire(outbox or "", topic)
+        return transport.namespace.outbox, topics
+
+
+def _unfinished(store: Store, connection: Connection, transport: Router) -> Iterator[str]:
+    """Describe the events that consumers may still need, according to the progress that the relay has recorded."""
+    for topic, (count, _) in store.status.unsealed(connection, STATUS_COUNT_LIMIT).items():
+        yield f"{topic} has {format_count(count, 'unpublished event')}"
+    for topic in sorted(store.delayed.topics(connection)):
+        yield f"{topic} has delayed jobs"
+    groups = groups_by_stream(store.groups.all(connection))
+    for head in store.batches.heads(connection):
+        if head.stream not in groups:
+            yield f"no consumer has read {head.stream}"
+    for group in store.groups.progress(connection):
+        if group.events:
+            yield f"{group.name} has not acknowledged {format_count(group.events, 'event')} of {group.stream}"
+    for (stream, name), seconds in store.groups.backfill_ages(connection).items():
+        if seconds is not None:
+            yield f"{name} awaits a backfill of {stream}"
+    replays = {replay_stream(topic_of(each), name) for each in groups if not is_queue(each) for name in groups[each]}
+    for stream in sorted(replays):
+        if any(group.pending or group.undelivered for group in transport.inspect(stream).groups):
+            yield f"{stream} has unacknowledged replayed events"
+
+
+def _retire_other(transport: Router, name: str, force: bool) -> list[str]:
+    """Retire an outbox in the topics for which it is registered, or that a consumer reports it as absent from."""
+    reports = transport.reports.read().values() if transport.reports else ()
+    topics = {each.topic for report in reports for each in report.absent_outboxes or () if each.outbox == name}
+    registry = transport.streams.outboxes
+    for topic, entries in registry.read(sorted({topic for report in reports for topic in report.topics})).items():
+        if isinstance(entries, TransportError):
+            raise entries
+        if name in entries:
+            topics.add(topic)
+    if not topics:
+        raise SettingsError(f"no consumer reads an outbox named {name!r}")
+    if not force:
+        raise SettingsError(
+            f"outbox {name} is in another database, so its events cannot be checked. Run the command against that "
+            "database, or use --force if it no longer exists"
+        )
+    for topic in topics:
+        registry.retire(name, topic)
+    return sorted(topics)

@@ -1,0 +1,147 @@
+"""A worker that reads several outboxes of one topic."""
+
+import pytest
+
+from consumer import Order
+from outbox import operations
+from outbox.transport.reports import AbsentOutbox
+from tests.support.relay_harness import TOPIC
+from tests.support.restores import TAKEOVER, actions
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_running_worker_finds_each_outbox_with_its_own_lane_count(shards, caplog, concurrency):
+    worker = shards.worker(concurrency=concurrency)
+    expected = dict.fromkeys(shards.publish(shards.add(None)))
+    shards.apply(worker)
+    for name, lanes in (("eu", 1), ("us", 3)):
+        shard = shards.add(name, lanes={TOPIC: lanes})
+        for key in "abcdef":
+            expected |= dict.fromkeys(shards.publish(shard, key=key), name)
+    shards.settle(worker)
+    for _ in range(2):
+        shards.later(worker, 15)
+    assert shards.origins == expected
+    assert not actions(caplog)
+
+
+def test_each_outbox_repairs_its_streams_while_another_is_down(shards):
+    eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
+    shards.publish(eu), shards.publish(us)
+    shards.settle(worker)
+    healthy, delayed = shards.publish(eu), shards.publish(us)
+    us.stop()
+    shards.flush()
+    worker = shards.worker()
+    shards.run(worker, until=lambda: set(healthy) <= set(shards.own.effects()))
+    assert set(delayed).isdisjoint(shards.own.effects())
+    us.resume()
+    shards.apply(worker)
+
+
+def test_backlog_of_one_outbox_does_not_starve_another(shards):
+    shards.publish(shards.add("a"), 600)
+    quiet = shards.publish(shards.add("b"))
+    shards.apply(shards.worker(batch_size=20))
+    order = [row[0] for row in shards.own.db.execute("SELECT event_id::text FROM effects ORDER BY number")]
+    assert order.index(quiet[-1]) < 100
+
+
+def test_restored_database_is_backfilled_from_every_outbox(shards):
+    eu, worker = shards.add("eu", stream_keep_seconds=0), shards.worker()
+    shards.publish(eu)
+    shards.settle(worker)
+    shards.later(worker, TAKEOVER)
+    backup = shards.own.backup()
+    us = shards.add("us", stream_keep_seconds=0)  # the backup does not know it
+    shards.publish(eu), shards.publish(us)
+    shards.settle(worker)
+    worker.close()
+    shards.own.restore(backup)
+    shards.origins.clear()
+    shards.apply(shards.worker())
+    assert sorted(shards.origins.values()) == ["eu", "eu", "us", "us"]
+
+
+@pytest.mark.parametrize("start", ["earliest", None])
+def test_new_consumer_receives_or_reports_the_trimmed_events(shards, start):
+    eu, worker = shards.add("eu", stream_keep_seconds=0), shards.worker()
+    shards.publish(eu, 3)
+    shards.settle(worker)
+    database = shards.database()
+    audit = shards.worker("audit", database, start=start)
+    if start:
+        shards.apply(audit, database=database)
+    else:
+        counted = "SELECT stream, events FROM consumer_gaps WHERE events > 0"
+        shards.run(audit, until=lambda: database.db.execute(counted).fetchall() == [(f"{TOPIC}:outbox=eu", 3)])
+
+
+def test_pending_gap_holds_the_retention_of_its_outbox_only(shards):
+    eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
+    shards.publish(eu), shards.publish(us)
+    shards.settle(worker)
+    with operations.opened(eu.settings()) as (_, _, transport):
+        transport.reports.write_pending_gaps("ledger", [f"{TOPIC}:outbox=eu"])
+    held = "SELECT count(backfill_since) FROM outbox_group"
+    shards.run(until=lambda: eu.one(held))
+    assert not us.one(held)
+
+
+def test_key_order_holds_within_an_outbox_that_joins_later(shards):
+    workers = [shards.worker(order=Order.KEY) for _ in range(2)]
+    shards.publish(shards.add("eu"), key="other")
+    shards.apply(*workers)
+    us = shards.add("us")
+    ids = shards.publish(us, 5, key="A")
+    shards.failing.add(ids[1])
+    parked = "SELECT count(*) FROM message_failures"
+    shards.run(*workers, until=lambda: shards.own.db.execute(parked).fetchone() == (4,))
+    shards.failing.clear()
+    shards.apply(*workers)
+    applied = shards.own.db.execute("SELECT event_id::text FROM effects WHERE key = 'A' ORDER BY number")
+    assert [row[0] for row in applied] == ids
+
+
+def retention_bound(shards, worker):
+    shards.own.db.execute("DELETE FROM consumer_retention")
+    shards.later(worker, 61)
+    return shards.own.db.execute("SELECT extract(epoch FROM outbox_since) FROM consumer_retention").fetchone()[0]
+
+
+def test_ledger_is_kept_for_the_outbox_with_the_oldest_event(shards):
+    eu, us, worker = shards.add("eu"), shards.add("us", retention_seconds=365 * 86_400), shards.worker()
+    shards.publish(eu), shards.publish(us)
+    shards.settle(worker)
+    eu.stop(), us.stop()
+    for name, oldest in (("eu", 2000), ("us", 1000)):
+        shards.redis.hset(f"{us.key(f'{TOPIC}:outbox={name}')}:relay", "oldest", oldest)
+    assert retention_bound(shards, worker) == 1000
+
+
+@pytest.mark.parametrize("name", ["us", None])
+def test_absent_outbox_is_reported_and_holds_the_ledger(shards, caplog, name):
+    eu, absent, worker = shards.add("eu"), shards.add(name), shards.worker()
+    shards.publish(eu), shards.publish(absent)
+    shards.settle(worker)
+    shards.run(until=lambda: retention_bound(shards, worker))
+    absent.stop()
+    worker.close()
+    shards.flush()
+    eu.stop(), eu.resume()
+    worker = shards.worker()
+    shards.publish(eu)
+    shards.settle(worker)
+
+    def reported():
+        shards.redis.hset(f"{eu.key(TOPIC)}:outboxes", "eu", f"1 {next(seconds)}")  # as its relay would meanwhile
+        bound = retention_bound(shards, worker)
+        shards.later(worker, 5)
+        return bound is None, operations.status(eu.settings()).consumers[0].absent_outboxes
+
+    seconds = iter(range(1, 10_000))
+    reported()
+    assert reported() == (True, [AbsentOutbox(TOPIC, name)])
+    assert "outbox_absent" in actions(caplog)
+    absent.resume()
+    shards.run(worker, until=lambda: reported() == (False, []))

@@ -1,0 +1,90 @@
+"""`outbox retire`."""
+
+import json
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+
+from consumer import Order
+from outbox import Job, record
+from outbox.errors import SettingsError
+from outbox.operations.retirement import retire
+from tests.support.paths import ROOT
+from tests.support.relay_harness import TOPIC, drain
+from tests.support.restores import TAKEOVER
+
+
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
+@pytest.mark.parametrize("name", ["eu", None])
+def test_retired_outbox_is_dropped_and_can_return(shards, name, order):
+    shard, other, worker = shards.add(name), shards.add("us"), shards.worker(order=order)
+    shards.publish(shard), shards.publish(other)
+    shards.settle(worker)
+    shards.later(worker, 61)
+    with pytest.raises(SettingsError, match="Stop the relay first"):
+        retire(shard.settings())
+    shard.stop()
+    assert retire(shard.settings()) == retire(shard.settings()) == (name, [TOPIC])
+    shards.later(worker, TAKEOVER)
+    assert shards.known() == {name or "": True, "us": False}
+    shards.publish(other)
+    shards.apply(worker)
+    shards.publish(shard)
+    shard.resume()
+    shards.apply(worker)
+    shards.later(worker, 61)
+    assert shards.known() == {name or "": False, "us": False}
+
+
+def test_unfinished_events_prevent_the_retirement(shards):
+    shard, worker = shards.add("eu"), shards.worker()
+    shards.publish(shard)
+    shards.settle(worker)
+    shards.publish(shard, 3)
+    with shard.db.transaction():
+        record(shard.db, Job(queue="mail", type="send", payload={}, run_at=timedelta(days=30)))
+    drain(shard.running)
+    shard.stop()
+    shards.publish(shard, 1)
+    with pytest.raises(SettingsError) as raised:
+        retire(shard.settings())
+    for part in ("accounts has 1 unpublished event", "ledger has not acknowledged 3 events", "queue/mail"):
+        assert part in str(raised.value)
+    assert retire(shard.settings(), force=True) == ("eu", [TOPIC, "queue/mail"])
+
+
+def test_restore_keeps_a_retired_outbox_until_it_has_served_the_backfill(shards):
+    worker = shards.worker()
+    worker.run_once()
+    backup, shard = shards.own.backup(), shards.add("eu")
+    shards.publish(shard)
+    shards.settle(worker)
+    shard.stop()
+    retire(shard.settings())
+    worker.close()
+    shards.own.restore(backup)
+    worker = shards.worker()
+    worker.run_once()
+    shards.later(worker, TAKEOVER)
+    assert shards.known() == {"eu": False}
+    shard.resume()
+    shards.apply(worker)
+
+
+def test_command_retires_an_outbox_whose_database_is_gone(shards):
+    gone, other, worker = shards.add("eu"), shards.add("us"), shards.worker()
+    shards.publish(gone)
+    shards.apply(worker)
+    gone.stop()
+    with pytest.raises(SettingsError, match="no consumer reads an outbox named 'ue'"):
+        retire(other.settings(), "ue", force=True)
+    with pytest.raises(SettingsError, match="use --force if it no longer exists"):
+        retire(other.settings(), "eu")
+    servers = {"DATABASE_URL": other.database_url, "REDIS_URL": other.redis_url, "OUTBOX_KEY_PREFIX": other.prefix}
+    command = [sys.executable, "-m", "outbox", "retire", "eu", "--force", "--json"]
+    output = subprocess.check_output(command, env=servers, cwd=ROOT)
+    assert json.loads(output) == {"outbox": "eu", "topics": [TOPIC]}
+    shards.later(worker, TAKEOVER)
+    assert shards.known() == {"eu": True}
