@@ -38,7 +38,8 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
             )
         if store.status.relay_count(connection):
             raise SettingsError("the outbox was not retired: its relay would register it again. Stop the relay first")
-        streams = {each.stream for each in (*store.batches.heads(connection), *store.groups.all(connection))}
+        streams = {head.stream for head in store.batches.heads(connection)}
+        streams.update(group.stream for group in store.groups.all(connection))
         identity = store.epochs.identity(connection)
         owners = transport.owners(sorted(streams))
         own = [stream for stream, owner in owners.items() if not is_other_outbox(owner, identity)]
