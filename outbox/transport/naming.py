@@ -52,7 +52,7 @@ def topic_of(stream: str) -> str:
 
 def queue_of(stream: str) -> str:
     """Return the queue name for a stream or topic."""
-    return topic_of(stream).removeprefix(QUEUE_PREFIX)
+    return unqualified(stream).removeprefix(QUEUE_PREFIX)
 
 
 def qualified(stream: str, outbox: str | None) -> str:

@@ -292,7 +292,7 @@ def test_partition_of_another_owner_is_skipped(harness: RelayHarness, caplog: py
     harness.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")  # type: ignore[arg-type]
     try:
         harness.db.execute("CREATE TABLE public.outbox_0_1000 PARTITION OF public.outbox FOR VALUES FROM (0) TO (1000)")
-        for table in ("", "_default", "_batch", "_stream", "_epoch", "_group", "_pause", "_schema_version"):
+        for table in ("", "_default", "_batch", "_stream", "_epoch", "_group", "_pause", "_name", "_schema_version"):
             harness.db.execute(f"ALTER TABLE public.outbox{table} OWNER TO {role}")  # type: ignore[arg-type]
         harness.db.execute(f"GRANT ALL ON SCHEMA public TO {role}; GRANT SELECT ON public.outbox_0_1000 TO {role}")  # type: ignore[arg-type]
         parts = urlsplit(harness.database_url)

@@ -16,7 +16,8 @@ from outbox.transport import MemoryTransport, PendingEntry, Router, Transport
 from outbox.transport.capabilities import capabilities_of
 from tests.support.restore import records
 
-ALL = {"checkpoints", "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries"}
+NAMING = {"outboxes", "select_namespace"}
+ALL = {"checkpoints", "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries", *NAMING}
 
 
 class Forwarding:
