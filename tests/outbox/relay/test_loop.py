@@ -215,7 +215,8 @@ def test_relay_publishes_without_partition_privileges(
     harness.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")
     try:
         harness.db.execute(f"""
-            GRANT SELECT ON public.outbox, public.outbox_default, public.outbox_name, public.outbox_schema_version TO {role};
+            GRANT SELECT ON public.outbox, public.outbox_default, public.outbox_schema_version TO {role};
+            GRANT SELECT ON public.outbox_name TO {role};
             GRANT SELECT, INSERT ON public.outbox_batch, public.outbox_stream, public.outbox_epoch TO {role};
             GRANT SELECT, INSERT, UPDATE ON public.outbox_group TO {role};
             GRANT SELECT, INSERT, UPDATE, DELETE ON public.outbox_pause, public.outbox_lease TO {role}

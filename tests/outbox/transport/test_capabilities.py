@@ -48,8 +48,8 @@ def router(redis_url: str, prefix: str) -> Iterator[Router]:
 def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - {"reports"}
-    assert offered(router.streams) == {"checkpoints", "backfills", "leases", "pending_entries", "lost_entries"}
-    assert offered(router.lists) == {"checkpoints", "backfills", "leases", "delays"}
+    assert offered(router.streams) == ALL - {"reports", "delays"}
+    assert offered(router.lists) == {"checkpoints", "backfills", "leases", "delays", *NAMING}
     assert offered(MemoryTransport()) == {"pending_entries"}
 
 
