@@ -43,6 +43,7 @@ def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
         assert cli.numbers(*options) == wanted, options
     (one, *_), lines = cli.json("dead", "list", NAME), cli.output("dead", "list", NAME).splitlines()
     assert one | {"first_failed_at": "", "last_failed_at": "", "stream_id": ""} == {
+        "outbox": None,
         "number": first,
         "event_id": str(event),
         "topic": "payments",

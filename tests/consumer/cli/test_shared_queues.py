@@ -16,6 +16,7 @@ from outbox import Job, jobs, operations
 from outbox.embedded import ValkeyServer
 from outbox.transport import ListTransport
 from outbox.transport.redis import acl
+from tests.support.dashboard import client, log_in
 from tests.support.job_commands import mailer
 from tests.support.shared_topics import OUTBOXES, SharedTopics
 
@@ -73,6 +74,9 @@ def test_failed_jobs_of_a_named_outbox_are_cancelled_and_requeued(shared: Shared
     shared.start_worker(mailer())
     shared.run(lambda: (status(shared, waiting), status(shared, dead)) == ("waiting", "failed"))
     assert [each["outbox"] for each in shared.json("jobs", "list", "mail")] == ["eu", "eu"]
+    browser = log_in(client(shared.urls[None], shared.redis_url, key_prefix=shared.prefix))
+    assert f"{waiting} · outbox eu" in browser.get("/jobs/mail/?status=waiting").text
+    assert "<dt>Outbox</dt><dd>eu</dd>" in browser.get(f"/jobs/mail/{waiting}").text
     shared.command("jobs", "cancel", "mailer", waiting)
     assert status(shared, waiting) == "cancelled"
     shared.command("jobs", "requeue", "mailer", dead)
