@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 import threading
 from collections import Counter, deque
 from contextlib import suppress
@@ -26,6 +27,8 @@ _PAGE = 96
 #: Consecutive failed reads after which recreating the groups is evidently not the remedy.
 _MAX_REOPENS = 2
 
+_Read = tuple[list[str], int]  # streams, and the number of deliveries that each may still contribute to the round
+
 
 class DeliveryReader:
     """Reads in pages, and prefetches while there is a backlog."""
@@ -41,6 +44,7 @@ class DeliveryReader:
         self._has_backlog = False  # the last read returned the full count
         self._failed_reads = 0
         self._next_stream = self._next_queue = 0  # they rotate, so that a read that stops early starves none
+        self._unfinished: list[_Read] = []  # the rest of the current round
 
     def read(self, streams: list[str], wait: float) -> list[Delivery]:
         """Return prefetched or new deliveries, blocking for at most `wait` seconds.
@@ -109,21 +113,33 @@ class DeliveryReader:
         return self._read_pages(streams, self._sizer.count, wait)
 
     def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
-        """Read up to `count` deliveries per stream, and decode them if they fit in one fetch."""
+        """Continue the current round, or start one. A round reads up to `count` deliveries per stream."""
+        unfinished, self._unfinished, current = self._unfinished, [], set(streams)
+        reads = [(each, min(left, count)) for each, left in unfinished if current.issuperset(each)]
+        if found := self._read_shared(reads, count, 0):
+            return found
         if len(streams) <= _PAGE:
-            return self._read_shared([streams], count, wait)
+            return self._read_shared([(streams, count)], count, wait)
         self._next_stream = (self._next_stream + _PAGE) % len(streams)
         rotated = streams[self._next_stream :] + streams[: self._next_stream]
-        found = self._read_shared([rotated[at : at + _PAGE] for at in range(0, len(rotated), _PAGE)], count, 0)
-        return found if found or not wait else self._read_shared([streams], count, wait)
+        reads = [(rotated[at : at + _PAGE], count) for at in range(0, len(rotated), _PAGE)]
+        found = self._read_shared(reads, count, 0)
+        return found if found or not wait else self._read_shared([(streams, count)], count, wait)
 
-    def _read_shared(self, stream_sets: list[list[str]], count: int, wait: float) -> list[Delivery]:
-        """Read one page for each set of streams, then pages of each stream that filled its share, up to READ_BYTES."""
-        found, size = list[Delivery](), 0
-        reads = deque((streams, count) for streams in stream_sets)
+    def _read_shared(self, first: list[_Read], count: int, wait: float) -> list[Delivery]:
+        """Read one page for each set of streams, then pages of each stream that filled its share, up to READ_BYTES.
+
+        If `count` is large enough for prefetching, stop after one fetch and leave the rest of the round to the next
+        call: a prefetch overlaps with only one fetch, so the worker would wait for a larger read.
+        """
+        found, size, reads = list[Delivery](), 0, deque(first)
+        limit = max(count, self._sizer.batch) if count > _PREFETCH_ABOVE else sys.maxsize
         while reads and size < READ_BYTES:
+            if len(found) >= limit:
+                self._unfinished = list(reads)
+                break
             streams, left = reads.popleft()
-            share = min(left, max(1, _PAGE // max(1, len(streams))))
+            share = min(left, limit - len(found), max(1, _PAGE // max(1, len(streams))))
             try:
                 page = self._transport.read(self._consumer.name, self._name, streams, share, wait)
             except (TransportError, GroupLost, StreamUnusable):

@@ -16,7 +16,7 @@ from consumer import Consumer, Envelope, Order
 from consumer.processing.outcomes import Outcome
 from consumer.worker import Worker
 from outbox.errors import TransportUnavailable
-from outbox.transport import Delivery, MemoryTransport
+from outbox.transport import Delivery, MemoryTransport, streams_of
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 
@@ -75,6 +75,24 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
     assert [delivery.count for delivery in found.deliveries] == [1] * (EVENTS - FIRST)
     worker.close()
     assert transport.claim("ledger", "third", TOPIC, 60, EVENTS).deliveries == []
+
+
+def test_many_streams_are_read_one_fetch_at_a_time_in_turn_and_in_order(start: Callable[..., Worker]) -> None:
+    transport, lanes, batches = MemoryTransport(), streams_of(TOPIC, 4), list[list[Envelope]]()
+    for lane in lanes:
+        for version in range(1, 601):
+            transport.add(lane, entry(subject=lane, version=version))
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on_batch("credited", raw=True)(lambda events, _: batches.append(list(events)))
+    worker = start(consumer, transport, batch_size=200, lanes={TOPIC: 4}, claim_seconds=60)
+    while sum(map(len, batches)) < 1000:
+        worker.run_once()
+    applied = Counter(event.key for batch in batches for event in batch)
+    assert max(applied.values()) - min(applied[lane] for lane in lanes) <= 200
+    eventually(lambda: sum(transport.pending("ledger", lane) for lane in lanes) == 200, 10, "one fetch is prefetched")
+    drain(worker, transport, deliveries=2400 - applied.total())
+    for lane in lanes:
+        assert [event.version for batch in batches for event in batch if event.key == lane] == [*range(1, 601)]
 
 
 class ConcurrentReleaseTransport(MemoryTransport):
