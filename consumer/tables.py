@@ -341,6 +341,13 @@ def metadata(schema: str = "public") -> MetaData:
         Column("outbox", Text, nullable=False, doc="the outbox's name; empty for the unnamed outbox"),
         Column("lanes", Integer, nullable=False, doc="the topic's lane count in that outbox"),
         Column("retired", Boolean, nullable=False, server_default=text("false"), doc="whether it has been retired"),
+        Column(
+            "joined",
+            Boolean,
+            nullable=False,
+            server_default=text("false"),
+            doc="whether it appeared after the consumer's first start, which then receives all its events",
+        ),
         PrimaryKeyConstraint("consumer", "topic", "outbox"),
         info={"doc": "The outboxes that each consumer has found. Ledger retention covers all but the retired ones."},
     )

@@ -47,7 +47,7 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
         return None
     reason = {
         "restored": "its database was restored",
-        "late": 'it is new and has start="earliest"',
+        "late": "the outbox is new to it" if outbox_of(stream) else 'it is new and has start="earliest"',
         "unverified": "a restore of its database could not be ruled out",
     }[gap.cause]
     work = "check" if gap.cause == "unverified" or is_queue(stream) else "backfill"

@@ -5,7 +5,7 @@ Invariant: rows are never deleted, so an outbox that returns after its retiremen
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from consumer.ledger.statements import Connection, ConsumerQueries
 from outbox.transport.naming import qualified, streams_of
@@ -13,12 +13,17 @@ from outbox.transport.naming import qualified, streams_of
 
 @dataclass(frozen=True, slots=True)
 class KnownOutbox:
-    """An outbox of one topic. The unnamed outbox has an empty name."""
+    """An outbox of one topic. The unnamed outbox has an empty name.
+
+    Attributes:
+        joined: It appeared after the consumer had begun to read the topic, so none of its events may be skipped.
+    """
 
     topic: str
     name: str
     lanes: int
     retired: bool = False
+    joined: bool = False
 
     @property
     def streams(self) -> list[str]:
@@ -30,15 +35,15 @@ class KnownOutboxes(ConsumerQueries):
     """The outboxes of one consumer. Both statements use the primary key."""
 
     def all(self, connection: Connection) -> list[KnownOutbox]:
-        statement = "SELECT topic, outbox, lanes, retired FROM {consumer_outboxes} WHERE consumer = %s ORDER BY 1, 2"
+        statement = """
+            SELECT topic, outbox, lanes, retired, joined FROM {consumer_outboxes} WHERE consumer = %s ORDER BY 1, 2
+        """
         return [KnownOutbox(*row) for row in self._run(connection, statement, (self.consumer,))]
 
     def save(self, connection: Connection, outbox: KnownOutbox) -> None:
         statement = """
-            INSERT INTO {consumer_outboxes} (consumer, topic, outbox, lanes, retired)
-            VALUES (%(consumer)s, %(topic)s, %(name)s, %(lanes)s, %(retired)s)
+            INSERT INTO {consumer_outboxes} (consumer, topic, outbox, lanes, retired, joined)
+            VALUES (%(consumer)s, %(topic)s, %(name)s, %(lanes)s, %(retired)s, %(joined)s)
             ON CONFLICT (consumer, topic, outbox) DO UPDATE SET lanes = excluded.lanes, retired = excluded.retired
         """
-        self._transact(
-            connection, statement, topic=outbox.topic, name=outbox.name, lanes=outbox.lanes, retired=outbox.retired
-        )
+        self._transact(connection, statement, **asdict(outbox))

@@ -17,7 +17,7 @@ from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
-from consumer.worker.subscription import DAY_SECONDS, Subscription
+from consumer.worker.subscription import DAY_SECONDS, Subscription, retention_days_needed
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
@@ -112,13 +112,16 @@ class Maintenance:
         Raises:
             SettingsError: Ledger retention is too short. Nothing is recorded or purged.
         """
-        oldest = {topic: self._outboxes.retention_bound(topic) for topic in self._consumer.topics}
+        needs = {topic: self._outboxes.retention_needs(topic) for topic in self._consumer.topics}
+        oldest = {topic: (info.oldest, info.margin_seconds) for topic, info in needs.items()}
+        # A named outbox with a longer retention extends the ledger's: an error would stop every other outbox too.
+        days = max(self._settings.ledger_retention_days, *map(retention_days_needed, needs.values()))
         with self._new_connection() as raw:
             register_new_topics(self._context, raw)
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
                 actions.inherit_cancellations(raw, self._consumer.topics)
-            new = self._ledger.retention.register(raw, self._settings.ledger_retention_days * DAY_SECONDS, oldest)
+            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:

@@ -99,8 +99,8 @@ class OutboxTracker:
                 self._retire(outbox)
         self._subscribe()
 
-    def retention_bound(self, topic: str) -> tuple[int | None, int]:
-        """Return the oldest `StreamInfo.oldest` of a topic's outboxes, or None if one is unknown, and the margin.
+    def retention_needs(self, topic: str) -> StreamInfo:
+        """Combine the metadata of a topic's outboxes: the longest periods, and the oldest event if all report one.
 
         Raises:
             SettingsError: Ledger retention is too short for the unnamed outbox.
@@ -109,9 +109,16 @@ class OutboxTracker:
         for outbox in self._active(topic):
             if outbox.name:
                 lanes += self._subscription.metadata(outbox.streams) or [StreamInfo(None)]
+        if not lanes:  # no outbox has published yet, or all are retired
+            is_retired = any(outbox.topic == topic for outbox in self._known.values())
+            return StreamInfo(None, oldest=int(time.time()) if is_retired else None)
         bounds = [info.oldest for info in lanes if info.oldest is not None]
-        margin = max(info.margin_seconds for info in lanes or [StreamInfo(None)])
-        return min(bounds) if bounds and len(bounds) == len(lanes) else None, margin
+        return StreamInfo(
+            None,
+            max(info.keep_seconds or 0 for info in lanes),
+            min(bounds) if len(bounds) == len(lanes) else None,
+            max(info.stays_seconds or 0 for info in lanes),
+        )
 
     def _unnamed_metadata(self, topic: str) -> list[StreamInfo]:
         """Return the unnamed outbox's metadata. It does not register, so that is the only sign of it."""
@@ -135,8 +142,9 @@ class OutboxTracker:
     def _load(self) -> None:
         stored = {(each.topic, each.name): each for each in self._gateway.query(self._queries.all)}
         for key, outbox in self._known.items():
-            if key not in stored:  # lost in a restore
-                self._gateway.query(self._queries.save, outbox)
+            if key not in stored:  # lost in a restore, so even a retired outbox may have to serve a backfill
+                stored[key] = replace(outbox, retired=False)
+                self._gateway.query(self._queries.save, stored[key])
         self._known |= {key: outbox for key, outbox in stored.items() if outbox.topic in self._consumer.topics}
         self._load_timer.reset(_LOAD_SECONDS)
 
@@ -144,13 +152,11 @@ class OutboxTracker:
         retired = {name for name, entry in entries.items() if entry.registered_at is None}
         self._retiring = {key for key in self._retiring if key[0] != topic} | {(topic, name) for name in retired}
         for name, entry in entries.items():
-            found, known = KnownOutbox(topic, name, entry.lanes), self._known.get((topic, name))
-            if not name or found == known:
-                continue
-            if known is None:
-                self._add(found, is_retired=name in retired)
-            elif name not in retired:
-                self._save(found)
+            known = self._known.get((topic, name))
+            if name and known is None:
+                self._add(KnownOutbox(topic, name, entry.lanes), is_retired=name in retired)
+            elif name and known and name not in retired and (known.retired or known.lanes != entry.lanes):
+                self._save(replace(known, lanes=entry.lanes, retired=False))
         for outbox in self._active(topic):
             if outbox.name and outbox.name not in retired:
                 self._observe(
@@ -158,6 +164,8 @@ class OutboxTracker:
                 )
 
     def _add(self, outbox: KnownOutbox, *, is_retired: bool) -> None:
+        # First, because a worker that starts at the same time stores the outbox before it registers the topic.
+        outbox = replace(outbox, joined=not self._gateway.query(self._gateway.ledger.gaps.new_topics, [outbox.topic]))
         self._load()
         if (outbox.topic, outbox.name) in self._known:  # another worker was first
             return

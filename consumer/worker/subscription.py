@@ -51,6 +51,7 @@ class Subscription:
         published: The lanes and queues of every outbox.
         replay_streams: The replay stream of each outbox's topic, by the topic's first lane.
         streams: Both.
+        joined: The lanes of the outboxes that have `KnownOutbox.joined`.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -59,6 +60,7 @@ class Subscription:
         self.published: list[str] = []
         self.replay_streams: dict[str, str] = {}
         self.streams: list[str] = []
+        self.joined: set[str] = set()
         self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self._was_opened = False  # this worker's name may be registered in the groups
         self._unreadable: list[str] = []
@@ -83,7 +85,7 @@ class Subscription:
             return f"cannot read {', '.join(self._unreadable)}"
         return "Redis refuses to reclaim deliveries" if self._refused else None
 
-    def set_outboxes(self, named: Iterable[KnownOutbox]) -> bool:
+    def set_outboxes(self, named: Sequence[KnownOutbox]) -> bool:
         """Read these outboxes and the unnamed one from the next `refresh` on. Return whether that is a change."""
         unnamed = [KnownOutbox(topic, "", self._settings.lanes.get(topic, 1)) for topic in self._consumer.topics]
         lanes = [outbox.streams for outbox in (*unnamed, *named)]
@@ -93,6 +95,7 @@ class Subscription:
         firsts = [] if self._consumer.has_queues else [streams[0] for streams in lanes]
         self.replay_streams = {first: replay_stream_of(first, self._consumer.name) for first in firsts}
         self.published, self.streams = published, [*published, *self.replay_streams.values()]
+        self.joined = {stream for outbox in named if outbox.joined for stream in outbox.streams}
         self.invalidate()
         return True
 

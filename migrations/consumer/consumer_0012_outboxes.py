@@ -17,6 +17,7 @@ def upgrade(schema: str) -> None:
         outbox   text    NOT NULL,
         lanes    integer NOT NULL,
         retired  boolean NOT NULL DEFAULT false,
+        joined   boolean NOT NULL DEFAULT false,
         CONSTRAINT consumer_outboxes_pkey PRIMARY KEY (consumer, topic, outbox)
     )
     """)

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from outbox.errors import SettingsError, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT, groups_by_stream
+from outbox.relay.lease import RENEW_SECONDS
 from outbox.relay.streams import is_other_outbox
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
@@ -36,7 +37,7 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
                 f"the outbox was not retired: {'; '.join(unfinished)}. Stop its producers, and run its relay until "
                 "`outbox status` shows nothing unacknowledged. To abandon these events, use --force"
             )
-        if store.status.relay_count(connection):
+        if _has_relay(store, connection, transport):
             raise SettingsError("the outbox was not retired: its relay would register it again. Stop the relay first")
         streams = {head.stream for head in store.batches.heads(connection)}
         streams.update(group.stream for group in store.groups.all(connection))
@@ -51,6 +52,13 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
             outbox = transport.namespace.outbox if transport.namespace.is_named(topic) else None
             transport.streams.outboxes.retire(outbox or "", topic)
         return transport.namespace.outbox, topics
+
+
+def _has_relay(store: Store, connection: Connection, transport: Router) -> bool:
+    if (count := store.status.relay_count(connection)) is not None:
+        return count > 0
+    now, lease = transport.streams.leases.read(store.epochs.identity(connection))  # a pooler hides the sessions
+    return lease is not None and now - lease.renewed < 3000 * RENEW_SECONDS  # three renewals, in milliseconds
 
 
 def _unfinished(store: Store, connection: Connection, transport: Router) -> Iterator[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -25,6 +26,8 @@ def clock_ahead(seconds: float, thread_name: str) -> Iterator[None]:
     previous = vars(scheduler)["time"]
 
     class Clock:
+        time = staticmethod(time.time)
+
         @staticmethod
         def monotonic() -> float:
             return float(previous.monotonic() + (seconds if threading.current_thread().name == thread_name else 0))

@@ -155,6 +155,9 @@ class GapTracker:
             elif gap.sample and not gaps.unprocessed(connection, gap.sample):  # they were replayed
                 gaps.close(connection, gap)
                 changed = True
+            elif gap.events and gap.stream in self._subscription.joined:  # its relay did not know this consumer
+                gaps.reopen_skipped(connection, gap)
+                changed = True
         return self._load(connection) if changed else found
 
     def _step(self, connection: Connection, channel: BackfillChannel, gap: Gap) -> tuple[float, bool]:

@@ -63,6 +63,26 @@ def test_restored_database_is_backfilled_from_every_outbox(shards):
     assert sorted(shards.origins.values()) == ["eu", "eu", "us", "us"]
 
 
+def test_events_that_one_outbox_loses_are_dead_lettered_and_affect_no_other(shards):
+    eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
+    shards.publish(eu), shards.publish(us)
+    shards.settle(worker)
+    lost = shards.publish(eu)
+    shards.publish(us)
+    shards.apply(worker)
+    eu.stop()
+    eu.db.execute("""
+        DELETE FROM outbox WHERE position > 2; DELETE FROM outbox_stream WHERE seq > 1;
+        DELETE FROM outbox_batch WHERE seq > 1; UPDATE outbox_group SET acked = 1
+    """)
+    eu.resume()
+    shards.publish(eu), shards.publish(us)
+    shards.apply(worker)
+    letters = shards.own.db.execute("SELECT event_id::text, stream, reason FROM dead_letters").fetchall()
+    assert sorted(letters) == [(each, f"{TOPIC}:outbox=eu", "lost_applied") for each in sorted(lost)]
+    assert us.one("SELECT max(epoch) FROM outbox_epoch") == 1
+
+
 @pytest.mark.parametrize("start", ["earliest", None])
 def test_new_consumer_receives_or_reports_the_trimmed_events(shards, start):
     eu, worker = shards.add("eu", stream_keep_seconds=0), shards.worker()
@@ -75,6 +95,19 @@ def test_new_consumer_receives_or_reports_the_trimmed_events(shards, start):
     else:
         counted = "SELECT stream, events FROM consumer_gaps WHERE events > 0"
         shards.run(audit, until=lambda: database.db.execute(counted).fetchall() == [(f"{TOPIC}:outbox=eu", 3)])
+
+
+def test_existing_consumer_is_backfilled_from_an_outbox_that_did_not_know_it(shards):
+    database = shards.database()
+    audit = shards.worker("audit", database)
+    audit.run_once()
+    audit.close()
+    eu = shards.add("eu", stream_keep_seconds=0)
+    shards.flush()  # with the stopped consumer's report
+    shards.publish(eu, 3)
+    shards.settle(shards.worker())
+    assert not eu.length(f"{TOPIC}:outbox=eu")
+    shards.apply(shards.worker("audit", database), database=database)
 
 
 def test_pending_gap_holds_the_retention_of_its_outbox_only(shards):
@@ -117,6 +150,7 @@ def test_ledger_is_kept_for_the_outbox_with_the_oldest_event(shards):
     for name, oldest in (("eu", 2000), ("us", 1000)):
         shards.redis.hset(f"{us.key(f'{TOPIC}:outbox={name}')}:relay", "oldest", oldest)
     assert retention_bound(shards, worker) == 1000
+    assert shards.own.db.execute("SELECT retention_seconds FROM consumer_retention").fetchone() == (366 * 86_400,)
 
 
 @pytest.mark.parametrize("name", ["us", None])

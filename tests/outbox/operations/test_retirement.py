@@ -13,6 +13,7 @@ from outbox.errors import SettingsError
 from outbox.operations.retirement import retire
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, drain
+from tests.support.restore import expire_lease
 from tests.support.restores import TAKEOVER
 
 
@@ -36,6 +37,29 @@ def test_retired_outbox_is_dropped_and_can_return(shards, name, order):
     shards.apply(worker)
     shards.later(worker, 61)
     assert shards.known() == {name or "": False, "us": False}
+
+
+def test_ledger_cleanup_continues_after_the_last_outbox_is_retired(shards):
+    shard, worker = shards.add("eu"), shards.worker()
+    shards.publish(shard)
+    shards.settle(worker)
+    shard.stop()
+    retire(shard.settings())
+    shards.later(worker, TAKEOVER)
+    shards.own.db.execute("UPDATE consumer_retention SET outbox_since = '2001-01-01', begun_at = '2001-01-01'")
+    shards.later(worker, 61)
+    advanced = "SELECT outbox_since > now() - interval '1 hour' FROM consumer_retention"
+    assert shards.own.db.execute(advanced).fetchone() == (True,)
+
+
+def test_lease_reveals_a_relay_behind_a_pooler(shards, monkeypatch):
+    shard = shards.add("eu")
+    monkeypatch.setattr("outbox.postgres.poolers.is_pooled", lambda connection: True)
+    monkeypatch.setattr("outbox.operations.retirement.RENEW_SECONDS", 600)
+    with pytest.raises(SettingsError, match="Stop the relay first"):
+        retire(shard.settings())
+    expire_lease(shard)
+    assert retire(shard.settings()) == ("eu", [])
 
 
 def test_unfinished_events_prevent_the_retirement(shards):
