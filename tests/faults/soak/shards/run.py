@@ -38,7 +38,7 @@ DEAD_LETTERS, OPEN_GAPS, EXITS = "dead letters", "open gaps", "unexpected exits"
 _PROBE_EVENTS = 5
 #: Longest wait for progress.
 _STALL_SECONDS = 60.0
-#: Each outbox has one outage of this fraction of the run. In ten minutes, that is enough to be reported as absent.
+#: Each outbox has one outage of this fraction of the run.
 _LONG_OUTAGE = 1 / 8
 
 
