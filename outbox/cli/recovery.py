@@ -61,13 +61,13 @@ def drop_group(
 
 def retire(
     name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help="An outbox whose database is gone. Default: this database's.")
+        str | None, typer.Argument(metavar="[NAME]", help="An outbox whose database is gone; '' for the unnamed one.")
     ] = None,
     schema: Schema = None,
     force: Annotated[bool, typer.Option("--force", help="Retire it even if events remain unacknowledged.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Retire an outbox whose events are all acknowledged. Consumers stop reading it and keeping ledger rows for it.
+    """Retire this outbox once its events are acknowledged. Consumers stop reading it and keeping ledger rows for it.
 
     Stop its producers first, then its relay. Starting the relay again undoes the retirement.
 

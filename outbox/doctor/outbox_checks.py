@@ -200,7 +200,8 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
                 "group-missing",
                 f"group {group.name} of stream {group.stream} is missing from Redis and has "
                 f"{format_count(group.events, 'unacknowledged event')}; the stream cannot be trimmed",
-                "Start the consumer to recreate the group. If it is decommissioned, run `outbox drop-group`.",
+                _upgrade_advice(router, group.stream)
+                + "Start the consumer to recreate the group. If it is decommissioned, run `outbox drop-group`.",
             )
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(
@@ -256,10 +257,16 @@ def check_publishing(
         yield warning(
             "topic-unread",
             f"topic {topic} has events but no consumer group",
-            "Start a consumer. If one is running, check that it spells the topic exactly as the producer does.",
+            _upgrade_advice(router, topic)
+            + "Start a consumer. If one is running, check that it spells the topic exactly as the producer does.",
         )
     if not unread:
         yield ok("topic-unread", "every topic with events has a consumer")
+
+
+def _upgrade_advice(router: Router, stream: str) -> str:
+    is_named = router.namespace.is_named(stream)
+    return "If `outbox status` reports consumer-outdated, upgrade that consumer. " if is_named else ""
 
 
 def _unread(router: Router, streams: Sequence[str]) -> set[str]:

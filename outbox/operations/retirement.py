@@ -15,7 +15,8 @@ from outbox.relay.streams import is_other_outbox
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.text.counts import format_count
-from outbox.transport import Router, is_queue, replay_stream, topic_of
+from outbox.transport import Router, is_queue, replay_stream, streams_of, topic_of
+from outbox.transport.naming import Namespace
 
 
 def retire(settings: RelaySettings, name: str | None = None, *, force: bool = False) -> tuple[str | None, list[str]]:
@@ -31,7 +32,7 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
     """
     with opened(settings) as (store, connection, transport):
         if name not in (None, transport.namespace.outbox):
-            return name, _retire_other(transport, str(name), force)
+            return name or None, _retire_other(transport, str(name), force)
         if not force and (unfinished := list(_unfinished(store, connection, transport))):
             raise SettingsError(
                 f"the outbox was not retired: {'; '.join(unfinished)}. Stop its producers, and run its relay until "
@@ -55,9 +56,12 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
 
 
 def _has_relay(store: Store, connection: Connection, transport: Router) -> bool:
-    if (count := store.status.relay_count(connection)) is not None:
-        return count > 0
-    now, lease = transport.streams.leases.read(store.epochs.identity(connection))  # a pooler hides the sessions
+    count = store.status.relay_count(connection)  # None behind a pooler
+    return _holds_lease(transport, store.epochs.identity(connection)) if count is None else count > 0
+
+
+def _holds_lease(transport: Router, identity: str) -> bool:
+    now, lease = transport.streams.leases.read(identity)
     return lease is not None and now - lease.renewed < 3000 * RENEW_SECONDS  # three renewals, in milliseconds
 
 
@@ -84,22 +88,34 @@ def _unfinished(store: Store, connection: Connection, transport: Router) -> Iter
 
 
 def _retire_other(transport: Router, name: str, force: bool) -> list[str]:
-    """Retire an outbox in the topics for which it is registered, or that a consumer reports it as absent from."""
-    reports = transport.reports.read().values() if transport.reports else ()
-    topics = {each.topic for report in reports for each in report.absent_outboxes or () if each.outbox == name}
-    registry = transport.streams.outboxes
+    """Retire an outbox without its database. An empty name is the unnamed outbox of each topic that has named ones."""
+    transport.select_namespace(Namespace())
+    registry, reports = transport.streams.outboxes, transport.reports.read().values() if transport.reports else ()
+    identity = registry.holder(name) if name else None
+    if identity and _holds_lease(transport, identity):
+        raise SettingsError(f"outbox {name} was not retired: its relay is running. Stop the relay first")
+    absent = [each for report in reports for each in report.absent_outboxes or ()]
+    retired = {(each.topic, name) for each in absent if (each.outbox or "") == name}
+    unnamed_streams = []
     for topic, entries in registry.read(sorted({topic for report in reports for topic in report.topics})).items():
         if isinstance(entries, TransportError):
             raise entries
         if name in entries:
-            topics.add(topic)
-    if not topics:
-        raise SettingsError(f"no consumer reads an outbox named {name!r}")
+            retired.add((topic, name))
+        # A named outbox may have kept unnamed streams. Every lane count uses one of these two.
+        for stream, owner in transport.owners([topic, f"{topic}:0"]).items():
+            is_own = owner == identity if name else bool(entries)
+            if isinstance(owner, str) and is_own and not _holds_lease(transport, owner):
+                unnamed_streams += streams_of(topic, transport.info(stream).lanes or 1)
+                retired.add((topic, ""))
+    if not retired:
+        raise SettingsError(f"no consumer reads a stopped outbox named {name!r}")
     if not force:
         raise SettingsError(
-            f"outbox {name} is in another database, so its events cannot be checked. Run the command against that "
+            "the outbox is in another database, so its events cannot be checked. Run the command against that "
             "database, or use --force if it no longer exists"
         )
-    for topic in topics:
-        registry.retire(name, topic)
-    return sorted(topics)
+    transport.streams.withdraw(unnamed_streams)
+    for topic, outbox in retired:
+        registry.retire(outbox, topic)
+    return sorted({topic for topic, _ in retired})

@@ -1,6 +1,7 @@
 """`outbox retire`."""
 
 import json
+import os
 import subprocess
 import sys
 from datetime import timedelta
@@ -97,18 +98,27 @@ def test_restore_keeps_a_retired_outbox_until_it_has_served_the_backfill(shards)
     shards.apply(worker)
 
 
-def test_command_retires_an_outbox_whose_database_is_gone(shards):
-    gone, other, worker = shards.add("eu"), shards.add("us"), shards.worker()
-    shards.publish(gone)
+@pytest.mark.parametrize("name", ["eu", "", "named-later"])
+def test_command_retires_an_outbox_whose_database_is_gone(shards, name, monkeypatch):
+    gone, other, worker = shards.add("eu" if name == "eu" else None), shards.add("us"), shards.worker()
+    shards.publish(gone), shards.publish(other)
     shards.apply(worker)
+    shards.later(worker, 61)
     gone.stop()
-    with pytest.raises(SettingsError, match="no consumer reads an outbox named 'ue'"):
+    gone.resume(name=name or None)
+    with monkeypatch.context() as patch:
+        patch.setattr("outbox.operations.retirement.RENEW_SECONDS", 600)
+        with pytest.raises(SettingsError, match=r"relay is running|no consumer reads a stopped outbox"):
+            retire(other.settings(), name, force=True)
+    gone.stop()
+    expire_lease(gone)
+    with pytest.raises(SettingsError, match="no consumer reads a stopped outbox named 'ue'"):
         retire(other.settings(), "ue", force=True)
     with pytest.raises(SettingsError, match="use --force if it no longer exists"):
-        retire(other.settings(), "eu")
+        retire(other.settings(), name)
     servers = {"DATABASE_URL": other.database_url, "REDIS_URL": other.redis_url, "OUTBOX_KEY_PREFIX": other.prefix}
-    command = [sys.executable, "-m", "outbox", "retire", "eu", "--force", "--json"]
-    output = subprocess.check_output(command, env=servers, cwd=ROOT)
-    assert json.loads(output) == {"outbox": "eu", "topics": [TOPIC]}
+    command = [sys.executable, "-m", "outbox", "retire", name, "--force", "--json"]
+    output = subprocess.check_output(command, env=os.environ | servers, cwd=ROOT)
+    assert json.loads(output) == {"outbox": name or None, "topics": [TOPIC]}
     shards.later(worker, TAKEOVER)
-    assert shards.known() == {"eu": True}
+    assert shards.known() == {"eu" if name == "eu" else "": True, "us": False}

@@ -3,6 +3,7 @@
 import pytest
 
 from outbox import operations
+from outbox.doctor import examine
 from outbox.errors import RelayRefused, SettingsError, TransportUnavailable
 from outbox.relay import Relay
 from outbox.store.names import NameQueries
@@ -119,6 +120,8 @@ def test_dropped_group_is_not_declared_again(shards):
     shards.worker().run_once()
     shard = shards.add("eu")
     shards.publish(shard)
+    (missing,) = (each for each in examine(shard.settings()) if each.code == "group-missing")
+    assert missing.do.startswith("If `outbox status` reports consumer-outdated, upgrade")
     assert operations.drop_group(shard.settings(), "ledger", force=True) == [TOPIC]
     shard.stop()
     shard.resume()
