@@ -2,5 +2,6 @@
 
 Each suite measures variants of one workload: this project, hand-written equivalents and other libraries. `measure`
 takes the measurements, `report` summarizes them, `publish` adds them to the documentation, and `guard` detects
-regressions. `behaviour` compares failure handling, and `peers` contains the adapter for each library.
+regressions. `capacity` extrapolates the results to higher rates. `behaviour` compares failure handling, and `peers`
+contains the adapter for each library.
 """

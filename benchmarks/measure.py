@@ -94,6 +94,8 @@ class Bench:
         self._client = redis.Redis.from_url(valkey)
         #: Child processes that simulate the environment; their CPU time and memory are not attributed to a variant.
         self.excluded: list[int] = []
+        #: Process IDs of further Valkey servers, whose CPU time is added to the first one's.
+        self.cluster_nodes: list[int] = []
         self._servers = (int(stat(self._db.info.backend_pid)[1]), int(self._client.info("server")["process_id"]))
 
     @classmethod
@@ -179,12 +181,17 @@ class Bench:
         until = self._wal("flush")
         return int(value(self._db, query, (since, until, leaf_tables(self._db, table)))) if since < until else 0
 
+    @property
+    def _unmeasured(self) -> tuple[int, ...]:
+        """The child processes that do not belong to the measured process tree."""
+        return (*self._servers, *self.cluster_nodes, *self.excluded)
+
     def _cpu(self, process: int) -> list[float]:
         postgres, valkey = self._servers
         return [
             cpu_seconds(postgres),
-            cpu_seconds(valkey),
-            cpu_seconds(process, without=(*self._servers, *self.excluded)),
+            sum(map(cpu_seconds, (valkey, *self.cluster_nodes))),
+            cpu_seconds(process, without=self._unmeasured),
         ]
 
     @contextmanager
@@ -193,7 +200,7 @@ class Bench:
 
         def sample() -> None:
             measurement.memory_bytes = max(
-                measurement.memory_bytes, memory_bytes(measurement.process, (*self._servers, *self.excluded))
+                measurement.memory_bytes, memory_bytes(measurement.process, self._unmeasured)
             )
 
         def sample_periodically() -> None:

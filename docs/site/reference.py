@@ -30,7 +30,7 @@ import outbox.errors
 import outbox.metrics
 import outbox.settings
 import outbox.tables
-from benchmarks import report
+from benchmarks import capacity, report
 from benchmarks.__main__ import SUITES
 
 ROOT = Path(__file__).parents[2]
@@ -341,6 +341,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "evidence-matrix": lambda: evidence("matrix"),
     "evidence-sabotage": lambda: evidence("sabotage"),
     "benchmarks-first": lambda: report.first(BENCHMARKS),
+    "benchmarks-capacity": lambda: capacity.markdown(BENCHMARKS),
     "benchmarks-setting": lambda: report.setting(BENCHMARKS),
     **{f"benchmarks-{suite}": partial(report.markdown, BENCHMARKS, suite) for suite in SUITES},
 }
@@ -348,7 +349,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
 
 def pages() -> list[Path]:
     """Return the pages that can contain generated sections."""
-    others = ("README.md", "docs/explanation/evidence.md")
+    others = ("README.md", "docs/explanation/evidence.md", "docs/operations/scaling-out.md")
     return [*sorted(PAGES.glob("*.md")), *map(ROOT.joinpath, others)]
 
 

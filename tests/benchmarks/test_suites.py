@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks import consumer, growth, guard, jobs, joined, latency, outboxes, relay, report, writer
+from benchmarks import consumer, growth, guard, jobs, joined, latency, outboxes, relay, report, shards, writer
 from benchmarks.measure import Bench
 from benchmarks.peers import environments
 from tests.support.paths import ROOT
@@ -107,6 +107,14 @@ def test_latency_reports_percentiles_for_each_rate(bench: Bench, monkeypatch: py
     for result in loaded:
         assert result.events > 0
         assert 0 < result.details["p50_ms"] <= result.details["p95_ms"] <= result.details["p99_ms"]
+
+
+def test_shards_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"tune_gc": lambda: None, "_SLICES": 1, "_STARTUP_SECONDS": 0, "_IDLE_SECONDS": 0.1}.items():
+        monkeypatch.setattr(shards, name, value)
+    shards.run(bench)
+    assert_labels_match_recorded_results(bench, "shards")
+    assert [each.events for each in bench.measurements if "idle" not in each.label] == [50] * 8
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:

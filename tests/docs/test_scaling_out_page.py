@@ -9,11 +9,14 @@ import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from copy import deepcopy
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from benchmarks import capacity
+from docs.site.reference import BENCHMARKS
 from outbox import Event, record
 from outbox.postgres import schema
 from outbox.relay import Relay
@@ -64,3 +67,12 @@ def test_copy_with_new_outbox_tables_publishes_under_its_own_name(
         schema.upgrade(copy, "outbox")
         assert publish_one(copy, "us") == 1
     assert publish_one(database_url, "eu") == 1
+
+
+def test_capacity_is_the_measured_cost_times_the_rate() -> None:
+    results = deepcopy(BENCHMARKS)
+    for variant in results["suites"]["relay"]["sides"]:
+        variant |= {"process_cpu_us": 3, "stream_bytes": 250}
+    rows = list(capacity.markdown(results))
+    assert "| Relays (cores) | 3 µs | 0.03 | 0.3 | 3 |" in rows
+    assert "| Redis: retained entries (GB per minute) | 250 B | 0.15 | 1.5 | 15 |" in rows

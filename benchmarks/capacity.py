@@ -1,0 +1,48 @@
+"""Extrapolate the published costs per event to the capacity table of docs/operations/scaling-out.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+#: Events per second.
+_RATES = (10_000, 100_000, 1_000_000)
+#: For each result's unit: the unit of the cost per event, and the factor that converts cost per second to the result.
+_UNITS = {
+    "cores": ("µs", 1e-6),
+    "MB/s": ("B", 1e-6),
+    "GB per minute": ("B", 60e-9),
+    "GB per hour": ("B", 3600e-9),
+}
+
+
+def markdown(results: dict[str, Any]) -> Iterator[str]:
+    """Yield the table."""
+
+    def measured(suite: str, label: str) -> dict[str, Any]:
+        return next(variant for variant in results["suites"][suite]["sides"] if variant["what"] == label)
+
+    writer, relay = measured("writer", "psycopg: UPDATE and record"), measured("relay", "outbox relay")
+    single = measured("consumer", "worker, plain handler (SQLAlchemy Session)")
+    batch = measured("consumer", "worker, batch handler (one statement per batch)")
+    rows = [
+        ("Shards: PostgreSQL", "cores", writer["postgres_cpu_us"] + relay["postgres_cpu_us"]),
+        ("Shards: WAL", "MB/s", writer["wal_bytes"] + relay["wal_bytes"]),
+        ("Relays", "cores", relay["process_cpu_us"]),
+        ("Redis: publishing", "cores", relay["valkey_cpu_us"]),
+        ("Redis: each consumer", "cores", batch["valkey_cpu_us"]),
+        ("Redis: retained entries", "GB per minute", relay["stream_bytes"]),
+        ("Per-event handler: workers", "cores", single["process_cpu_us"]),
+        ("Per-event handler: PostgreSQL", "cores", single["postgres_cpu_us"]),
+        ("Per-event handler: WAL", "MB/s", single["wal_bytes"]),
+        ("`on_batch`: workers", "cores", batch["process_cpu_us"]),
+        ("`on_batch`: PostgreSQL", "cores", batch["postgres_cpu_us"]),
+        ("`on_batch`: WAL", "MB/s", batch["wal_bytes"]),
+        ("Ledger", "GB per hour", batch["ledger_bytes"]),
+    ]
+    yield f"| Resource | Per event (measured) | {' | '.join(f'{rate:,}/s (calculated)' for rate in _RATES)} |"
+    yield "|---" * (2 + len(_RATES)) + "|"
+    for resource, unit, cost in rows:
+        cost_unit, factor = _UNITS[unit]
+        needs = (f"{float(f'{cost * rate * factor:.2g}'):g}" for rate in _RATES)
+        yield f"| {resource} ({unit}) | {cost:.3g} {cost_unit} | {' | '.join(needs)} |"
