@@ -147,10 +147,14 @@ class DeliveryReader:
                     raise
                 break  # keep the claimed deliveries; the next read handles the error
             found += page
-            size, wait = size + bytes_of(page), 0
+            size += bytes_of(page)
             if share < left and len(page) >= share:
                 counts = Counter(map(attrgetter("stream"), page))
                 reads.extend(([stream], left - share) for stream in streams if counts[stream] >= share)
+                # In a cluster, a blocking read ends with the first reply, although the others may have a backlog too.
+                if wait and len(silent := [stream for stream in streams if stream not in counts]) > 1:
+                    reads.append((silent, left))
+            wait = 0
         if size <= FETCH_BYTES:
             decode_ahead(found)  # in a prefetch, while the worker waits for PostgreSQL
         return found

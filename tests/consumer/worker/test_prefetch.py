@@ -95,6 +95,21 @@ def test_many_streams_are_read_one_fetch_at_a_time_in_turn_and_in_order(start: C
         assert [event.version for batch in batches for event in batch if event.key == lane] == [*range(1, 601)]
 
 
+def test_blocking_read_that_returns_one_stream_is_followed_by_the_others(start: Callable[..., Worker]) -> None:
+    class FirstReplyTransport(MemoryTransport):  # as in a cluster
+        def read(self, group, consumer, streams, count, block_seconds):
+            return super().read(group, consumer, streams[:1] if block_seconds else streams, count, block_seconds)
+
+    transport, lanes, keys = FirstReplyTransport(), streams_of(TOPIC, 8), set()
+    for lane in lanes:
+        for version in range(1, 16):
+            transport.add(lane, entry(subject=lane, version=version))
+    consumer = Consumer("ledger", topics=[TOPIC])
+    consumer.on_batch("credited", raw=True)(lambda events, _: keys.update(event.key for event in events))
+    start(consumer, transport, lanes={TOPIC: 8}, check_seconds=60).run_once()
+    assert keys == set(lanes)
+
+
 class ConcurrentReleaseTransport(MemoryTransport):
     """The shutdown thread is still releasing deliveries when the worker closes."""
 
