@@ -106,7 +106,7 @@ def test_blocking_read_that_returns_one_stream_is_followed_by_the_others(start: 
             transport.add(lane, entry(subject=lane, version=version))
     consumer = Consumer("ledger", topics=[TOPIC])
     consumer.on_batch("credited", raw=True)(lambda events, _: keys.update(event.key for event in events))
-    start(consumer, transport, lanes={TOPIC: 8}, check_seconds=60).run_once()
+    start(consumer, transport, lanes={TOPIC: 8}, block_seconds=0.5, claim_seconds=60, check_seconds=60).run_once()
     assert keys == set(lanes)
 
 
