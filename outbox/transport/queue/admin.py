@@ -49,7 +49,7 @@ class JobAdministration:
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
         arguments = ("cancel", self._history_size, job_id, "", "", "", "")
-        previous = [self._scripts.on_queue(stream, SETTLE, *arguments) for stream in self._streams(queue)]
+        previous = (self._scripts.on_queue(stream, SETTLE, *arguments) for stream in self._streams(queue))
         return next((status.decode() for status in previous if status), None)
 
     def queues(self, also: Iterable[str], ended: bool) -> list[QueueState]:
