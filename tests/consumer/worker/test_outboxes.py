@@ -3,6 +3,8 @@
 import pytest
 
 from consumer import Order
+from consumer.ledger.gaps import Gaps
+from consumer.ledger.outboxes import KnownOutboxes
 from outbox import operations
 from outbox.transport.reports import AbsentOutbox
 from tests.support.relay_harness import TOPIC
@@ -107,6 +109,28 @@ def test_existing_consumer_is_backfilled_from_an_outbox_that_did_not_know_it(sha
     shards.publish(eu, 3)
     shards.settle(shards.worker())
     assert not eu.length(f"{TOPIC}:outbox=eu")
+    shards.apply(shards.worker("audit", database), database=database)
+
+
+@pytest.mark.parametrize("step", [(Gaps, "skip"), (KnownOutboxes, "save")])
+def test_worker_that_dies_while_it_adds_an_outbox_skips_nothing(shards, monkeypatch, step):
+    database, original = shards.database(), getattr(*step)
+    audit = shards.worker("audit", database)
+    audit.run_once()
+    eu = shards.add("eu", stream_keep_seconds=0)
+    shards.flush()  # with the report of `audit`, so that the events are trimmed
+    shards.publish(eu, 3)
+    shards.settle(shards.worker())
+
+    def die(*arguments):
+        original(*arguments)
+        raise SystemExit
+
+    with monkeypatch.context() as patch:
+        patch.setattr(*step, die)
+        with pytest.raises(SystemExit):
+            shards.later(audit, 5)
+    audit.close()
     shards.apply(shards.worker("audit", database), database=database)
 
 
