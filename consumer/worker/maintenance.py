@@ -107,7 +107,7 @@ class Maintenance:
     def apply_retention(self) -> float | None:
         """Record this consumer's retention requirements and purge expired rows. Return a delay if more may remain.
 
-        Nothing is purged unless a stream reports the oldest event that its outbox can republish.
+        Nothing is purged unless the oldest event that can be republished is known for at least one topic.
 
         Raises:
             SettingsError: Ledger retention is too short. Nothing is recorded or purged.
