@@ -21,7 +21,7 @@ from sqlalchemy import (
     Uuid,
     text,
 )
-from sqlalchemy.dialects.postgresql import ARRAY
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 
 from outbox.settings import check_schema
 
@@ -242,7 +242,13 @@ def metadata(schema: str = "public") -> MetaData:
         Column("writer", Uuid, nullable=False, doc="identifies a sequence of one worker's checkpoints"),
         Column("seq", BigInteger, nullable=False, doc="advanced before each acknowledgement"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
-        Column("newest_batch", BigInteger, doc="the newest outbox batch, of any stream, that the checkpoint covers"),
+        Column(
+            "newest_batches",
+            JSONB,
+            nullable=False,
+            server_default=text("'{}'::jsonb"),
+            doc="per topic and outbox, the newest batch that the checkpoint covers",
+        ),
         PrimaryKeyConstraint("consumer", "writer"),
         info={"doc": "Checkpoints that Redis also stores. A database that lacks one was restored or is a copy."},
     )
@@ -288,7 +294,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("retained_since", time, doc="for `expired`, the recording time of the oldest event in the outbox"),
         Column("opened_at", time, nullable=False, server_default=text("now()"), doc="when the gap was detected"),
         Column("progress_at", time, doc="when the backfill last advanced"),
-        Column("newest_batch", BigInteger, doc="the highest value in `consumer_checkpoints` when the gap was detected"),
+        Column("newest_batch", BigInteger, doc="the stream's value in `newest_batches` when the gap was detected"),
         PrimaryKeyConstraint("consumer", "stream", "state"),
         info={"doc": "Ranges of a stream that this database may lack; see docs/operations/replay.md."},
     )

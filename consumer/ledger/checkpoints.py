@@ -11,11 +11,13 @@ Invariants:
 
 from __future__ import annotations
 
+import json
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
+from outbox.transport.naming import outbox_of, qualified, topic_of
 
 #: Changes when PostgreSQL restarts, a pooler switches to another server or database, or a restore recreates the table.
 _SERVER = """
@@ -23,6 +25,11 @@ _SERVER = """
     || (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
     || ' ' || '{consumer_checkpoints}'::regclass::oid
 """
+
+
+def batch_source(stream: str) -> str:
+    """Return a stream's key in ``newest_batches``. Batch numbers are comparable only within one topic and outbox."""
+    return qualified(topic_of(stream), outbox_of(stream))
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,28 +93,35 @@ class Checkpoints(ConsumerQueries):
                     FOR UPDATE SKIP LOCKED
                 )
             )
-            INSERT INTO {{consumer_checkpoints}} (consumer, writer, seq, newest_batch)
-            SELECT %(consumer)s, %(writer)s, 0, max(newest_batch)
-            FROM {{consumer_checkpoints}} WHERE consumer = %(consumer)s
+            INSERT INTO {{consumer_checkpoints}} (consumer, writer, seq, newest_batches)
+            SELECT %(consumer)s, %(writer)s, 0, coalesce(jsonb_object_agg(key, batch), jsonb_build_object()) FROM (
+                SELECT key, max(value::bigint) AS batch FROM {{consumer_checkpoints}}, jsonb_each(newest_batches)
+                WHERE consumer = %(consumer)s GROUP BY key
+            ) AS newest
             ON CONFLICT (consumer, writer) DO UPDATE SET updated_at = now() RETURNING {_SERVER}
         """
         [(server,)] = self._transact(connection, statement, writer=writer, referenced=uuid_array(referenced))
         return str(server)
 
     def advance(
-        self, connection: Connection, writer: uuid.UUID, previous: int, seq: int, batch: int | None = None
+        self, connection: Connection, writer: uuid.UUID, previous: int, seq: int, batches: Mapping[str, int]
     ) -> str | None:
         """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing.
 
         Args:
-            batch: The newest outbox batch that the checkpoint covers.
+            batches: By `batch_source`, the newest batch that the checkpoint covers. Stored values only grow.
         """
         statement = f"""
             UPDATE {{consumer_checkpoints}}
-            SET seq = greatest(seq, %(seq)s), newest_batch = greatest(newest_batch, %(batch)s), updated_at = now()
+            SET seq = greatest(seq, %(seq)s), updated_at = now(), newest_batches = newest_batches || (
+                SELECT coalesce(jsonb_object_agg(key, value), jsonb_build_object()) FROM jsonb_each(%(batches)s)
+                WHERE value > coalesce(newest_batches -> key, '-1')
+            )
             WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(previous)s RETURNING {_SERVER}
         """
-        rows = self._transact(connection, statement, writer=writer, previous=previous, seq=seq, batch=batch)
+        rows = self._transact(
+            connection, statement, writer=writer, previous=previous, seq=seq, batches=json.dumps(batches)
+        )
         return str(rows[0][0]) if rows else None
 
     def save_positions(

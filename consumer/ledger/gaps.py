@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
 
+from consumer.ledger.checkpoints import batch_source
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify, uuid_array
 
 Cause = Literal["restored", "unverified", "late"]
@@ -106,7 +107,7 @@ class Gaps(ConsumerQueries):
         delete = f"DELETE FROM {{consumer_gaps}} WHERE {_UNCHANGED} RETURNING 1"
         self._open(connection, delete, stream=gap.stream, request=gap.request, after=None, cause="late")
 
-    def _open(self, connection: Connection, guard: str, **values: Any) -> None:
+    def _open(self, connection: Connection, guard: str, stream: str, **values: Any) -> None:
         """Open a gap if the statement `guard` returns a row."""
         statement = f"""
             WITH guard AS ({guard}), reset AS (
@@ -116,7 +117,8 @@ class Gaps(ConsumerQueries):
             INSERT INTO {{consumer_gaps}} AS g (consumer, stream, state, cause, after, progress_at, newest_batch)
             SELECT %(consumer)s, %(stream)s, 'pending', %(cause)s, %(after)s,
                    CASE WHEN %(cause)s = 'restored' AND %(after)s::text IS NOT NULL THEN now() END,
-                   (SELECT max(newest_batch) FROM {{consumer_checkpoints}} WHERE consumer = %(consumer)s)
+                   (SELECT max((newest_batches -> %(source)s)::bigint) FROM {{consumer_checkpoints}}
+                    WHERE consumer = %(consumer)s)
             FROM guard
             ON CONFLICT (consumer, stream, state) DO UPDATE
             SET after = CASE WHEN g.after IS NULL OR excluded.after IS NULL THEN NULL
@@ -127,7 +129,7 @@ class Gaps(ConsumerQueries):
                 request = excluded.request, through = NULL, events = NULL, sample = DEFAULT,
                 progress_at = coalesce(excluded.progress_at, g.progress_at)
         """
-        self._transact(connection, statement, **values)
+        self._transact(connection, statement, stream=stream, source=batch_source(stream), **values)
 
     def bounds(self, connection: Connection, gap: Gap) -> tuple[str | None, int | None]:
         """Return `BackfillRequest.start` and `BackfillRequest.newest_batch` for a gap."""

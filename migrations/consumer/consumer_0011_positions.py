@@ -12,10 +12,10 @@ def upgrade(schema: str) -> None:
     """`schema` is already quoted."""
     op.execute(f"ALTER TABLE {schema}.consumer_positions ADD COLUMN start text, ADD COLUMN acknowledged text")
     op.execute(f"ALTER TABLE {schema}.consumer_gaps ADD COLUMN newest_batch bigint")
-    op.execute(f"ALTER TABLE {schema}.consumer_checkpoints ADD COLUMN newest_batch bigint")
+    op.execute(f"ALTER TABLE {schema}.consumer_checkpoints ADD COLUMN newest_batches jsonb NOT NULL DEFAULT '{{}}'")
 
 
 def downgrade(schema: str) -> None:
     op.execute(f"ALTER TABLE {schema}.consumer_positions DROP COLUMN start, DROP COLUMN acknowledged")
     op.execute(f"ALTER TABLE {schema}.consumer_gaps DROP COLUMN newest_batch")
-    op.execute(f"ALTER TABLE {schema}.consumer_checkpoints DROP COLUMN newest_batch")
+    op.execute(f"ALTER TABLE {schema}.consumer_checkpoints DROP COLUMN newest_batches")

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NoReturn
 
-from consumer.ledger.checkpoints import Checkpoints, StoredCheckpoints
+from consumer.ledger.checkpoints import Checkpoints, StoredCheckpoints, batch_source
 from consumer.ledger.gaps import Cause
 from consumer.ledger.statements import Connection
 from consumer.processing.gateway import Gateway
@@ -61,10 +61,10 @@ class CheckpointWriter:
         self.seq = self._attempted = 0
         self.server = gateway.query(self._queries.register, self.id, referenced)
 
-    def advance(self, batch: int | None) -> bool:
+    def advance(self, batches: Mapping[str, int]) -> bool:
         """Commit the next checkpoint. Return False if the database has lost the previous one."""
         self._attempted += 1  # a value whose reply was lost may have committed, and must not be reused
-        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted, batch)
+        server = self._gateway.query(self._queries.advance, self.id, self.seq, self._attempted, batches)
         if server is not None:
             self.seq, self.server = self._attempted, server
         return server is not None
@@ -75,7 +75,7 @@ class CheckpointWriter:
 
         def rewrite(connection: Connection) -> bool:  # a server whose disk hangs may still answer a read
             with response_timeout(connection, timeout_seconds):
-                return self._queries.advance(connection, self.id, seq, seq) is not None
+                return self._queries.advance(connection, self.id, seq, seq, {}) is not None
 
         try:
             return self._gateway.query(rewrite)
@@ -103,7 +103,7 @@ class Checkpointer:
         self._subscription, self._on_gap = subscription, on_gap
         self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
-        self._batch: int | None = None  # the newest outbox batch whose last entry this worker has finished
+        self._batches: dict[str, int] = {}  # by `batch_source`, the newest batch whose last entry this worker finished
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign: list[Checkpoint] | None = None  # at the previous check, if it refused this database
@@ -131,11 +131,12 @@ class Checkpointer:
         for delivery in deliveries:
             label = delivery.fields.get(b"batch", b"")[:_LABEL_BYTES]  # only a batch's last entry has one
             if label and delivery.stream in self._subscription.published:  # a replay stream has its own numbers
-                self._batch = max(self._batch or 0, batch_number(label.decode(errors="replace")) or 0)
+                source, number = batch_source(delivery.stream), batch_number(label.decode(errors="replace")) or 0
+                self._batches[source] = max(self._batches.get(source, 0), number)
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
         if not (self._store and streams):
             return
-        if not (self._writer and self._writer.advance(self._batch) and self._writer.server == self._server):
+        if not (self._writer and self._writer.advance(self._batches) and self._writer.server == self._server):
             self._check(self._store, has_unacknowledged=True)
         if self._writer:
             errors = self._store.save(self._group, list(streams), self._writer.id, self._writer.seq)
@@ -200,7 +201,7 @@ class Checkpointer:
         writer = self._writer
         if writer is None or writer.seq >= _CHECKPOINTS_PER_WRITER:
             writer = CheckpointWriter(self._gateway, self._queries, writers)
-        if not writer.advance(self._batch) or writer.server != stored.server:
+        if not writer.advance(self._batches) or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer, self._server, self._reverted = writer, writer.server, False
         obsolete = {each for each in comparison.known if each.writer != writer.id and not comparison.is_active(each)}

@@ -34,7 +34,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
         remainder: For ``count``, the number of events at the end of batch `through` that are outside the range.
         wanted: For ``list``, the events whose fields to return.
         start: An earlier position, which replaces `after` if the outbox has lost that batch.
-        newest_batch: The newest batch of any stream that the consumer's database had seen acknowledged when the gap was
+        newest_batch: The newest batch of the topic that the consumer's database had seen acknowledged when the gap was
             detected, if known.
     """
 

@@ -3,9 +3,12 @@
 import pytest
 
 from consumer import Order
-from consumer.ledger.gaps import Gaps
+from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.ledger.outboxes import KnownOutboxes
 from outbox import operations
+from outbox.relay.retention import purge_expired
+from outbox.store import Expiry, Store
+from outbox.transport.naming import outbox_of
 from outbox.transport.reports import AbsentOutbox
 from tests.support.relay_harness import TOPIC
 from tests.support.restores import TAKEOVER, actions
@@ -63,6 +66,38 @@ def test_restored_database_is_backfilled_from_every_outbox(shards):
     shards.origins.clear()
     shards.apply(shards.worker())
     assert sorted(shards.origins.values()) == ["eu", "eu", "us", "us"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("restored", [True, False])
+def test_busy_outbox_does_not_hide_the_expired_gap_of_a_quiet_one(shards, restored):
+    busy, quiet, worker = shards.add("eu"), shards.add("us", stream_keep_seconds=0), shards.worker()
+    for shard in (quiet, busy, busy, busy, busy):
+        shards.publish(shard)
+    shards.settle(worker)
+    shards.later(worker, TAKEOVER)
+    backup = shards.own.backup()
+    shards.publish(quiet)
+    shards.settle(worker)
+    worker.close()
+    quiet.stop()
+    newest = Store().batches.newest(quiet.db)
+    while purge_expired(Store(), quiet.db, Expiry(newest.rest, 0), newest.seq).batches:
+        pass
+    quiet.db.execute("DELETE FROM outbox")  # retention keeps a partition until it is full
+    if restored:
+        shards.own.restore(backup)
+    shards.flush()
+    quiet.resume()
+    worker = shards.worker()
+
+    def gaps():
+        return {gap.stream: gap.state for gap in list_gaps(shards.own.db, "public") if outbox_of(gap.stream)}
+
+    worker.run_once()
+    assert gaps()[f"{TOPIC}:outbox=us"] == "pending"
+    shards.run(worker, until=lambda: "pending" not in gaps().values())
+    assert gaps() == ({f"{TOPIC}:outbox=us": "expired"} if restored else {})
 
 
 def test_events_that_one_outbox_loses_are_dead_lettered_and_affect_no_other(shards):
