@@ -6,11 +6,12 @@ A transport declares them in its `capabilities` attribute. A wrapper forwards th
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:  # the transports' packages import this module
+    from outbox.errors import TransportError
     from outbox.transport.naming import Namespace
     from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
     from outbox.transport.queue.delays import QueueDelays
@@ -20,6 +21,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.outboxes import OutboxRegistry
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
+    from outbox.transport.types import StreamState
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,7 @@ class Capabilities:
 
     Attributes:
         checkpoints: Lets workers detect that their database was restored or copied.
+        look: Inspects several streams at once. A transport that offers `checkpoints` offers this too.
         backfills: Carries consumers' requests for old events to the relay.
         reports: Stores the consumers' status reports.
         leases: Keeps relays on a copy of the database from publishing.
@@ -40,6 +43,7 @@ class Capabilities:
     """
 
     checkpoints: CheckpointStore | None = None
+    look: Callable[[Sequence[str]], dict[str, StreamState | TransportError]] | None = None
     backfills: BackfillChannel | None = None
     reports: ConsumerReports | None = None
     leases: Leases | None = None

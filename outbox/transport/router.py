@@ -60,6 +60,7 @@ class Router:
     def capabilities(self) -> Capabilities:
         return replace(
             capabilities_of(self.streams),
+            look=self.look,
             reports=self.reports,
             delays=capabilities_of(self.lists).delays,
             select_namespace=self.select_namespace,

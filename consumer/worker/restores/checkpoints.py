@@ -95,7 +95,11 @@ class Checkpointer:
     """
 
     def __init__(self, context: WorkerContext, subscription: Subscription, on_gap: Callable[[], None]) -> None:
-        self._group, self._topics, self._transport = context.consumer.name, context.consumer.topics, context.transport
+        self._group, self._topics, self._look = (
+            context.consumer.name,
+            context.consumer.topics,
+            context.capabilities.look,
+        )
         self._takeover_seconds = context.settings.takeover_seconds
         self._gateway, self._observe, self._gaps = context.gateway, context.observe, context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
@@ -220,9 +224,9 @@ class Checkpointer:
     def _read_positions(self) -> dict[str, str | None]:
         """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
         positions: dict[str, str | None] = {}
-        for stream in self._subscription.published:
-            with suppress(TransportError):  # reading the stream reports the error
-                state = self._transport.inspect(stream)
+        states = self._look(self._subscription.published) if self._look else {}
+        for stream, state in states.items():
+            if not isinstance(state, TransportError):  # reading the stream reports the error
                 group = next((group for group in state.groups if group.name == self._group), None)
                 is_known = group and group.acked is not None and group.basis and not state.missing
                 positions[stream] = f"{group.acked}/{group.basis}" if group and is_known else None

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import re
+from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Self
@@ -39,7 +40,7 @@ from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, m
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, run_command
-from outbox.transport.types import Marker, Part, StreamInfo, Wait
+from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
 
@@ -92,6 +93,7 @@ class RelayedTransport:
     def capabilities(self) -> Capabilities:
         return Capabilities(
             checkpoints=self.checkpoints,
+            look=self.look,
             backfills=self.backfills,
             leases=self.leases,
             outboxes=self.outboxes,
@@ -101,6 +103,10 @@ class RelayedTransport:
     def select_namespace(self, namespace: Namespace) -> None:
         """See `Capabilities.select_namespace`."""
         self.namespace = namespace
+
+    @abstractmethod
+    def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
+        """Inspect several streams in one round trip, without trimming."""
 
     def close(self) -> None:
         self._servers.close()
