@@ -9,7 +9,7 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `status`, `dead_letters`, `jobs`, `pauses`: the pages.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.
-- `database`: connections for pages that query PostgreSQL directly.
+- `database`: the consumers' databases, for pages that query PostgreSQL directly.
 - `summary`: aggregation of status for display.
 - `formatting`: template filters and sparklines.
 """

@@ -8,10 +8,10 @@ from flask import Flask
 
 from consumer.dashboard import dead_letters, jobs, pauses
 from consumer.dashboard.cache import History
-from consumer.dashboard.database import with_connect_timeout
+from consumer.dashboard.database import ConsumerDatabases, with_connect_timeout
 from consumer.dashboard.errors import register_error_pages
 from consumer.dashboard.formatting import configure_templates
-from consumer.dashboard.security import protect
+from consumer.dashboard.security import is_read_only, protect
 from consumer.dashboard.sources import Sources, StatusCache
 from consumer.dashboard.status import register_status_pages
 from outbox.settings import DashboardSettings
@@ -33,22 +33,22 @@ def create_app(
         history: Initial sparkline data. Empty by default.
     """
     app = Flask(__name__)
-    settings = with_connect_timeout(settings)
-    sources = sources or Sources.from_settings(settings, consumer_schema)
+    sources = sources or Sources.from_settings(with_connect_timeout(settings), consumer_schema)
     cache = StatusCache(sources, history or History())
+    databases = ConsumerDatabases(settings, consumer_schema, cache.snapshot)
     app.extensions["outbox_status"] = cache.snapshot
     configure_templates(app)
     protect(app, settings, token)
     register_error_pages(app)
     register_status_pages(app, sources, cache)
-    app.register_blueprint(dead_letters.create_blueprint(settings, consumer_schema))
-    app.register_blueprint(pauses.create_blueprint(settings, consumer_schema))
-    app.register_blueprint(jobs.create_blueprint(settings, consumer_schema, cache.queues.get))
+    app.register_blueprint(dead_letters.create_blueprint(databases))
+    app.register_blueprint(pauses.create_blueprint(databases))
+    app.register_blueprint(jobs.create_blueprint(databases, cache.queues.get))
 
     @app.context_processor
     def template_context() -> dict[str, Any]:
         snapshot = cache.snapshot.cached
         name = snapshot.found.status.outbox if snapshot else settings.name
-        return {"read_only": settings.dashboard_read_only, "outbox_name": name}
+        return {"read_only": is_read_only(), "outbox_name": name}
 
     return app

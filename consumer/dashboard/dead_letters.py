@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from flask import Blueprint, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, connect
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
+from consumer.dashboard.security import require_write_access
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.inspection import count_dead_letters
 from consumer.operations.dead_letters import Progress, choose, discard, requeue
 from consumer.operations.filters import parse_selection
 from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
-from outbox.postgres import schema as schemas
 from outbox.postgres.connections import response_timeout
-from outbox.settings import DashboardSettings
-from outbox.transport import CONSUMER_NAME
 
 #: Dead letters per page.
 _PAGE_SIZE: Final = 100
@@ -58,32 +55,20 @@ _ACTIONS: Final = {
 }
 
 
-def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
+def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
     """Create the blueprint for ``/dead``."""
     blueprint = Blueprint("dead", __name__, url_prefix="/dead")
 
-    @contextmanager
-    def open_consumer(name: str) -> Iterator[tuple[Connection, Operations]]:
-        if not CONSUMER_NAME.fullmatch(name):
-            abort(404)
-        with connect(settings) as connection:
-            schemas.check_revision(connection, "consumer", schema)
-            yield connection, Operations(name, schema)
-
     @blueprint.get("/")
     def consumers() -> ResponseReturnValue:
-        with connect(settings) as connection, response_timeout(connection, QUERY_TIMEOUT_SECONDS):
-            dead = count_dead_letters(connection, schema)
-            if dead is None:
-                schemas.check_revision(connection, "consumer", schema)
-            names = sorted({name for _, name in dead or ()})
-            totals = {name: Operations(name, schema).totals(connection) for name in names}
-        return render_template("consumers.html", totals=totals)
+        results, errors = databases.query_all(_totals)
+        totals = {name: rows for result in results for name, rows in result.items()}
+        return render_template("consumers.html", totals=dict(sorted(totals.items())), errors=errors)
 
     @blueprint.get("/<name>/")
     def list_dead_letters(name: str) -> ResponseReturnValue:
         after = min(request.args.get("after", 0, type=int), 2**63 - 1)
-        with open_consumer(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+        with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
             selection = replace(_selection(connection, operations), after=after, limit=_PAGE_SIZE + 1)
             with connection.transaction():
                 rows = list(operations.dead_letters(connection, selection))
@@ -101,7 +86,7 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
     def detail(name: str, number: int) -> ResponseReturnValue:
         payload = "payload" in request.args
         with (
-            open_consumer(name) as (connection, operations),
+            databases.open(name) as (connection, operations),
             response_timeout(connection, QUERY_TIMEOUT_SECONDS),
             connection.transaction(),
         ):
@@ -114,9 +99,8 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
     @blueprint.get("/<name>/<any(requeue, discard):action>")
     def confirm(name: str, action: str) -> ResponseReturnValue:
         """Preview the action and the number of dead letters affected."""
-        if settings.dashboard_read_only:
-            abort(403, "This dashboard is read-only.")
-        with open_consumer(name) as (connection, operations):
+        require_write_access()
+        with databases.open(name) as (connection, operations):
             with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
                 now = operations.now(connection)
                 selection = _selection(connection, operations)
@@ -140,7 +124,7 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
     @blueprint.post("/<name>/<any(requeue, discard):action>")
     def apply(name: str, action: str) -> ResponseReturnValue:
         """Run the action up to the time limit. The result page has a button to continue."""
-        with open_consumer(name) as (connection, operations):
+        with databases.open(name) as (connection, operations):
             selected = choose(connection, operations, _selection(connection, operations))
             steps = (requeue if action == "requeue" else discard)(connection, operations, selected)
             progress = _run_steps(steps, _ACTION_SECONDS)
@@ -156,6 +140,12 @@ def create_blueprint(settings: DashboardSettings, schema: str) -> Blueprint:
         )
 
     return blueprint
+
+
+def _totals(connection: Connection, schema: str) -> dict[str, Any]:
+    """Return `Operations.totals` for each consumer that has dead letters."""
+    names = {name for _, name in count_dead_letters(connection, schema) or ()}
+    return {name: Operations(name, schema).totals(connection) for name in names}
 
 
 def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:

@@ -8,6 +8,7 @@ from flask.typing import ResponseReturnValue
 from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import HTTPException
 
+from consumer.dashboard.database import ConsumerElsewhere
 from outbox.errors import OutboxError, SettingsError
 from outbox.text.formatting import one_line
 
@@ -48,6 +49,10 @@ def register_error_pages(app: Flask) -> None:
     @app.errorhandler(psycopg.Error)
     def database_error(error: psycopg.Error) -> ResponseReturnValue:
         return render_template("message.html", title="PostgreSQL request failed", message=one_line(error)), 503
+
+    @app.errorhandler(ConsumerElsewhere)
+    def consumer_elsewhere(error: ConsumerElsewhere) -> ResponseReturnValue:
+        return render_template("message.html", title="Consumer not found", message=str(error)), 404
 
     @app.errorhandler(OutboxError)
     def outbox_error(error: OutboxError) -> ResponseReturnValue:

@@ -17,7 +17,7 @@ from collections import OrderedDict
 from datetime import timedelta
 from urllib.parse import urlsplit
 
-from flask import Flask, Response, abort, redirect, render_template, request, session, url_for
+from flask import Flask, Response, abort, g, redirect, render_template, request, session, url_for
 from flask.typing import ResponseReturnValue
 from flask_wtf.csrf import CSRFProtect
 
@@ -79,6 +79,22 @@ class LoginRateLimiter:
         return [at for at in self._failures.get(address, ()) if at > since]
 
 
+def is_read_only() -> bool:
+    """Return whether the current request may not change anything."""
+    return bool(g.get("access") != "write")
+
+
+def require_write_access() -> None:
+    """Abort with 403 in a read-only request. Every POST is checked already; confirmation pages call this."""
+    if is_read_only():
+        abort(403, "Your access to this dashboard is read-only.")
+
+
+def acting_user() -> str:
+    """Return the name to record with an action: ``REMOTE_USER`` if it is set, otherwise ``dashboard``."""
+    return str(request.environ.get("REMOTE_USER") or "dashboard")
+
+
 def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
     """Install the request checks, security headers, and login and logout routes on `app`."""
     public_url = urlsplit(settings.dashboard_url or "")
@@ -112,8 +128,9 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
             if request.endpoint and len(next_url) <= _MAX_NEXT_URL_LENGTH:
                 session["next_url"] = next_url
             return redirect(url_for("login"), 303)
-        if settings.dashboard_read_only and request.method not in ("GET", "HEAD") and request.endpoint != "logout":
-            abort(403, "This dashboard is read-only.")
+        g.access = "read" if settings.dashboard_read_only else "write"
+        if request.method not in ("GET", "HEAD") and request.endpoint != "logout":
+            require_write_access()
         return None
 
     CSRFProtect(app)

@@ -143,6 +143,13 @@ def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, s
     return connection.execute(query).fetchall()
 
 
+def consumer_names(connection: Connection[Any], schema: str) -> set[str]:
+    """Return the consumers that are registered or paused, or have waiting events or dead letters."""
+    tables = ("consumer_retention", "consumer_pauses", "message_failures", "dead_letters")
+    readable = [table for table in tables if _readable(connection, schema, table)]
+    return {name for table in readable for name in _consumers(connection, schema, table)}
+
+
 def table_sizes(connection: Connection[Any], schema: str) -> dict[str, int]:
     """Return the size in bytes of each existing consumer table, including indexes and partitions."""
     rows = connection.execute(

@@ -16,6 +16,7 @@ from outbox.settings.environment import address_from_environment, not_set_messag
 from outbox.settings.validation import (
     KEY_PREFIX_PATTERN,
     Callback,
+    ConsumerDatabaseUrls,
     DatabaseUrl,
     Lanes,
     OutboxName,
@@ -245,3 +246,6 @@ class DashboardSettings(RelaySettings):
     dashboard_url: str | None = Field(default=None, pattern=r"^https?://[A-Za-z0-9.-]+(:\d{1,5})?(/[\w./-]*)?$")
     #: Reject all changes (``--read-only``). Default: no.
     dashboard_read_only: bool = False
+    #: PostgreSQL URLs of consumers that have their own database or schema, separated by spaces. Append
+    #: ``?schema=NAME`` to a URL if its schema differs from ``CONSUMER_SCHEMA``. Default: none.
+    dashboard_consumer_databases: ConsumerDatabaseUrls = ()

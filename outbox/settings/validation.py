@@ -6,6 +6,7 @@ import os
 import re
 import unicodedata
 from typing import Annotated, Any
+from urllib.parse import unquote
 
 from pydantic import AfterValidator, BeforeValidator, SecretStr
 from pydantic_settings import NoDecode
@@ -152,9 +153,27 @@ def _lanes(value: object) -> object:
     return value
 
 
+def _consumer_databases(value: object) -> object:
+    """Split a list of URLs into pairs of a URL and its ``schema`` option, which libpq does not have."""
+    if not isinstance(value, str):
+        return value
+    pairs = []
+    for url in re.split(r"[\s,]+(?=[\w+:]+://)", value.strip(", \n")):
+        location, _, query = url.rpartition("?")
+        options = query.split("&") if location else []
+        schemas = [option for option in options if option.startswith("schema=")]
+        if schemas:
+            url = f"{location}?{'&'.join(option for option in options if option not in schemas)}".removesuffix("?")
+        pairs.append((url, unquote(schemas[-1].removeprefix("schema=")) if schemas else None))
+    return pairs
+
+
 DatabaseUrl = Annotated[SecretStr, _secret(database_address)]
 RedisUrl = Annotated[SecretStr, _secret(redis_address)]
 Callback = Annotated[PasswordCallback | str | None, AfterValidator(check_callback)]
 SchemaName = Annotated[str, AfterValidator(_schema)]
+ConsumerDatabaseUrls = Annotated[
+    tuple[tuple[DatabaseUrl, SchemaName | None], ...], NoDecode, BeforeValidator(_consumer_databases)
+]
 Lanes = Annotated[dict[str, int], NoDecode, BeforeValidator(_lanes)]
 OutboxName = Annotated[str | None, AfterValidator(_outbox_name)]

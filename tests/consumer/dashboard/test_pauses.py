@@ -30,5 +30,5 @@ def test_refused_requests_change_nothing(database_url: str, dead_letters: psycop
         browser.post("/consumers/pause", data=token | {"name": "walet"}),
         browser.get("/consumers/pause", query_string=name),
     ]
-    assert [response.status_code for response in responses] == [401, 403, 400, 400, 405]
+    assert [response.status_code for response in responses] == [401, 403, 400, 404, 405]
     assert not list_pauses(dead_letters, "public")
