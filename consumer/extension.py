@@ -16,7 +16,6 @@ from consumer.ledger.inspection import (
     table_sizes,
     waiting_events,
 )
-from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
 
 __all__ = [
@@ -40,12 +39,6 @@ def load_dashboard() -> Callable[[DashboardSettings, str], None]:
     Raises:
         SettingsError: The `dashboard` extra is not installed.
     """
-    try:
-        from consumer.dashboard.server import serve
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] in ("consumer", "outbox"):
-            raise
-        raise SettingsError(
-            "the dashboard requires the `dashboard` extra: pip install '/path/to/outbox-consumer[dashboard]'"
-        ) from None
+    from consumer.dashboard.server import serve
+
     return serve

@@ -5,7 +5,9 @@ or diagnostics of their own. Requires the `dashboard` extra.
 
 - `server`: the HTTP server.
 - `app`: the application factory.
-- `security`: login, request checks and security headers.
+- `mounting`: `wsgi_app`, which runs behind another application's login.
+- `login`: the token login.
+- `security`: request checks and security headers.
 - `status`, `dead_letters`, `jobs`, `pauses`: the pages.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.
@@ -13,3 +15,17 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `summary`: aggregation of status for display.
 - `formatting`: template filters and sparklines.
 """
+
+from outbox.errors import SettingsError
+
+try:
+    import flask_wtf  # noqa: F401
+    import waitress  # noqa: F401
+except ModuleNotFoundError:
+    raise SettingsError(
+        "the dashboard requires the `dashboard` extra: pip install '/path/to/outbox-consumer[dashboard]'"
+    ) from None
+
+from consumer.dashboard.mounting import wsgi_app
+
+__all__ = ["wsgi_app"]

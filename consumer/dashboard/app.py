@@ -11,6 +11,7 @@ from consumer.dashboard.cache import History
 from consumer.dashboard.database import ConsumerDatabases, with_connect_timeout
 from consumer.dashboard.errors import register_error_pages
 from consumer.dashboard.formatting import configure_templates
+from consumer.dashboard.login import require_login
 from consumer.dashboard.security import is_read_only, protect
 from consumer.dashboard.sources import Sources, StatusCache
 from consumer.dashboard.status import register_status_pages
@@ -24,7 +25,7 @@ def create_app(
     sources: Sources | None = None,
     history: History | None = None,
 ) -> Flask:
-    """Create the dashboard's WSGI application.
+    """Create the WSGI application of `outbox dashboard`, which has its own login.
 
     Args:
         token: The login token.
@@ -33,12 +34,25 @@ def create_app(
         history: Initial sparkline data. Empty by default.
     """
     app = Flask(__name__)
+    require_login(app, settings, token)
+    add_pages(app, settings, consumer_schema, sources, history)
+    return app
+
+
+def add_pages(
+    app: Flask,
+    settings: DashboardSettings,
+    consumer_schema: str,
+    sources: Sources | None = None,
+    history: History | None = None,
+) -> None:
+    """Add the pages and their protection to an application that authenticates its requests. Does not connect."""
     sources = sources or Sources.from_settings(with_connect_timeout(settings), consumer_schema)
     cache = StatusCache(sources, history or History())
     databases = ConsumerDatabases(settings, consumer_schema, cache.snapshot)
     app.extensions["outbox_status"] = cache.snapshot
     configure_templates(app)
-    protect(app, settings, token)
+    protect(app, read_only=settings.dashboard_read_only)
     register_error_pages(app)
     register_status_pages(app, sources, cache)
     app.register_blueprint(dead_letters.create_blueprint(databases))
@@ -50,5 +64,3 @@ def create_app(
         snapshot = cache.snapshot.cached
         name = snapshot.found.status.outbox if snapshot else settings.name
         return {"read_only": is_read_only(), "outbox_name": name}
-
-    return app

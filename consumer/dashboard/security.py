@@ -1,27 +1,15 @@
-"""Dashboard authentication and request protection.
+"""Request protection, for both the token login and a mounted dashboard. Each of them sets ``g.access``.
 
-* Logging in with the token sets a signed cookie, valid for 12 hours or until the process exits.
-* Requests with an unknown Host name are rejected, which prevents DNS rebinding.
-* Every data change is a POST with a CSRF token (Flask-WTF). Read-only mode rejects these requests.
+* Every data change is a POST with a CSRF token (Flask-WTF), and needs write access.
 * The content security policy forbids external resources, inline scripts and framing.
 """
 
 from __future__ import annotations
 
-import hmac
-import ipaddress
-import secrets
-import threading
-import time
-from collections import OrderedDict
-from datetime import timedelta
 from urllib.parse import urlsplit
 
-from flask import Flask, Response, abort, g, redirect, render_template, request, session, url_for
-from flask.typing import ResponseReturnValue
-from flask_wtf.csrf import CSRFProtect
-
-from outbox.settings import DashboardSettings
+from flask import Flask, Response, abort, g, request
+from flask_wtf.csrf import CSRFError, CSRFProtect
 
 _POLICY = (
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
@@ -35,48 +23,8 @@ _HEADERS = {
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
 }
-#: Endpoints that need no login.
-_PUBLIC_ENDPOINTS = frozenset({"login", "static"})
-_SESSION_LIFETIME = timedelta(hours=12)
-#: Maximum characters of the URL saved during login. It shares the session cookie, and browsers drop cookies over 4096
-#: bytes.
-_MAX_NEXT_URL_LENGTH = 2000
-
-
-class LoginRateLimiter:
-    """A login rate limit per client address. A blocked address is rejected even with the correct token.
-
-    Args:
-        max_failures: Failed attempts within `window_seconds` that block an address.
-        max_addresses: Maximum addresses tracked. The one that failed least recently is evicted first.
-    """
-
-    def __init__(self, max_failures: int = 10, window_seconds: float = 60, max_addresses: int = 10_000) -> None:
-        self._max_failures, self._window_seconds, self._max_addresses = max_failures, window_seconds, max_addresses
-        self._failures: OrderedDict[str, list[float]] = OrderedDict()
-        self._lock = threading.Lock()
-
-    def wait_seconds(self, address: str) -> float:
-        """Return the time until the next attempt is allowed, or 0."""
-        with self._lock:
-            recent = self._recent(address)
-            return (
-                recent[-self._max_failures] + self._window_seconds - time.monotonic()
-                if len(recent) >= self._max_failures
-                else 0
-            )
-
-    def record_failure(self, address: str) -> None:
-        """Record a failed attempt."""
-        with self._lock:
-            self._failures[address] = [*self._recent(address), time.monotonic()]
-            self._failures.move_to_end(address)
-            if len(self._failures) > self._max_addresses:
-                self._failures.popitem(last=False)
-
-    def _recent(self, address: str) -> list[float]:
-        since = time.monotonic() - self._window_seconds
-        return [at for at in self._failures.get(address, ()) if at > since]
+#: Endpoints that accept a POST without write access.
+_SESSION_ENDPOINTS = frozenset({"login", "logout"})
 
 
 def is_read_only() -> bool:
@@ -95,43 +43,26 @@ def acting_user() -> str:
     return str(request.environ.get("REMOTE_USER") or "dashboard")
 
 
-def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
-    """Install the request checks, security headers, and login and logout routes on `app`."""
-    public_url = urlsplit(settings.dashboard_url or "")
-    limiter = LoginRateLimiter()
+def protect(app: Flask, *, read_only: bool) -> None:
+    """Install the request checks and security headers on `app`, after the hook that sets ``g.access``."""
     app.config.update(
-        SECRET_KEY=secrets.token_bytes(32),
-        SESSION_COOKIE_NAME=f"outbox_dashboard_{settings.dashboard_port}",  # cookies are not scoped by port
-        SESSION_COOKIE_HTTPONLY=True,
-        SESSION_COOKIE_SAMESITE="Strict",
-        SESSION_COOKIE_SECURE=public_url.scheme == "https",
-        PERMANENT_SESSION_LIFETIME=_SESSION_LIFETIME,
-        SESSION_REFRESH_EACH_REQUEST=False,  # a late response could otherwise undo a logout
         WTF_CSRF_TIME_LIMIT=None,  # valid for the session: a page may be open for hours
+        WTF_CSRF_SSL_STRICT=False,  # it compares Referer with Host, which a proxy may rewrite; see Sec-Fetch-Site below
         MAX_CONTENT_LENGTH=2**20,
         MAX_FORM_PARTS=5000,
     )
 
     @app.before_request
-    def check_request() -> ResponseReturnValue | None:
-        if not _is_allowed_host(request.host, public_url.hostname):
-            abort(421)
-        if request.endpoint in _PUBLIC_ENDPOINTS:
-            return None
-        if not session.get("authenticated"):
-            if request.method != "GET":
-                abort(401)
-            if request.headers.get("Sec-Fetch-Site") == "cross-site":
-                # Cross-site navigation omits the SameSite cookie. The browser sends it when this page reloads itself.
-                return render_template("reload.html")
-            next_url = "/" + request.url.removeprefix(request.host_url)  # preserves escapes, such as of newlines
-            if request.endpoint and len(next_url) <= _MAX_NEXT_URL_LENGTH:
-                session["next_url"] = next_url
-            return redirect(url_for("login"), 303)
-        g.access = "read" if settings.dashboard_read_only else "write"
-        if request.method not in ("GET", "HEAD") and request.endpoint != "logout":
+    def check_request() -> None:
+        if read_only and "access" in g:
+            g.access = "read"
+        if request.method in ("GET", "HEAD"):
+            return
+        if request.endpoint not in _SESSION_ENDPOINTS:
             require_write_access()
-        return None
+        # A site on a sibling domain can plant a cookie and thereby know a valid token.
+        if request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site"):
+            raise CSRFError
 
     CSRFProtect(app)
 
@@ -140,40 +71,6 @@ def protect(app: Flask, settings: DashboardSettings, token: str) -> None:
         response.headers.update(_HEADERS)
         if request.endpoint != "static":
             response.headers["Cache-Control"] = "no-store"
+        if response.status_code == 308:  # adds a trailing slash; behind a proxy, our scheme and host may be internal
+            response.location = urlsplit(response.location)._replace(scheme="", netloc="").geturl()
         return response
-
-    @app.route("/login", methods=["GET", "POST"])
-    def login() -> ResponseReturnValue:
-        submitted = request.form.get("token") or request.args.get("token")
-        if submitted is None:
-            return redirect(url_for("overview"), 303) if session.get("authenticated") else render_template("login.html")
-        address = request.remote_addr or ""
-        if (wait := limiter.wait_seconds(address)) > 0:
-            page = render_template(
-                "login.html", error=f"Too many failed login attempts. Try again in {wait:.0f} seconds."
-            )
-            return page, 429, {"Retry-After": str(int(wait) + 1)}
-        if not hmac.compare_digest(submitted.strip().encode(errors="replace"), token.encode()):
-            limiter.record_failure(address)
-            return render_template("login.html", error="Invalid token."), 403
-        next_url = session.get("next_url")
-        session.clear()
-        session["authenticated"] = session.permanent = True
-        return redirect(next_url or url_for("overview"), 303)
-
-    @app.post("/logout")
-    def logout() -> ResponseReturnValue:
-        session.clear()
-        return redirect(url_for("login"), 303)
-
-
-def _is_allowed_host(host: str, configured_name: str | None) -> bool:
-    """Return whether the host is localhost, the configured name, or an IP address, which cannot be rebound."""
-    hostname = (urlsplit(f"//{host}").hostname or "").rstrip(".")
-    if hostname in ("localhost", configured_name):
-        return True
-    try:
-        ipaddress.ip_address(hostname)
-    except ValueError:
-        return False
-    return True

@@ -26,8 +26,9 @@
     const main = document.querySelector("main[data-live]");
     if (!document.hidden) {
       try {
-        const response = await fetch(location.href, { cache: "no-store" });
-        if (response.redirected) return location.reload(); // logged out
+        const response = await fetch(location.href, { cache: "no-store", redirect: "manual" });
+        // Logged out. The login page may be on another site, which only a navigation can reach.
+        if (response.type === "opaqueredirect" || [401, 403].includes(response.status)) return location.reload();
         const page = new DOMParser().parseFromString(await response.text(), "text/html");
         const fresh = page.querySelector("main");
         if (!fresh.hasAttribute("data-live")) throw new Error(page.title);
