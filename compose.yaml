@@ -1,8 +1,8 @@
-# A complete installation on one machine: PostgreSQL, Valkey, one relay, one consumer.
+# A complete installation on one machine: PostgreSQL, Valkey, one relay, one consumer, the dashboard.
 #
 #   docker compose up -d                                 docker compose --profile demo run --rm demo
 #   docker compose ps                                    docker compose --profile monitoring up -d
-#                                                        docker compose down -v      (deletes the data)
+#   docker compose logs dashboard   (the login URL)      docker compose down -v      (deletes the data)
 #
 # Set POSTGRES_PASSWORD before the first start. The default is for development: nothing listens beyond this machine.
 
@@ -94,6 +94,20 @@ services:
       <<: *environment
       CONSUMER_HTTP_HOST: 0.0.0.0
       CONSUMER_HTTP_PORT: 9464
+
+  dashboard:
+    <<: *worker
+    command: ["outbox", "dashboard", "--host", "0.0.0.0"]
+    environment:
+      <<: *environment
+      OUTBOX_DASHBOARD_TOKEN: ${OUTBOX_DASHBOARD_TOKEN:-}  # if empty, each start generates one and logs the login URL
+      OUTBOX_DASHBOARD_URL: http://localhost:${DASHBOARD_PORT:-8650}
+    ports: ["127.0.0.1:${DASHBOARD_PORT:-8650}:8650"]  # not BIND_ADDRESS: the token would cross the network without TLS
+    healthcheck:
+      test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8650/login', timeout=4)"]
+      interval: 10s
+      timeout: 5s
+      start_period: 15s
 
   demo:
     <<: *app

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import httpx
 import psycopg
 import pytest
 import redis
@@ -78,13 +79,14 @@ class Project:
     def __init__(self) -> None:
         self.name = f"outboxtest{secrets.token_hex(4)}"
         self.password = f"p:@/{secrets.token_urlsafe(8)}"  # characters that need escaping in a URL
-        self.postgres_port, self.valkey_port = free_ports(2)
+        self.postgres_port, self.valkey_port, self.dashboard_port = free_ports(3)
         self._container_ids: dict[str, str] = {}
         self.env = os.environ | {
             "OUTBOX_IMAGE": IMAGE,
             "POSTGRES_PASSWORD": self.password,
             "POSTGRES_PORT": str(self.postgres_port),
             "VALKEY_PORT": str(self.valkey_port),
+            "DASHBOARD_PORT": str(self.dashboard_port),
         }
 
     def compose(self, *arguments: str, timeout: float = 180) -> str:
@@ -174,6 +176,16 @@ def test_an_event_is_applied_and_both_workers_are_healthy(project: Project) -> N
     assert_applied(project, payment(project))
 
 
+def test_dashboard_opens_only_with_its_logged_token(project: Project) -> None:
+    project.wait_healthy("consumer", "dashboard")
+    login = re.findall(r"http://localhost\S+", project.compose("logs", "--no-color", "dashboard"))[-1]
+    page = f"http://localhost:{project.dashboard_port}/consumers/"
+    with httpx.Client(follow_redirects=True, trust_env=False, timeout=30) as browser:
+        assert browser.get(page).url.path == "/login"
+        browser.get(login)
+        wait_for(lambda: "wallet" in browser.get(page).text, message="the consumer on the dashboard")
+
+
 def test_killed_relay_is_restarted(project: Project) -> None:
     project.wait_healthy("relay", "consumer")
     restarts = project.container("relay")["RestartCount"]
@@ -217,7 +229,7 @@ def test_valkey_outage_makes_workers_unhealthy_without_restarting_them(project: 
 
 
 def test_ports_bind_to_loopback_and_valkey_persists_without_eviction(project: Project) -> None:
-    for service in ("postgres", "valkey", "relay", "consumer"):
+    for service in ("postgres", "valkey", "relay", "consumer", "dashboard"):
         bindings = project.container(service)["NetworkSettings"]["Ports"] or {}
         assert {host["HostIp"] for hosts in bindings.values() for host in hosts or []} <= {"127.0.0.1"}
     with redis.Redis(port=project.valkey_port) as client:
