@@ -1,0 +1,162 @@
+"""Run the recipes of docs/operations/dashboard.md in real servers, each with its framework's own login."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psycopg
+import pytest
+
+from consumer import Consumer
+from consumer.ledger.pauses import list_pauses
+from tests.support.paths import ROOT
+from tests.support.probing import http_request, reserved_port
+from tests.support.snippets import shown
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+#: Applications whose /login/NAME logs in. The user `write` can write, `read` can read, and `customer` can do neither.
+FLASK = """
+import flask
+app = flask.Flask(__name__)
+app.secret_key = SECRET_KEY
+
+@app.get("/login/<user>")
+def login(user):
+    flask.session.update(user=user, ops_access=None if user == "customer" else user)
+    return ""
+"""
+FASTAPI = """
+from fastapi import FastAPI, Request
+from starlette.middleware.sessions import SessionMiddleware
+app = FastAPI()
+app.add_middleware(SessionMiddleware, secret_key=SECRET_KEY)
+
+@app.get("/login/{user}")
+def login(user: str, request: Request):
+    request.session.update(user=user, ops_access=None if user == "customer" else user)
+"""
+DJANGO = """
+from django.conf import settings
+settings.configure(
+    SECRET_KEY=SECRET_KEY,
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["127.0.0.1"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "users.sqlite3"}},
+    INSTALLED_APPS=[f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions")],
+    MIDDLEWARE=[
+        "django.middleware.security.SecurityMiddleware",
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.middleware.common.CommonMiddleware",
+        "django.middleware.csrf.CsrfViewMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+    ],
+)
+from django.core import asgi, wsgi
+app, asgi_app = wsgi.get_wsgi_application(), asgi.get_asgi_application()
+
+from concurrent.futures import ThreadPoolExecutor
+from django.contrib import admin, auth
+from django.core.management import call_command
+from django.urls import path
+ThreadPoolExecutor().submit(call_command, "migrate", verbosity=0).result()  # outside Uvicorn's event loop
+
+def login(request, name):
+    users = auth.get_user_model().objects
+    auth.login(request, users.create(username=name, is_staff=name != "customer", is_superuser=name == "write"))
+    return HttpResponse()
+
+urlpatterns = [path("admin/", admin.site.urls), path("login/<name>", login)]
+"""
+WAITRESS = "waitress --listen=127.0.0.1:{port} web:app"
+UVICORN = "uvicorn --port={port} web:app"
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
+
+
+@contextmanager
+def serving(command: str, directory: Path, environment: dict[str, str]) -> Iterator[str]:
+    """Run a web server and yield its URL."""
+    with reserved_port() as port:
+        arguments = [sys.executable, "-m", *command.format(port=port).split()]
+        with subprocess.Popen(arguments, cwd=directory, env=os.environ | environment) as server:
+
+            def responds() -> bool:
+                assert server.poll() is None, "the server exited"
+                with suppress(OSError):
+                    return bool(http_request(port, "/"))
+                return False
+
+            try:
+                eventually(responds, timeout_seconds=120)
+                yield f"http://127.0.0.1:{port}"
+            finally:
+                server.kill()
+
+
+@pytest.mark.parametrize(
+    ("recipe", "application", "command"),
+    [
+        ("flask", FLASK, WAITRESS),
+        ("fastapi", FASTAPI, UVICORN),
+        ("django", DJANGO, WAITRESS),
+        ("django", DJANGO, UVICORN.replace(":app", ":asgi_app")),
+    ],
+    ids=["flask", "fastapi", "django-wsgi", "django-asgi"],
+)
+def test_recipe_applies_the_applications_login(
+    recipe: str,
+    application: str,
+    command: str,
+    tmp_path: Path,
+    database_url: str,
+    redis_url: str,
+    prefix: str,
+    outbox_run: Callable[..., Any],
+) -> None:
+    wallet = Consumer("wallet", topics=["payments"])
+    wallet.on("payment.received")(lambda event, session: None)
+    outbox_run(wallet)
+    source = f"SECRET_KEY = {'secret' * 6!r}\n{application}\n{shown('docs/operations/dashboard.md', recipe)}"
+    (tmp_path / "web.py").write_text(source)
+    environment = {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
+    environment["PYTHONPATH"] = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+    with ExitStack() as stack:
+        url = stack.enter_context(serving(command, tmp_path, environment))
+        database = stack.enter_context(psycopg.connect(database_url, autocommit=True))
+        browser = stack.enter_context(httpx.Client(base_url=url, trust_env=False, timeout=60))
+
+        def is_denied() -> bool:
+            response = browser.get("/ops/")
+            return response.status_code == 403 or response.headers.get("Location", "").startswith("/admin/login/")
+
+        assert is_denied()
+        browser.get("/login/customer").raise_for_status()
+        assert is_denied()
+
+        browser.get("/login/write").raise_for_status()
+        assert browser.get("/ops", follow_redirects=True).url.path == "/ops/"
+        assert browser.get("/ops/static/style.css").headers["Content-Type"].startswith("text/css")
+        assert browser.get("/ops/dead/\u0645/").status_code == 404
+        token = eventually(lambda: re.search(r'name="csrf_token" value="(.*?)"', browser.get("/ops/consumers/").text))
+        form = {"name": "wallet", "csrf_token": token[1]}
+        assert browser.post("/ops/consumers/pause", data={"name": "wallet"}).status_code == 400
+        assert browser.post("/ops/consumers/pause", data=form).headers["Location"].startswith("/ops/consumers/")
+        assert list(list_pauses(database, "public")) == ["wallet"]
+
+        browser.get("/login/read").raise_for_status()
+        assert browser.get("/ops/consumers/").status_code == 200
+        assert browser.post("/ops/consumers/resume", data=form).status_code == 403
+        assert list(list_pauses(database, "public")) == ["wallet"]
