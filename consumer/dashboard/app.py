@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from flask import Flask
+from werkzeug.routing import UnicodeConverter
 
 from consumer.dashboard import dead_letters, jobs, pauses
 from consumer.dashboard.cache import History
@@ -16,6 +17,16 @@ from consumer.dashboard.security import is_read_only, protect
 from consumer.dashboard.sources import Sources, StatusCache
 from consumer.dashboard.status import register_status_pages
 from outbox.settings import DashboardSettings
+
+
+class _NameConverter(UnicodeConverter):
+    """A name in a path. Servers decode ``%2F``, so ``~``, which no name contains, stands for ``/``."""
+
+    def to_python(self, value: str) -> str:
+        return value.replace("~", "/")
+
+    def to_url(self, value: str) -> str:
+        return super().to_url(value.replace("/", "~"))
 
 
 def create_app(
@@ -51,6 +62,7 @@ def add_pages(
     cache = StatusCache(sources, history or History())
     databases = ConsumerDatabases(settings, consumer_schema, cache.snapshot)
     app.extensions["outbox_status"] = cache.snapshot
+    app.url_map.converters["default"] = _NameConverter
     configure_templates(app)
     protect(app, read_only=settings.dashboard_read_only)
     register_error_pages(app)

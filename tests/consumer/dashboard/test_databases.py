@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -16,7 +17,7 @@ from consumer.ledger import Operations
 from consumer.ledger.pauses import list_pauses
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Job, jobs
+from outbox import Event, Job, jobs, record
 from outbox.errors import SettingsError
 from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings
@@ -149,3 +150,18 @@ def test_connect_timeout_keeps_the_password_callback() -> None:
     source = source_of(with_connect_timeout(settings).database_url.get_secret_value())
     assert source is not None
     assert source.login("ops", None) == ("ops", PASSWORD)
+
+
+def test_name_with_a_slash_has_pages(database_url: str, outbox_run: Callable[..., Any]) -> None:
+    consumer = Consumer("billing/eu", topics=["payments"])
+
+    @consumer.on("payment.received")
+    def reject(event: Any, session: Any) -> None:
+        raise Reject("unknown region")
+
+    with psycopg.connect(database_url) as connection:
+        record(connection, Event(topic="payments", type="payment.received", payload={}))
+    outbox_run(consumer)
+    browser = log_in(client(database_url))
+    link = re.findall(r'href="(/dead/billing[^"]*)"', browser.get("/dead/").text)[0]
+    assert "unknown region" in browser.get(link).text
