@@ -137,11 +137,33 @@ def metadata(schema: str = "public") -> MetaData:
             "dead_letters_delivery", "consumer", "stream", "stream_id", unique=True, postgresql_where="event_id IS NULL"
         ),
         Index("dead_letters_event", "event_id"),
+        Index("dead_letters_key", text("hashtextextended(key, 0::bigint)")),
         Index("dead_letters_time", "consumer", "created_at"),
         info={
             "doc": "Permanently failed events, with the data needed to inspect and requeue them; see "
             "docs/operations/dead-letters.md."
         },
+    )
+    Table(
+        "failure_history",
+        meta,
+        Column("id", BigInteger, Identity(always=True), nullable=False, doc="distinguishes rows with the same time"),
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("event_id", Uuid, doc="the event ID; NULL for an undecodable entry"),
+        Column("topic", Text, nullable=False, doc="the event's topic"),
+        Column("key", Text, doc="the event's key"),
+        Column("reason", Text, nullable=False, doc="the reason code"),
+        Column("attempts", Integer, nullable=False, doc="the number of attempts"),
+        Column("error_class", Text, doc="the exception's class"),
+        Column("error", Text, doc="the error message; NULL for a discard"),
+        Column("failed_at", time, nullable=False, doc="when it was dead-lettered"),
+        Column("action", Text, nullable=False, doc="`requeued` or `discarded`"),
+        Column("acted_at", time, nullable=False, server_default=text("now()"), doc="time of the action"),
+        PrimaryKeyConstraint("acted_at", "id"),
+        Index("failure_history_event", "event_id"),
+        Index("failure_history_key", text("hashtextextended(key, 0::bigint)")),
+        Index("failure_history_time", "consumer", "failed_at"),
+        info={"doc": "Requeued and discarded dead letters, without payloads. Retained as long as ledger rows."},
     )
     Table(
         "message_failures",
@@ -221,6 +243,11 @@ def metadata(schema: str = "public") -> MetaData:
         ),
         UniqueConstraint("consumer", "event_id", name="message_failures_event"),
         Index("message_failures_due", "consumer", "next_attempt_at", "id"),
+        Index(
+            "message_failures_key",
+            text("hashtextextended(key, 0::bigint)"),
+            postgresql_where="hashtextextended(key, 0::bigint) IS NOT NULL AND reason <> 'key_blocked'",
+        ),
         Index(
             "message_failures_lease",
             text('consumer COLLATE "C"'),

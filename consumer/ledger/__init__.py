@@ -13,7 +13,7 @@
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
-* `operations`, `actions`, `selection`: operator queries, operator changes, and their filter.
+* `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.
 * `inspection`: read-only queries for the outbox commands.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.

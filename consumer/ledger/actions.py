@@ -32,6 +32,14 @@ _PRIORITY: LiteralString = """coalesce((
     WHERE starts_with(stream, 'queue/') AND fields[n] = 'priority' AND fields[n + 1] IN ('high', 'low') LIMIT 1
 ), 'normal')"""
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
+#: Copies the dead letters in ``removed``. A discard erases the error message, which may quote the payload.
+_RECORD_HISTORY: LiteralString = f"""
+    INSERT INTO {{failure_history}} (
+        consumer, event_id, topic, key, reason, attempts, error_class, error, failed_at, action)
+    SELECT consumer, event_id, {TOPIC}, key, reason, attempts, error_class,
+           CASE WHEN %(action)s::text = 'requeued' THEN error END, created_at, %(action)s::text
+    FROM removed
+"""
 
 
 def placeholder_consumer(topic: str) -> str:
@@ -106,16 +114,22 @@ class OperatorActions(ConsumerQueries):
             ), marked AS (
                 UPDATE {{processed_messages}} p SET outcome = 'waiting', processed_at = now()
                 FROM moved WHERE p.consumer = %(consumer)s AND p.event_id = moved.event_id
-            )
-            DELETE FROM {{dead_letters}} WHERE id = ANY (%(numbers)s::bigint[])
-            AND (event_id IS NULL OR event_id IN (SELECT event_id FROM moved)) RETURNING id
+            ), removed AS (
+                DELETE FROM {{dead_letters}} WHERE id = ANY (%(numbers)s::bigint[])
+                AND (event_id IS NULL OR event_id IN (SELECT event_id FROM moved)) RETURNING *
+            ), recorded AS ({_RECORD_HISTORY})
+            SELECT id FROM removed
         """
         parameters = {"consumer": self.consumer, "numbers": list(numbers), "past_gap": list(past_gap)}
-        return {number for (number,) in self._run(connection, statement, parameters)}
+        return {number for (number,) in self._run(connection, statement, parameters | {"action": "requeued"})}
 
     def discard(self, connection: Connection, numbers: Sequence[int]) -> None:
-        """Delete dead letters that the caller has locked."""
-        self._run(connection, "DELETE FROM {dead_letters} WHERE id = ANY (%s)", (list(numbers),))
+        """Move dead letters that the caller has locked to failure_history."""
+        statement = f"""
+            WITH removed AS (DELETE FROM {{dead_letters}} WHERE id = ANY (%(numbers)s) RETURNING *)
+            {_RECORD_HISTORY}
+        """
+        self._run(connection, statement, {"numbers": list(numbers), "action": "discarded"})
 
     def delete_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
         """Delete the ledger rows of dead-lettered events. The caller must have locked them."""

@@ -275,16 +275,25 @@ class RowCleanup(ConsumerQueries):
         self._page = 0  # the entity_versions page where cleanup resumes
 
     def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
-        """Delete up to `limit` ledger rows and `limit` versions last changed before `before`, for all consumers.
+        """Delete up to `limit` each of the ledger rows, versions and failure history older than `before`.
 
-        Ledger rows come from the default partition (old or non-UUIDv7 IDs), excluding waiting events, cancelled jobs
-        and finished events that still have a dead letter. Scans both tables and locks only the deleted rows.
+        Covers all consumers and locks only the deleted rows. Ledger rows come from a scan of the default partition (old
+        or non-UUIDv7 IDs), excluding waiting events, cancelled jobs and finished events that still have a dead letter.
         entity_versions can be large and has no index on age, so each call scans the next range of pages.
 
         `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
         its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
         """
-        return self._delete_processed(connection, before, limit) + self._delete_versions(connection, before, limit)
+        steps = self._delete_processed, self._delete_versions, self._delete_history
+        return sum(delete(connection, before, limit) for delete in steps)
+
+    def _delete_history(self, connection: Connection, before: datetime, limit: int) -> int:
+        statement = """
+            DELETE FROM {failure_history} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {failure_history} WHERE acted_at < %s ORDER BY acted_at LIMIT %s
+                FOR UPDATE SKIP LOCKED))
+        """
+        return self._run(connection, statement, (before, limit)).rowcount
 
     def _delete_processed(self, connection: Connection, before: datetime, limit: int) -> int:
         default = self._partitions.default(connection)

@@ -33,15 +33,21 @@ HANDLING: Final[Privileges] = {
     },
 }
 #: Additional privileges for retention cleanup.
-MAINTENANCE: Final[Privileges] = {"processed_messages_default": "SELECT, UPDATE, DELETE", "entity_versions": "DELETE"}
+MAINTENANCE: Final[Privileges] = {
+    "processed_messages_default": "SELECT, UPDATE, DELETE",
+    "entity_versions": "DELETE",
+    "failure_history": "SELECT, UPDATE, DELETE",
+}
 DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expire them, and for lost events
+#: Requeuing or discarding a dead letter moves it to the history.
+_REMOVING: Final[Privileges] = {**DEAD_LETTERS, "failure_history": "INSERT"}
 
-_READING: Final[Privileges] = dict.fromkeys((*CONSUMING, "processed_messages_default"), "SELECT")
+_READING: Final[Privileges] = dict.fromkeys((*CONSUMING, *MAINTENANCE), "SELECT")
 #: Requeue, discard, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.
 _OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
-    "dead_letters": "UPDATE, DELETE",
+    **_REMOVING,
     "entity_versions": "UPDATE",
     "consumer_retention": "DELETE",
     "consumer_checkpoints": "INSERT, UPDATE, DELETE",
@@ -54,7 +60,7 @@ _OPERATING: Final[Privileges] = {
 ROLES: Final[Mapping[str, Role]] = {
     "consumer": Role(
         "runs `consumer run`",
-        merge_privileges(CONSUMING, merge_privileges(MAINTENANCE, DEAD_LETTERS)),
+        merge_privileges(CONSUMING, merge_privileges(MAINTENANCE, _REMOVING)),
         owns="processed_messages",
     ),
     "relay": Role("reads the ledger's retention", {"consumer_retention": "SELECT"}),

@@ -33,6 +33,7 @@ TABLES = (
     "entity_versions",
     "message_failures",
     "dead_letters",
+    "failure_history",
     "consumer_retention",
     "consumer_checkpoints",
     "consumer_positions",

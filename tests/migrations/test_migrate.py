@@ -353,6 +353,31 @@ def test_upgrade_preserves_scheduled_retries(empty_database_url: str, revision: 
     assert [row.fields for row in leased] == [{b"priority": b"low"}] * 2
 
 
+@pytest.mark.parametrize(
+    ("grant", "expected"),
+    [
+        ("SELECT ON dead_letters", {"SELECT"}),
+        ("SELECT, UPDATE, DELETE ON dead_letters", {"SELECT", "INSERT"}),
+        ("DELETE ON entity_versions", {"SELECT", "UPDATE", "DELETE"}),
+        ("SELECT ON consumer_retention", set()),
+    ],
+)
+def test_upgrade_grants_existing_roles_the_failure_history(
+    empty_database_url: str, grant: str, expected: set[str]
+) -> None:
+    config = schema._config("consumer", "public")
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+        config.attributes["connection"] = opened
+        alembic.command.upgrade(config, "consumer_0009")
+        opened.exec_driver_sql(f"GRANT {grant} TO PUBLIC")
+    schema.upgrade(empty_database_url, "consumer")
+    with psycopg.connect(empty_database_url) as connection:
+        granted = connection.execute(
+            "SELECT privilege_type FROM pg_class, aclexplode(relacl) WHERE relname = 'failure_history' AND grantee = 0"
+        )
+        assert {privilege for (privilege,) in granted} == expected
+
+
 @pytest.mark.long
 def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresServer]) -> None:
     found = postgres_servers().get("postgres15")

@@ -69,6 +69,7 @@ def age(harness: RelayHarness, days: float) -> None:
         "outbox_batch": ["sealed_at"],
         "processed_messages": ["processed_at"],
         "entity_versions": ["updated_at"],
+        "failure_history": ["failed_at", "acted_at"],
         "consumer_retention": ["seen_at", "outbox_since", "before_since", "begun_at"],
     }.items():
         for column in columns:
