@@ -17,7 +17,8 @@ from outbox.transport.capabilities import capabilities_of
 from tests.support.restore import records
 
 NAMING = {"outboxes", "select_namespace"}
-ALL = {"checkpoints", "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries", *NAMING}
+CHECKPOINTS = {"checkpoints", "look"}
+ALL = {*CHECKPOINTS, "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries", *NAMING}
 
 
 class Forwarding:
@@ -49,7 +50,7 @@ def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - {"reports"}
     assert offered(router.streams) == ALL - {"reports", "delays"}
-    assert offered(router.lists) == {"checkpoints", "backfills", "leases", "delays", *NAMING}
+    assert offered(router.lists) == {*CHECKPOINTS, "backfills", "leases", "delays", *NAMING}
     assert offered(MemoryTransport()) == {"pending_entries"}
 
 
