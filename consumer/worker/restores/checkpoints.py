@@ -41,6 +41,9 @@ _log = logging.getLogger("consumer.worker")
 CHECKS = 3
 #: Updates after which a worker switches to a new row. Under a long-lived snapshot, each update scans all old versions.
 _CHECKPOINTS_PER_WRITER = 1000
+#: Stored positions that one check refreshes. With a backlog, each makes Redis scan a batch, which takes milliseconds.
+#: An older position only makes a gap longer.
+_POSITIONS_PER_CHECK = 3
 #: Interval for repeating the log message of a refusal, and for retrying streams whose checkpoints Redis rejects.
 _REMIND_SECONDS = 60.0
 #: Bytes of a batch label that are parsed, so that a number written by another client cannot overflow a bigint.
@@ -95,12 +98,8 @@ class Checkpointer:
     """
 
     def __init__(self, context: WorkerContext, subscription: Subscription, on_gap: Callable[[], None]) -> None:
-        self._group, self._topics, self._look = (
-            context.consumer.name,
-            context.consumer.topics,
-            context.capabilities.look,
-        )
-        self._takeover_seconds = context.settings.takeover_seconds
+        self._group, self._topics = context.consumer.name, context.consumer.topics
+        self._takeover_seconds, self._look = context.settings.takeover_seconds, context.capabilities.look
         self._gateway, self._observe, self._gaps = context.gateway, context.observe, context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
         self._store, self._reports = context.capabilities.checkpoints, context.capabilities.reports
@@ -113,7 +112,8 @@ class Checkpointer:
         self._foreign: list[Checkpoint] | None = None  # at the previous check, if it refused this database
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
         self._touch_timer = Timer()  # saves a second connection while checks keep this worker active
-        self._positions_timer, self._refusal_log = Timer(), Throttle(_REMIND_SECONDS)
+        self._stored_positions: dict[str, Timer] = {}  # by stream, when to refresh the position
+        self._refusal_log = Throttle(_REMIND_SECONDS)
 
     def verify(self, *, has_unacknowledged: bool) -> None:
         """Verify the checkpoints. Call it `CHECKS` times per takeover period.
@@ -178,7 +178,7 @@ class Checkpointer:
         """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
         self._gateway.query(self._gateway.ledger.restores.require_complete)
         # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
-        positions = self._read_positions() if self._positions_timer.is_due() else {}
+        positions = self._read_positions(self._take_due_positions())
         found = self._read_checkpoints(store)
         if not found:
             return
@@ -219,12 +219,21 @@ class Checkpointer:
         verified = {name: positions[name] for name in positions if name in found and name not in errors}
         if verified and not comparison.foreign:
             self._gateway.query(self._queries.save_positions, verified, writer.id, writer.seq)
-            self._positions_timer.reset(self._takeover_seconds)
+            for name in verified:
+                self._stored_positions.setdefault(name, Timer()).reset(self._takeover_seconds)
 
-    def _read_positions(self) -> dict[str, str | None]:
+    def _take_due_positions(self) -> list[str]:
+        """Return the streams whose positions this worker has yet to store, after adding the most outdated to them."""
+        timers, published = self._stored_positions, self._subscription.published
+        due = [name for name in published if name in timers and timers[name].is_due()]
+        for name in sorted(due, key=lambda name: timers[name].due_at)[:_POSITIONS_PER_CHECK]:
+            del timers[name]
+        return [name for name in published if name not in timers]
+
+    def _read_positions(self, streams: list[str]) -> dict[str, str | None]:
         """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
         positions: dict[str, str | None] = {}
-        states = self._look(self._subscription.published) if self._look else {}
+        states = self._look(streams) if self._look and streams else {}
         for stream, state in states.items():
             if not isinstance(state, TransportError):  # reading the stream reports the error
                 group = next((group for group in state.groups if group.name == self._group), None)

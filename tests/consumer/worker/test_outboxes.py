@@ -238,3 +238,20 @@ def test_absent_outbox_is_reported_and_holds_the_ledger(shards, caplog, name):
     assert "outbox_absent" in actions(caplog)
     absent.resume()
     shards.run(worker, until=lambda: reported() == (False, []))
+
+
+def test_each_check_refreshes_a_few_positions_and_all_have_their_turn(shards):
+    """Reading a position scans a batch in Redis, which would stall it for a consumer of many streams."""
+    shard, worker = shards.add("eu", lanes={TOPIC: 8}), shards.worker()
+    for key in range(40):
+        shards.publish(shard, 1, key=str(key))
+    shards.settle(worker)
+    shards.later(worker, TAKEOVER)
+    query = "SELECT stream, updated_at FROM consumer_positions"
+    stored, turns = set(shards.own.db.execute(query)), []
+    for _ in range(3):
+        shards.later(worker, TAKEOVER)
+        before, stored = stored, set(shards.own.db.execute(query))
+        turns.append({stream for stream, _ in stored - before})
+    assert max(map(len, turns)) == 3
+    assert len([stream for stream in set().union(*turns) if outbox_of(stream) == "eu"]) == 8
