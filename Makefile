@@ -5,7 +5,11 @@ BIN    := $(VENV)/bin
 # Each worker has its own servers. Tests often wait, so more workers than cores is faster.
 # For a single process, as --pdb needs: make test WORKERS=
 WORKERS ?= --numprocesses=4 --dist=loadgroup
-READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
+CHECKSUM := $(shell cksum < pyproject.toml | cut -d' ' -f1)
+READY  := $(VENV)/.ready-$(CHECKSUM)
+# The demos need only the package and its embedded servers, which a full setup includes.
+DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
+DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire crash-points models matrix mutants fuzz sabotage clean
@@ -13,19 +17,21 @@ READY  := $(VENV)/.ready-$(shell cksum < pyproject.toml | cut -d' ' -f1)
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-$(READY): pyproject.toml
+$(READY): EXTRA = dev
+$(DEMO_ONLY): EXTRA = embedded
+$(READY) $(DEMO_ONLY): pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required; select it with: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 1; }
-	@echo "Setting up $(VENV) (first run only) ..."
+	@echo "Setting up $(VENV) with the $(EXTRA) extra (first run only) ..."
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[$(EXTRA)]'
 	@touch $@
 
 setup: $(READY)  ## create .venv with all development dependencies
 
-demo: $(READY)  ## run the wallet demo: crashes, duplicates and late events on real servers
+demo: $(DEMO_READY)  ## run the wallet demo: crashes, duplicates and late events on real servers
 	@$(BIN)/python -m examples.wallet
 
-failures: $(READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
+failures: $(DEMO_READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
 	@$(BIN)/python -m examples.failures $(ARGS)
 
 # Without cached bytecode, every worker and subprocess compiles its imports again.
