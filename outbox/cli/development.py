@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import psycopg
 import typer
+from sqlalchemy import make_url
 
 from outbox.cli.children import ChildCommand
 from outbox.cli.commands import stop_on_signals
@@ -109,7 +110,7 @@ def _start_servers(
     if "DATABASE_URL" not in external:
         folder = data and data / "postgres"
         servers.append(postgres := stack.enter_context(PostgresServer(folder, port=port_for(_POSTGRES_PORT, folder))))
-        urls["DATABASE_URL"] = postgres.url.replace("postgresql:", "postgresql+psycopg:")
+        urls["DATABASE_URL"] = _database_url(postgres.url)
     if "REDIS_URL" not in external:
         folder, settings = data and data / "valkey", {"appendonly": "yes", "maxmemory": "1gb"}
         valkey = stack.enter_context(ValkeyServer(folder, port=port_for(_VALKEY_PORT, folder), settings=settings))
@@ -117,6 +118,14 @@ def _start_servers(
         urls["REDIS_URL"] = valkey.url
     typer.echo(_exports(urls), nl=False)
     return servers, urls
+
+
+def _database_url(url: str) -> str:
+    """Return a URL with which SQLAlchemy uses psycopg 3. Name the driver only if necessary: psql rejects that form."""
+    if make_url(url).get_driver_name() == "psycopg":
+        return url
+    _note(f"DATABASE_URL names a driver, because SQLAlchemy 2.0 defaults to psycopg2. For psql, use {url}")
+    return url.replace("postgresql:", "postgresql+psycopg:")
 
 
 def _use_servers(urls: Mapping[str, str], external: Sequence[str]) -> None:

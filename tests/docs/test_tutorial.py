@@ -21,6 +21,7 @@ BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```",
 #: Output that varies between runs.
 VARIABLE = re.compile(
     r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|\+00:00)|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[\d.]+ s(?=[):]| ago)"
+    r"|(?:(?<=revision outbox_)|(?<=revision consumer_))\d+"
 )
 READ_ONLY_COMMANDS = ("python sales.py", "consumer status", "consumer dead list", "outbox status")
 TIMEOUT_SECONDS = 60.0
