@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 #: Events per second.
-_RATES = (10_000, 100_000, 1_000_000)
+_RATE = 100_000
 #: For each result's unit: the unit of the cost per event, and the factor that converts cost per second to the result.
 _UNITS = {
     "cores": ("µs", 1e-6),
@@ -40,9 +40,8 @@ def markdown(results: dict[str, Any]) -> Iterator[str]:
         ("`on_batch`: WAL", "MB/s", batch["wal_bytes"]),
         ("Ledger", "GB per hour", batch["ledger_bytes"]),
     ]
-    yield f"| Resource | Per event (measured) | {' | '.join(f'{rate:,}/s (calculated)' for rate in _RATES)} |"
-    yield "|---" * (2 + len(_RATES)) + "|"
+    yield f"| Resource | Per event (measured) | At {_RATE:,} per second (calculated) |\n|---|---|---|"
     for resource, unit, cost in rows:
         cost_unit, factor = _UNITS[unit]
-        needs = (f"{float(f'{cost * rate * factor:.2g}'):g}" for rate in _RATES)
-        yield f"| {resource} ({unit}) | {cost:.3g} {cost_unit} | {' | '.join(needs)} |"
+        needed = float(f"{cost * _RATE * factor:.2g}")
+        yield f"| {resource} ({unit}) | {cost:.3g} {cost_unit} | {needed:g} |"

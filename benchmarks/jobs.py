@@ -20,8 +20,8 @@ leaves a choice, the fastest measured option is used:
 Both variants of a library use the same tables and autovacuum settings.
 
 The other libraries reuse autocommit connections, so a job costs one round trip; RQ's forking worker has to reconnect
-per job. This project runs each batch of jobs in one transaction and writes a ledger, so a job takes effect once even if
-its worker is killed. The others repeat such a job or, with Celery's defaults, lose it.
+per job. This project runs each job in its own transaction with a ledger row, so a job takes effect once even if its
+worker is killed. The others repeat such a job or, with Celery's defaults, lose it.
 
 Time runs from the first completed job to the last, by PostgreSQL's clock. Workers are warmed up, then blocked by a lock
 on the wallets while the jobs are enqueued. (With SIGSTOP, taskiq jobs sent to a worker whose client times out would

@@ -215,23 +215,46 @@ def text(lines: Sequence[Sequence[str]]) -> str:
     return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
 
 
+#: The manual's columns, and further ones by suite. The terminal and the JSON file have all of them.
+_MANUAL_COLUMNS = ("", "per second", "ratio", "p50", "p99", "note")
+_FURTHER_COLUMNS = {
+    "consumer": ("total deadlocks",),
+    "relay": ("WAL",),
+    "waiting_jobs": ("peak resident",),
+    "waiting_handlers": ("share of ideal",),
+    "key_backlog": ("relative cost",),
+}
+
+
 def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
-    """Yield a suite's Markdown table, followed by its size and measurement date."""
+    """Yield a suite's Markdown table, followed by its size, its date and any differences in its environment."""
     if suite not in results["suites"]:
         yield "Not measured yet."
         return
     found = results["suites"][suite]
-    headings, *lines = table(found["sides"])
+    wanted = (*_MANUAL_COLUMNS, *_FURTHER_COLUMNS.get(suite, ()))
+    columns = zip(*table([_with_one_range(variant) for variant in found["sides"]]), strict=True)
+    headings, *lines = zip(*(column for column in columns if column[0] in wanted), strict=True)
     yield f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|"
     yield from (f"| {' | '.join(line)} |" for line in lines)
     rounds = "1 round" if found["rounds"] == 1 else f"{found['rounds']} rounds"
     events = [variant["events"] for variant in found["sides"] if variant["events"]]
     size = " to ".join(f"{number:,}" for number in sorted({min(events), max(events)}))
-    yield f"\n{rounds} of {size} events per row, measured on {found['date'][:10]}."
-    if "environment" in found:
-        common = set(setting(results))
-        yield from ("", "Environment of this table:", "")
-        yield from (line for line in setting(found["environment"]) if line not in common)
+    common = _setting_items(results)
+    differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
+    environment = f" with {differences}" if differences else ""
+    yield f"\n{rounds} of {size} events per row, measured on {found['date'][:10]}{environment}."
+
+
+def _with_one_range(variant: dict[str, Any]) -> dict[str, Any]:
+    """Omit the range of a rate that has a ratio, because it mostly shows the machine's load."""
+    if "ratio" not in variant:
+        return variant
+    return variant | {"events_per_second": spread([variant["events_per_second"]["median"]])}
+
+
+def _setting_items(results: dict[str, Any]) -> list[str]:
+    return [item for line in setting(results) for item in line.removeprefix("* ").split(", ")]
 
 
 #: Headline rows: title, suite, variant and hand-written equivalent.

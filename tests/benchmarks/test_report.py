@@ -32,6 +32,21 @@ def test_table_shows_why_a_variant_was_not_measured() -> None:
     ]
 
 
+def test_manual_omits_resource_columns_and_the_range_of_a_compared_rate() -> None:
+    rounds = [
+        [Measurement("hand-written", "baseline", 100, seconds), Measurement("ours", "", 100, 0.5, wal_bytes=2000)]
+        for seconds in (1.0, 2.0)
+    ]
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    results = published | {"suites": {"writer": {"sides": summary(rounds), "rounds": 2, "date": "2026-01-31"}}}
+    assert "\n".join(report.markdown(results, "writer")).splitlines()[:4] == [
+        "|  | per second | ratio |",
+        "|---|---|---|",
+        "| hand-written | 75 | 1 |",
+        "| ours | 200 | 3 (2 to 4) |",
+    ]
+
+
 def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = published["suites"]["writer"]
@@ -39,7 +54,7 @@ def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     merged = report.merge(published, results)
     assert list(report.setting(merged)) == list(report.setting(published))
     assert list(report.markdown(merged, "relay")) == list(report.markdown(published, "relay"))
-    assert list(report.markdown(merged, "key_order"))[-1].startswith("* 64 cores")
+    assert " with 64 cores" in list(report.markdown(merged, "key_order"))[-1]
     assert report.merge(published, results | {"suites": published["suites"]})["machine"]["cores"] == 64
 
 
