@@ -117,7 +117,7 @@ def _format_duration(value: float, units: dict[str, int]) -> str:
 # --- commands ------------------------------------------------------------------------------------------------------
 
 
-#: Options that mean the same in every command. The page's introduction describes them.
+#: Options that mean the same in every command. Only the page's introduction describes them.
 COMMON_OPTIONS = {"--schema", "--json", "--yes", "--dry-run", "--log-level", "--log-format"}
 
 
@@ -139,23 +139,18 @@ def _command(command: Any, name: str, described: dict[str, str]) -> Iterator[str
     yield f"\n### {name}\n"
     if arguments:
         yield f"`{usage}`\n"
-    # The introduction lists the services' exit codes (70 to 78), and --help has the examples.
-    paragraphs = [each for each in command.help.split("\n\n") if not re.match(r"\s*(Example:|Exit code 7)", each)]
-    yield _markdown("\n\n".join(paragraphs)) + "\n"
-    common = []
+    yield _markdown(command.help.partition("\n\n")[0]) + "\n"  # the guides and --help have the details
     repeated: dict[str, list[str]] = {}
     for param in shown:
         line = _parameter(param)
         if param.opts[0] in COMMON_OPTIONS:
-            common.append(f"`{param.opts[0]}`")
-        elif (first := described.setdefault(line, name)) == name:
+            continue
+        if (first := described.setdefault(line, name)) == name:
             yield line
         elif param not in arguments:
             repeated.setdefault(first, []).append(f"`{param.opts[0]}`")
     for first, options in repeated.items():
         yield f"* {', '.join(options)}: as for [{first}](#{first.replace(' ', '-')})."
-    if common:
-        yield f"* {', '.join(common)}"
 
 
 def _argument(param: Any) -> str:
@@ -176,21 +171,22 @@ def _parameter(param: Any) -> str:
 # --- tables, errors, wire, API -------------------------------------------------------------------------------------
 
 
-#: Tables that applications and operators query. The others hold internal state, so their columns are not listed.
+#: Tables that applications and operators query. The others hold internal state, so they are only named.
 QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters"}
 
 
 def tables(module: Any) -> Iterator[str]:
     """Render tables and columns from ``info={"doc": …}`` and ``doc=…`` in the metadata."""
-    for table in module.metadata().tables.values():
+    found = module.metadata().tables.values()
+    for table in (each for each in found if each.name in QUERIED_TABLES):
         yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}"
-        if table.name not in QUERIED_TABLES:
-            continue
         yield "\n| column | type | meaning |\n|---|---|---|"
         for column in table.columns:
             key = "primary key" if column.primary_key else "" if column.nullable else "not null"
             kind = str(column.type.compile(dialect=dialect())).lower().replace(" with time zone", "tz")
             yield f"| `{column.name}` | {kind}{', ' * bool(key)}{key} | {_markdown(column.doc or '')} |"
+    internal = (f"`{table.name}`" for table in found if table.name not in QUERIED_TABLES)
+    yield f"\nThe internal tables are {', '.join(internal)}."
 
 
 def errors() -> Iterator[str]:
@@ -270,18 +266,27 @@ def behaviour(part: str) -> Iterator[str]:
     yield f"\nTested on {' and '.join(sorted({info['date'] for info in libraries.values()}))}."
 
 
-def evidence(proof: str = "") -> Iterator[str]:
-    """Render the latest verification results: a summary, or the rows of one run."""
-    if proof:
-        rows = EVIDENCE[proof]["rows"] if proof in EVIDENCE else []
-        headings = list(dict.fromkeys(name for row in rows for name in row))
-        yield f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|" if rows else "Not run yet."
-        yield from (f"| {' | '.join(_format_value(row.get(name, '')) for name in headings)} |" for row in rows)
-        return
+def evidence() -> Iterator[str]:
+    """Render the latest result of each verification program."""
     yield "| command | last run | results |\n|---|---|---|"
     for name, found in EVIDENCE.items():
         figures = [f"{label} {_format_value(value)}" for label, value in found.items() if label not in ("date", "rows")]
         yield f"| `make {name}` | {found['date']} | {', '.join(figures)} |"
+
+
+def sabotages() -> Iterator[str]:
+    """Render each removed safeguard with the checks that detected it, omitting their durations."""
+    yield "| safeguard removed | detected by |\n|---|---|"
+    for row in EVIDENCE["sabotage"]["rows"]:
+        yield f"| {row['safeguard removed']} | {re.sub(r' after [0-9]+ s', '', row['detected by'])} |"
+
+
+def configurations() -> Iterator[str]:
+    """Render the configurations of `make matrix`, grouped by result."""
+    results: dict[str, list[str]] = {}
+    for row in EVIDENCE["matrix"]["rows"]:
+        results.setdefault(row["result"], []).append(row["configuration"])
+    yield from (f"* **{result.capitalize()}:** {'; '.join(names)}." for result, names in results.items())
 
 
 def _format_value(value: Any) -> str:
@@ -338,8 +343,8 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "behaviour-rows": lambda: behaviour("rows"),
     "behaviour-libraries": lambda: behaviour("libraries"),
     "evidence": evidence,
-    "evidence-matrix": lambda: evidence("matrix"),
-    "evidence-sabotage": lambda: evidence("sabotage"),
+    "evidence-matrix": configurations,
+    "evidence-sabotage": sabotages,
     "benchmarks-first": lambda: report.first(BENCHMARKS),
     "benchmarks-capacity": lambda: capacity.markdown(BENCHMARKS),
     "benchmarks-setting": lambda: report.setting(BENCHMARKS),

@@ -8,6 +8,10 @@ that an old snapshot treats as already published. Snapshots exist in two places:
 * In a relay's memory. A pooler can switch servers between any two statements, so each statement that depends on the
   relay's state contains a `fence`.
 
+If the two ids match by coincidence, the new counter had already passed the batch's snapshot, which then hides no later
+event. A batch from an older relay stores no id, and counts as moved if ``xmin`` precedes its snapshot. An event or
+snapshot ahead of the cluster's counter also proves a move, which covers an outbox without batches.
+
 See docs/explanation/decisions.md#batches-reveal-a-move-to-another-cluster.
 """
 

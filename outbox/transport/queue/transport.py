@@ -10,6 +10,16 @@ Invariants:
   second, so a lost notification delays a job by at most a second.
 * Lost keys or job data are reported as missing, and the relay republishes the jobs outstanding in PostgreSQL.
 * The invariants of `outbox.transport.redis.relayed` also apply.
+
+Reasons for the layout:
+
+* Pub/Sub wakes workers because BLMOVE leaves an interval before the claim, and fails when memory is full.
+* ``:processing`` is a hash because removal from a list takes linear time. A set lists all queues, to avoid SCAN.
+* Outstanding jobs are also counted and indexed by batch. A mismatch reveals data loss, and the lowest batch gives the
+  consumer's progress. The ready lists are verified only during a repair, because that reads them in full.
+* The relay adds finished jobs again, because a restore may have lost their effects. ``enqueue`` skips every known ID.
+* Histories are bounded and omit payloads, so that acknowledging frees memory and abandoned jobs leave nothing behind.
+* A released job returns to the head of its list. One that was started twice may crash its process, and runs alone.
 """
 
 from __future__ import annotations
