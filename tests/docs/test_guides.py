@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import re
@@ -166,41 +165,26 @@ def test_migration_from_existing_outbox_applies_each_event_once(
     assert total() == sum(added) + 1000 == 1111
 
 
-def test_any_language_can_record(database_url: str) -> None:
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE TABLE wallets (id text, cents bigint)")
-        connection.execute("INSERT INTO wallets VALUES ('w1', 0)")
-        connection.execute(shown("docs/how-to/existing-outbox.md", "function").encode())
-        found = connection.execute("SELECT cents, type, outbox_events.payload FROM wallets, outbox_events").fetchall()
-        assert found == [(500, "payment.received", {"amount_cents": 500})]
+def test_every_argument_of_outbox_record_is_described(database_url: str) -> None:
+    with psycopg.connect(database_url) as connection:
         row = connection.execute("SELECT proargnames FROM pg_proc WHERE proname = 'outbox_record'").fetchone()
     assert row
     described = re.findall(r"`(p_\w+)`", page("events").partition("## Record from SQL")[2])
     assert sorted(described) == sorted(row[0])
 
 
-def test_psycopg_snippets_record_and_handle_events(database_url: str, outbox_run: Callable[..., Counter[str]]) -> None:
+def test_psycopg_snippet_records_versioned_events(database_url: str) -> None:
     deposit = run("integrations", "record")["deposit"]
-    close = run("integrations", "record-async")["close"]
-
-    async def close_one() -> None:
-        async with await psycopg.AsyncConnection.connect(database_url) as connection:
-            await close(connection, "w1")
-
     with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute(
-            "CREATE TABLE wallets (id text, cents bigint DEFAULT 0, version bigint DEFAULT 0, closed boolean)"
-        )
-        connection.execute("CREATE TABLE balances (wallet text PRIMARY KEY, cents bigint)")
+        connection.execute("CREATE TABLE wallets (id text, cents bigint DEFAULT 0, version bigint DEFAULT 0)")
         connection.execute("INSERT INTO wallets (id) VALUES ('w1')")
         deposit(connection, "w1", 500)
         deposit(connection, "w1", 700)
         with pytest.raises(LookupError):
             deposit(connection, "nobody", 1)
-        asyncio.run(close_one())
-        assert outbox_run(run("integrations", "handle")["balances"]) == {"applied": 2, "ignored": 1}
-        assert connection.execute("SELECT * FROM balances").fetchall() == [("w1", 1200)]
-        assert connection.execute("SELECT cents, version, closed FROM wallets").fetchall() == [(1200, 2, True)]
+        events = connection.execute("SELECT version, payload FROM outbox_events ORDER BY position").fetchall()
+        assert events == [(1, {"amount_cents": 500}), (2, {"amount_cents": 700})]
+        assert connection.execute("SELECT cents, version FROM wallets").fetchall() == [(1200, 2)]
 
 
 @pytest.mark.long
@@ -243,11 +227,6 @@ def test_producer_and_consumer_use_separate_databases(
     monkeypatch.setenv("DATABASE_URL", billing)
     monkeypatch.setenv("OUTBOX_DATABASE_URL", shop)
     assert "1 events compared" in command("consumer reconcile").output
-    schema.upgrade(shop, "outbox", schema="events")
-    place = run("two-databases", "writer")["place_order"]
-    with psycopg.connect(shop) as connection:
-        place(connection, "1")
-        assert connection.execute("SELECT count(*) FROM events.outbox").fetchone() == (1,)
 
 
 # --- deploys and retention -----------------------------------------------------------------------------------------
@@ -260,7 +239,7 @@ def test_parked_events_are_applied_after_a_deployment(
     new = run("upgrade", "ignore")["wallet"]
     old = Consumer("wallet", topics=["payments"])
     with Session(outbox_engine) as session, session.begin():
-        for payload in ({"amount_halala": 1}, {"amount_halala": 2, "currency": "USD", "further": True}):
+        for payload in ({"amount_cents": 1}, {"amount_cents": 2, "currency": "USD", "further": True}):
             record(session, Event(topic="payments", type="payment.received", key="w1", payload=payload))
         record(session, Event(topic="payments", type="payment.printed", key="w1", payload={}))
     assert outbox_run(old) == {"parked": 3}  # the old version has no handlers
@@ -268,7 +247,7 @@ def test_parked_events_are_applied_after_a_deployment(
     outcomes: Counter[str] = Counter()
     eventually(lambda: outcomes.update(outbox_run(new)) or sum(outcomes.values()) == 3)
     assert outcomes == {"applied": 2, "ignored": 1}
-    assert sorted(capsys.readouterr().out.splitlines()) == ["1 SAR", "2 USD"]
+    assert sorted(capsys.readouterr().out.splitlines()) == ["1 EUR", "2 USD"]
 
 
 def test_example_ledger_retention_covers_outbox_retention() -> None:

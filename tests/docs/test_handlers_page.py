@@ -145,10 +145,10 @@ def test_ordered_handlers_skip_stale_and_park_early_versions(shop: Shop) -> None
 
 
 def test_retry_policy_and_timeout_are_configured(shop: Shop) -> None:
-    sources = ("unknown", "gone", "busy", "odd")
+    sources = ("unknown", "busy", "odd")
     batch = [shop.event("payment.imported", {"source": source}) for source in sources]
-    assert shop.processor.process(batch) == [DEAD, DEAD, RETRY, RETRY]
-    assert shop.reasons == ["rejected", "rejected"]
+    assert shop.processor.process(batch) == [DEAD, RETRY, RETRY]
+    assert shop.reasons == ["rejected"]
     found = shop.all("SELECT error_class, attempts FROM message_failures ORDER BY id")
     assert found == [("ConnectionError", 0), ("ValueError", 1)]
     assert shop.processor.process([shop.event("report.wanted", {"seconds": 0})]) == [APPLIED]

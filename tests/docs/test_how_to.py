@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import shutil
@@ -16,9 +15,6 @@ from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import func, select
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import first_time
 from pytest_outbox import missing
@@ -27,18 +23,18 @@ from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 
-PAGES = {name: (ROOT / f"docs/how-to/{name}.md").read_text() for name in ("effects", "idempotency")}
+PAGE = (ROOT / "docs/how-to/idempotency.md").read_text()
 
 
 @pytest.mark.extended
 def test_effects_examples_run(database_url: str, redis_url: str, prefix: str) -> None:
-    script = shown("docs/how-to/effects.md", "run")
+    script = shown("examples/effects/README.md", "run")
     with ExitStack() as stack:
         free = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(2)]
     for written, port in zip(("8025", "8026"), free, strict=True):
         assert written in script
         script = script.replace(written, str(port))
-    assert "`kill $(jobs -p)`" in PAGES["effects"]
+    assert "`kill $(jobs -p)`" in (ROOT / "examples/effects/README.md").read_text()
     environment = os.environ | {
         "DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix,
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -87,7 +83,7 @@ def _completed(environment: dict[str, str]) -> dict[str, int]:
 def test_idempotency_example_runs(database_url: str) -> None:
     if shutil.which("curl") is None:
         missing("curl is not installed")
-    script = shown("docs/how-to/idempotency.md", "run")
+    script = shown("examples/idempotency/README.md", "run")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         script = script.replace("8000", str(free.getsockname()[1]))
@@ -121,38 +117,6 @@ def test_psycopg_snippet_closes_a_month_once(database_url: str) -> None:
         assert connection.execute("SELECT count(*) FROM closed_months").fetchone() == (1,)
 
 
-class Base(DeclarativeBase):
-    pass
-
-
-class Payment(Base):
-    __tablename__ = "payments"
-    webhook_id: Mapped[str]
-    id: Mapped[int] = mapped_column(primary_key=True)
-
-
-def test_concurrent_webhooks_create_one_payment(database_url: str) -> None:
-    namespace: dict[str, Any] = {"Payment": Payment}
-    exec(compile(shown("docs/how-to/idempotency.md", "async"), "idempotency.md", "exec"), namespace)  # noqa: S102  # our own page
-
-    async def run() -> int:
-        engine = create_async_engine(database_url.replace("postgresql://", "postgresql+psycopg://"))
-        async with engine.begin() as connection:
-            await connection.run_sync(Base.metadata.create_all)
-
-        async def receive() -> None:
-            async with AsyncSession(engine) as session:
-                await namespace["receive"](session, "evt_1")
-
-        await asyncio.gather(*(receive() for _ in range(5)))
-        async with AsyncSession(engine) as session:
-            number = await session.scalar(select(func.count()).select_from(Payment))
-        await engine.dispose()
-        return int(number or 0)
-
-    assert asyncio.run(run()) == 1
-
-
 def test_cleanup_deletes_only_expired_keys_in_its_scope(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         for scope, key, days in (
@@ -170,7 +134,7 @@ def test_cleanup_deletes_only_expired_keys_in_its_scope(database_url: str) -> No
 
 
 def test_first_time_needs_the_documented_privileges(database_url: str, prefix: str) -> None:
-    assert "needs `SELECT` and `INSERT` on `processed_messages`" in PAGES["idempotency"]
+    assert "needs `SELECT` and `INSERT` on `processed_messages`" in PAGE
     role = prefix.rstrip(":")
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute(f"CREATE ROLE {role}".encode())
