@@ -14,14 +14,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, create_engine
+from sqlalchemy import Engine, create_engine, make_url
+from sqlalchemy.dialects import registry
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from consumer.cli import app
 from docs.site import reference
 from outbox.cli import app as outbox_app
+from outbox.cli import development
 from outbox.doctor import examine
+from outbox.embedded.binaries import POSTGRES_WHEEL
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
 from tests.support import cached_cli, forkserver
@@ -118,6 +121,10 @@ def test_outbox_dev_starts_healthy_servers_at_stable_urls() -> None:
             exported = dict(program.stdout.readline().strip().removeprefix("export ").split("=", 1) for _ in range(2))
             urls.append(exported)
             try:
+                psql = [POSTGRES_WHEEL.program().with_name("psql"), "-XAtc", "SELECT 1", exported["DATABASE_URL"]]
+                if make_url("postgresql://").get_driver_name() == "psycopg":  # SQLAlchemy 2.1 or later
+                    assert subprocess.run(psql, capture_output=True, text=True).stdout == "1\n"
+                assert create_engine(exported["DATABASE_URL"]).dialect.driver == "psycopg"
                 schema.upgrade(exported["DATABASE_URL"], "outbox")
                 findings = examine(
                     RelaySettings(database_url=exported["DATABASE_URL"], redis_url=exported["REDIS_URL"])
@@ -128,6 +135,23 @@ def test_outbox_dev_starts_healthy_servers_at_stable_urls() -> None:
         assert [found for found in findings if found.level != "ok"] == []
     assert urls[0] == urls[1], "the URLs must survive a restart"
     shutil.rmtree(folder)
+
+
+def test_outbox_dev_prints_a_second_url_if_sqlalchemy_defaults_to_psycopg2(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(registry.impls, "postgresql", lambda: registry.load("postgresql.psycopg2"))  # as in 2.0
+    url = "postgresql://postgres@127.0.0.1:25432/postgres"
+    assert make_url(development._database_url(url)).get_driver_name() == "psycopg"
+    assert capsys.readouterr().err.split()[-1] == url
+
+
+def test_embedded_postgresql_has_the_documented_extensions() -> None:
+    folder = POSTGRES_WHEEL.program().parents[1] / "share/extension"
+    section = (ROOT / "docs/operations/running.md").read_text().partition("The embedded PostgreSQL includes")[2]
+    included, _, lacking = section.partition(". ")[0].partition("but not")
+    for text, exists in ((included, True), (lacking, False)):
+        assert {(folder / f"{name}.control").exists() for name in re.findall(r"`(.+?)`", text)} == {exists}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
@@ -178,7 +202,7 @@ def test_help_wraps_at_the_terminal_width() -> None:
 
 @pytest.mark.parametrize(
     ("module", "heading"),
-    [("soak", "Soak test"), ("soak.shards", "Soak test with several outboxes"), ("fire", "Job crash test")],
+    [("soak", "Soak test"), ("fire", "Job crash test")],
 )
 def test_documented_fault_injection_options_exist(module: str, heading: str) -> None:
     page = (ROOT / "docs/explanation/evidence.md").read_text()
@@ -221,8 +245,8 @@ def test_cited_tests_exist() -> None:
     assert {name for name in named if f"def {name}(" not in tests} == set()
 
 
-def test_architecture_names_files_that_exist() -> None:
-    name = "docs/explanation/architecture.md"
+def test_source_layout_names_files_that_exist() -> None:
+    name = "CONTRIBUTING.md"
     for line in shown(name, "folders").splitlines():
         assert (ROOT / line.split()[0]).is_dir(), line
     page = (ROOT / name).read_text()

@@ -268,8 +268,8 @@ def test_image_contains_monitoring_extras_and_examples(project: Project) -> None
 
 
 def test_relay_reads_urls_from_secret_files(project: Project, tmp_path: Path) -> None:
-    """Run the secrets example of docs/operations/running.md."""
-    page = (ROOT / "docs/operations/running.md").read_text()
+    """Run the secrets example of docs/operations/compose.md."""
+    page = (ROOT / "docs/operations/compose.md").read_text()
     (service,) = re.findall(r"```yaml\n(services:.*?)```", page, re.DOTALL)
     user = f"outbox:{quote(project.password, safe='')}"
     for name, url in {"database": f"postgresql://{user}@postgres/outbox", "redis": "redis://valkey"}.items():
