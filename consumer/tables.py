@@ -102,6 +102,7 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("clock_timestamp()"),
             doc="when the consumer was last active",
         ),
+        Column("has_on_dead", Boolean, doc="whether the consumer has an `on_dead` callback; NULL if unknown"),
         PrimaryKeyConstraint("consumer", "topic"),
         info={"doc": "Retention requirements per consumer, so that cleanup keeps rows that any of them needs."},
     )

@@ -3,7 +3,8 @@
 * `application`: the command groups and the entry point.
 * `setup`: ``migrate`` and ``roles``.
 * `services`: ``run``. `reloading`: its ``--reload`` option.
-* `monitoring`: ``status``, ``waiting`` and ``doctor``.
+* `monitoring`: ``status`` and ``doctor``.
+* `waiting`: ``waiting``, ``retry`` and ``give-up``.
 * `pauses`: ``pause`` and ``resume``.
 * `recovery`: ``reconcile``, ``adopt`` and ``forget``.
 * `dead_letters`, `jobs`, `gaps`: the subcommands of ``dead``, ``jobs`` and ``gaps``.

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import typer
 
-from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, services, setup
+from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, services, setup, waiting
 from outbox.cli.commands import EnvFiles, Version, run_app
 
 app = typer.Typer(
@@ -29,8 +29,8 @@ def _add_help_section(title: str, *commands: Callable[..., None]) -> None:
 
 _add_help_section("Setup", setup.migrate, setup.roles)
 _add_help_section("Services", services.run)
-_add_help_section("Control", pauses.pause, pauses.resume)
-_add_help_section("Monitoring", monitoring.status, monitoring.waiting, monitoring.doctor)
+_add_help_section("Control", pauses.pause, pauses.resume, waiting.retry, waiting.give_up)
+_add_help_section("Monitoring", monitoring.status, waiting.waiting, monitoring.doctor)
 _add_help_section("Recovery", recovery.reconcile, recovery.adopt, recovery.forget)
 app.add_typer(gaps.app, rich_help_panel="Recovery")
 for _group in (dead_letters.app, jobs.app):

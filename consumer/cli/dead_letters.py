@@ -17,6 +17,8 @@ import typer
 from consumer.cli.options import (
     All,
     DryRun,
+    Error,
+    Groups,
     Ids,
     Key,
     Limit,
@@ -31,9 +33,16 @@ from consumer.cli.options import (
     Yes,
     open_operations,
 )
-from consumer.cli.output import explain_empty, print_failures, print_list, run_steps
-from consumer.ledger import Connection, Operations, Selection
-from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choose
+from consumer.cli.output import (
+    explain_empty,
+    not_found,
+    print_failures,
+    print_groups,
+    print_list,
+    print_selection,
+    run_steps,
+)
+from consumer.operations.dead_letters import Progress, choose
 from consumer.operations.dead_letters import discard as discard_chosen
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.filters import parse_selection
@@ -51,7 +60,6 @@ from outbox.cli.commands import (
 )
 from outbox.errors import SettingsError
 from outbox.retry import Stop
-from outbox.text.formatting import plain
 
 app = typer.Typer(
     name="dead",
@@ -66,14 +74,17 @@ app = typer.Typer(
 def list_dead_letters(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: ListLimit = None, as_json: Json = False, schema: Schema = None,
+    error: Error = None, groups: Groups = False,
 ) -> None:  # fmt: skip
     """List dead letters by number, without payloads. Changes nothing.
 
     Example: the last two hours: consumer dead list wallet --since 2h
     """
     with open_operations(name, schema) as (connection, operations):
-        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit)
-        print_failures(connection, operations, operations.dead_letters, selection, "dead letter", as_json)
+        selection = parse_selection(
+            connection, operations, id, reason, type, topic, key, since, until, limit, error=error
+        )
+        (print_groups if groups else print_failures)(connection, operations, selection, as_json, waiting=False)
 
 
 @app.command()
@@ -103,7 +114,7 @@ def show(
                     typer.echo(("\n" if found else "") + "\n".join(dead_letter_lines(name, letter, parts, payload)))
                     found = True
     if not found:
-        raise SettingsError(_not_found(name))
+        raise not_found(name, waiting=False)
 
 
 @app.command()
@@ -113,7 +124,7 @@ def requeue(
     past_gap: Annotated[
         bool, typer.Option("--past-gap", help="Apply each key's first event even if earlier versions are missing.")
     ] = False,
-    dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None,
+    dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
 ) -> None:  # fmt: skip
     """Retry dead letters immediately, in number order, with their original event IDs and attempts reset.
 
@@ -122,13 +133,15 @@ def requeue(
     Exit code 0: done, or nothing to do; 1: incomplete, or none of the IDs exists; 3: some were skipped, for the reasons
     printed.
 
-    Example: after fixing a handler: consumer dead requeue wallet --type payment.received --dry-run
+    Example: after fixing a handler: consumer dead requeue wallet --error KeyError --dry-run
     """
     with open_operations(name, schema) as (connection, operations):
-        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit, all)
+        selection = parse_selection(
+            connection, operations, id, reason, type, topic, key, since, until, limit, all, error
+        )
         reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection, by_version=past_gap)
-        _print_selection(connection, operations, selection, chosen, as_json)
+        print_selection(connection, operations, selection, chosen, as_json, waiting=False)
         if chosen and not dry_run and not yes and not confirmed("Requeue these dead letters?"):
             raise typer.Exit(1)
         stopping = Stop()
@@ -143,7 +156,7 @@ def discard(
     forget: Annotated[
         bool, typer.Option("--forget", help="Allow the events to be applied if redelivered, e.g. by outbox replay.")
     ] = False,
-    dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None,
+    dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
 ) -> None:  # fmt: skip
     """Delete dead letters. Without --forget, their events are not applied even if redelivered.
 
@@ -153,10 +166,12 @@ def discard(
     Example: consumer dead discard wallet --id 17
     """
     with open_operations(name, schema) as (connection, operations):
-        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit, all)
+        selection = parse_selection(
+            connection, operations, id, reason, type, topic, key, since, until, limit, all, error
+        )
         reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection)
-        _print_selection(connection, operations, selection, chosen, as_json)
+        print_selection(connection, operations, selection, chosen, as_json, waiting=False)
         if chosen.held_back:
             typer.echo(
                 f"{chosen.held_back:,} later events of the same keys are blocked (Order.NEXT) and will be "
@@ -182,14 +197,16 @@ def export(
     output: Annotated[
         str | None, typer.Option("--output", help="File to create, with mode 0600; default: standard output.")
     ] = None,
-    schema: Schema = None,
+    schema: Schema = None, error: Error = None,
 ) -> None:  # fmt: skip
     """Write dead letters as JSON lines, WITH THEIR PAYLOADS: raw fields in base64, and as text where they are UTF-8.
 
     Example: consumer dead export wallet --reason attempts --output letters.jsonl
     """
     with open_operations(name, schema) as (connection, operations):
-        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit)
+        selection = parse_selection(
+            connection, operations, id, reason, type, topic, key, since, until, limit, error=error
+        )
         written = 0
         with _open_output(output) as file, connection.transaction(), report_elapsed("exporting"):
             for letter, parts in operations.dead_letters_with_fields(connection, selection):
@@ -198,24 +215,6 @@ def export(
                 written += 1
         explain_empty(connection, operations, written, selection)
     typer.echo(f"{written:,} dead letters exported", err=True)
-
-
-def _not_found(consumer: str) -> str:
-    return f"consumer {consumer!r} has no such dead letter; see: consumer dead list {consumer}"
-
-
-def _print_selection(
-    connection: Connection, operations: Operations, selection: Selection, chosen: SelectedDeadLetters, as_json: bool
-) -> None:
-    if not chosen and (selection.numbers or selection.events):
-        raise SettingsError(_not_found(operations.consumer))
-    if as_json:
-        return
-    for reason, type, count in chosen.kinds:
-        typer.echo(f"{count:>8,}  {plain(reason)}  {plain(type)}")
-    if (listed := sum(count for _, _, count in chosen.kinds)) < len(chosen):
-        typer.echo(f"{len(chosen) - listed:>8,}  with other reasons or types")
-    explain_empty(connection, operations, len(chosen), selection)
 
 
 @contextmanager

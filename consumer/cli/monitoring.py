@@ -1,4 +1,4 @@
-"""The ``status``, ``waiting`` and ``doctor`` commands."""
+"""The ``status`` and ``doctor`` commands."""
 
 from __future__ import annotations
 
@@ -10,26 +10,16 @@ import typer
 
 from consumer.cli.loading import load_or_report
 from consumer.cli.options import (
-    Ids,
-    Key,
-    ListLimit,
-    Name,
     OptionalName,
     Schema,
-    Since,
     Target,
-    Topic,
-    Type,
-    Until,
-    WaitingReason,
     load_settings,
     open_operations,
 )
-from consumer.cli.output import explain_empty, print_failures
+from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.inspection import failure_summaries, gap_summaries, pause_times, summarize_failures
 from consumer.operations.doctor import examine
-from consumer.operations.filters import parse_selection
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox.cli.commands import (
@@ -128,19 +118,6 @@ def _print_problems(consumers: Iterable[ConsumerStatus]) -> None:
     found = [problem for consumer in consumers for problem in consumer_problems(consumer)]
     for line in problem_lines(sorted(found, key=lambda problem: problem.level != "error")):
         typer.echo(line)
-
-
-def waiting(
-    name: Name, id: Ids = None, reason: WaitingReason = None, type: Type = None, topic: Topic = None, key: Key = None,
-    since: Since = None, until: Until = None, limit: ListLimit = None, as_json: Json = False, schema: Schema = None,
-) -> None:  # fmt: skip
-    """List events waiting for a retry, a handler or an earlier version. Changes nothing.
-
-    Example: consumer waiting wallet --type payment.received
-    """
-    with open_operations(name, schema) as (connection, operations):
-        selection = parse_selection(connection, operations, id, reason, type, topic, key, since, until, limit)
-        print_failures(connection, operations, operations.waiting, selection, "waiting event", as_json)
 
 
 def doctor(

@@ -41,6 +41,7 @@ REASONS = (
     "connection_lost",
     "failed",
     "gap",
+    "given_up",
     "key_blocked",
     "no_handler",
     "no_key",
@@ -77,6 +78,11 @@ WaitingReason = Annotated[
 Type = Annotated[str | None, typer.Option(help="Only events of this type.")]
 Topic = Annotated[str | None, typer.Option(help="Only events of this topic.")]
 Key = Annotated[str | None, typer.Option(help="Only events of this key.")]
+Error = Annotated[
+    str | None,
+    typer.Option(help="Only this error class (KeyError), group ('KeyError at till.py:14') or error, as listed."),
+]
+Groups = Annotated[bool, typer.Option("--groups", help="Print counts by error class and place instead.")]
 Since = Annotated[
     str | None,
     typer.Option(help="Dead-lettered or last failed at or after: 2026-01-31T12:00:00+03:00, or 2h for 2 hours ago."),
@@ -86,7 +92,7 @@ Limit = Annotated[int | None, typer.Option(min=1, help="Maximum rows, lowest num
 ListLimit = Annotated[
     int | None, typer.Option(min=1, help="Maximum rows, lowest number first; default: 100, with --json all.")
 ]
-All = Annotated[bool, typer.Option("--all", help="Select all dead letters; required if no filter is given.")]
+All = Annotated[bool, typer.Option("--all", help="Select all; required if no filter is given.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Report what would be done without doing it.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 

@@ -4,23 +4,27 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import asdict, replace
 from typing import Any
 
 import typer
 
-from consumer.ledger import Connection, FailedMessage, Operations, Selection
+from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
 from consumer.operations.views import (
     SKIP_EXPLANATIONS,
     failure_line,
     failure_record,
+    format_time,
 )
 from outbox.cli.commands import (
     stop_on_signals,
     with_progress,
 )
+from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.text.formatting import plain
 
@@ -47,15 +51,60 @@ def explain_empty(
         typer.echo(f"consumer {operations.consumer} has no {label}s", err=True)
 
 
-def print_failures(
+def not_found(consumer: str, *, waiting: bool) -> SettingsError:
+    command = "waiting" if waiting else "dead list"
+    return SettingsError(f"consumer {consumer!r} has no such {_noun(waiting)}; see: consumer {command} {consumer}")
+
+
+def _noun(waiting: bool) -> str:
+    return "waiting event" if waiting else "dead letter"
+
+
+def print_selection(
     connection: Connection,
     operations: Operations,
-    rows: Callable[[Connection, Selection], Iterator[FailedMessage]],
     selection: Selection,
-    label: str,
+    chosen: SelectedDeadLetters,
     as_json: bool,
+    *,
+    waiting: bool,
+) -> None:
+    """Summarize the rows that a command is about to change.
+
+    Raises:
+        SettingsError: None of the selected IDs exists.
+    """
+    if not chosen and (selection.numbers or selection.events):
+        raise not_found(operations.consumer, waiting=waiting)
+    if as_json:
+        return
+    for reason, type, count in chosen.kinds:
+        typer.echo(f"{count:>8,}  {plain(reason)}  {plain(type)}")
+    if (listed := sum(count for _, _, count in chosen.kinds)) < len(chosen):
+        typer.echo(f"{len(chosen) - listed:>8,}  with other reasons or types")
+    explain_empty(connection, operations, len(chosen), selection, _noun(waiting))
+
+
+def print_groups(
+    connection: Connection, operations: Operations, selection: Selection, as_json: bool, *, waiting: bool
+) -> None:
+    """Print the count of each error group, followed by the value of --error that selects it."""
+    groups = operations.error_groups(connection, selection, waiting=waiting)
+    if as_json:
+        print_list(asdict(group) | {"last_failed_at": format_time(group.last_failed_at)} for group in groups)
+        return
+    places = Counter(group.error for group in groups)
+    for group in groups:
+        place = "" if group.place == NO_PLACE and places[group.error] == 1 else f" at {group.place}"
+        typer.echo(f"{group.count:>8,}  {plain(group.error + place)}")
+    explain_empty(connection, operations, len(groups), selection, _noun(waiting))
+
+
+def print_failures(
+    connection: Connection, operations: Operations, selection: Selection, as_json: bool, *, waiting: bool
 ) -> None:
     """Stream the matching rows to standard output."""
+    rows = operations.waiting if waiting else operations.dead_letters
     with connection.transaction():
         if as_json:
             print_list(failure_record(row) for row in rows(connection, selection))
@@ -66,7 +115,7 @@ def print_failures(
                 typer.echo(failure_line(row))
     if number > limit:
         typer.echo(f"showing the first {limit:,}; raise --limit to see more", err=True)
-    explain_empty(connection, operations, number, selection, label)
+    explain_empty(connection, operations, number, selection, _noun(waiting))
 
 
 def print_list(records: Iterable[dict[str, Any]]) -> bool:
@@ -82,16 +131,16 @@ def print_list(records: Iterable[dict[str, Any]]) -> bool:
 def run_steps(
     steps: Iterable[Progress], stopping: Stop, chosen: SelectedDeadLetters, label: str, as_json: bool
 ) -> None:
-    """Run a paged requeue or discard with a progress display, and print a summary even if a page fails.
+    """Run a paged action with a progress display, and print a summary even if a page fails.
 
     Args:
         steps: Processes one page per iteration, and yields the running totals.
         stopping: The flag that `steps` checks between pages. SIGINT and SIGTERM set it.
-        chosen: The dead letters that `steps` processes.
+        chosen: The rows that `steps` processes.
         label: The action, such as "requeued". With underscores for spaces, it is also the JSON field of the count.
 
     Raises:
-        typer.Exit: With code 1 if the run stopped early, or 3 if it finished but skipped dead letters.
+        typer.Exit: With code 1 if the run stopped early, or 3 if it finished but skipped rows.
     """
     stop_on_signals(stopping.set)
     progress = Progress()

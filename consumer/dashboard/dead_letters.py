@@ -1,4 +1,4 @@
-"""Pages for searching, viewing, requeuing and discarding dead letters, built on `consumer.dead_letters`."""
+"""Pages for searching and viewing dead letters, and the actions on dead letters and waiting events."""
 
 from __future__ import annotations
 
@@ -14,43 +14,67 @@ from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.inspection import count_dead_letters
-from consumer.operations.dead_letters import Progress, choose, discard, requeue
+from consumer.ledger.pauses import list_pauses
+from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choose, discard, requeue
 from consumer.operations.filters import parse_selection
+from consumer.operations.jobs import open_queues
 from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
+from consumer.operations.waiting import give_up, retry, without_blocked
 from outbox.postgres.connections import response_timeout
+from outbox.settings import Settings
 
 #: Dead letters per page.
 _PAGE_SIZE: Final = 100
 #: Time limits for an action and for its preview, after which the page reports partial progress.
 _ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 1.0
 #: Search filters, as in `consumer dead list`.
-_FILTERS: Final = ("reason", "type", "topic", "key", "since", "until")
+_FILTERS: Final = ("reason", "type", "topic", "key", "since", "until", "error", "place")
+_ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up'):action>"
 
 
 @dataclass(frozen=True, slots=True)
-class DeadLetterAction:
-    """The display text of a dead-letter action."""
+class Action:
+    """The display text of an action on dead letters or, if `waiting` is set, on waiting events."""
 
     name: str
     verb: str
     past_tense: str
     description: str
+    waiting: bool = False
+
+    @property
+    def noun(self) -> str:
+        return "waiting event" if self.waiting else "dead letter"
 
 
 _ACTIONS: Final = {
-    "requeue": DeadLetterAction(
+    "requeue": Action(
         "requeue",
         "Requeue",
         "requeued",
         "The handler runs again immediately, with the same event ID and a reset attempt count. "
         "Events that were already applied are skipped.",
     ),
-    "discard": DeadLetterAction(
+    "discard": Action(
         "discard",
         "Discard",
         "discarded",
         "Discarding permanently deletes a dead letter and its payload. "
         "The event is never applied, even if it is delivered again.",
+    ),
+    "retry": Action(
+        "retry",
+        "Retry",
+        "due now",
+        "The handler runs again without waiting for the backoff. A failure counts as an attempt.",
+        waiting=True,
+    ),
+    "give-up": Action(
+        "give-up",
+        "Give up",
+        "given up",
+        "The events become dead letters. In an ordered handler, each blocks its key until you requeue or discard it.",
+        waiting=True,
     ),
 }
 
@@ -67,19 +91,20 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
 
     @blueprint.get("/<name>/")
     def list_dead_letters(name: str) -> ResponseReturnValue:
-        after = min(request.args.get("after", 0, type=int), 2**63 - 1)
         with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
-            selection = replace(_selection(connection, operations), after=after, limit=_PAGE_SIZE + 1)
+            selection = _selection(connection, operations)
             with connection.transaction():
-                rows = list(operations.dead_letters(connection, selection))
-            kinds = operations.kinds(connection, Selection(), 50)
+                rows = list(operations.dead_letters(connection, replace(selection, limit=_PAGE_SIZE + 1)))
+            groups = operations.error_groups(connection, replace(selection, after=0))
+            totals = {reason: count for kind, reason, count, *_ in operations.totals(connection) if kind == "dead"}
         return render_template(
             "dead_letters.html",
             name=name,
             dead_letters=rows[:_PAGE_SIZE],
             has_more=len(rows) > _PAGE_SIZE,
             search=_filters(),
-            reasons=sorted({reason for reason, _, _ in kinds}),
+            groups=groups,
+            totals=totals,
         )
 
     @blueprint.get("/<name>/<int:number>")
@@ -96,17 +121,13 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
         fields = field_records(field_pairs(row[1]), payload)
         return render_template("dead_letter.html", name=name, dead_letter=row[0], fields=fields, payload=payload)
 
-    @blueprint.get("/<name>/<any(requeue, discard):action>")
+    @blueprint.get(_ACTION_PATH)
     def confirm(name: str, action: str) -> ResponseReturnValue:
-        """Preview the action and the number of dead letters affected."""
+        """Preview the action and the number of rows affected."""
         require_write_access()
         with databases.open(name) as (connection, operations):
             with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
-                now = operations.now(connection)
-                selection = _selection(connection, operations)
-                # Exclude events dead-lettered after this preview.
-                until = min(now, selection.until or now)
-                selected = choose(connection, operations, replace(selection, until=until))
+                selected = _choose(connection, operations, _ACTIONS[action])
             preview = Progress()
             if action == "requeue":
                 preview = _run_steps(requeue(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
@@ -117,25 +138,28 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
             selected=selected,
             preview=preview,
             skip_reasons=SKIP_EXPLANATIONS,
-            search=_filters() | {"until": until.isoformat()},
+            search=_filters() | _bounds(selected, 0),
             ids=request.args.getlist("id"),
         )
 
-    @blueprint.post("/<name>/<any(requeue, discard):action>")
+    @blueprint.post(_ACTION_PATH)
     def apply(name: str, action: str) -> ResponseReturnValue:
         """Run the action up to the time limit. The result page has a button to continue."""
         with databases.open(name) as (connection, operations):
-            selected = choose(connection, operations, _selection(connection, operations))
-            steps = (requeue if action == "requeue" else discard)(connection, operations, selected)
-            progress = _run_steps(steps, _ACTION_SECONDS)
+            selected = _choose(connection, operations, _ACTIONS[action])
+            progress = _apply(connection, operations, selected, action, databases.default.settings)
+            awaits_worker = action == "give-up" and operations.waiting_actions.may_have_callback(connection)
+            is_paused = bool(list_pauses(connection, operations.schema, name))
         return render_template(
             "result.html",
             name=name,
             action=_ACTIONS[action],
             selected=selected,
             progress=progress,
+            awaits_worker=awaits_worker,
+            is_paused=is_paused,
             skip_reasons=SKIP_EXPLANATIONS,
-            search=_filters(),
+            search=_filters() | _bounds(selected, progress.seen),
             ids=request.form.getlist("id"),
         )
 
@@ -146,6 +170,16 @@ def _totals(connection: Connection, schema: str) -> dict[str, Any]:
     """Return `Operations.totals` for each consumer that has dead letters."""
     names = {name for _, name in count_dead_letters(connection, schema) or ()}
     return {name: Operations(name, schema).totals(connection) for name in names}
+
+
+def _apply(
+    connection: Connection, operations: Operations, selected: SelectedDeadLetters, action: str, settings: Settings
+) -> Progress:
+    if action == "give-up":
+        with open_queues(settings) as queues:
+            return _run_steps(give_up(connection, operations, selected, queues=queues), _ACTION_SECONDS)
+    run = requeue if action == "requeue" else discard if action == "discard" else retry
+    return _run_steps(run(connection, operations, selected), _ACTION_SECONDS)
 
 
 def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:
@@ -162,9 +196,29 @@ def _filters() -> dict[str, str]:
     return {name: value for name in _FILTERS if (value := request.values.get(name, "").strip())}
 
 
+def _bounds(selected: SelectedDeadLetters, seen: int) -> dict[str, str]:
+    """Return the form fields that limit the next request to the unseen rows, and so exclude later failures."""
+    return {"after": str(selected[seen] - 1), "through": str(selected[-1])} if seen < len(selected) else {}
+
+
+def _row_number(field: str) -> int | None:
+    number = request.values.get(field, type=int)
+    return None if number is None else max(0, min(number, 2**63 - 1))
+
+
 def _selection(connection: Connection, operations: Operations) -> Selection:
-    """Select the checked dead letters, or else those that match the search."""
-    search, ids = _filters(), request.values.getlist("id") or None
-    reason, type, topic, key, since, until = (search.get(name) for name in _FILTERS)
-    allow_all = request.method == "GET"  # GET is read-only, so it needs no filter
-    return parse_selection(connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all)
+    """Select the checked rows, or else those that match the search."""
+    search, ids, through = _filters(), request.values.getlist("id") or None, _row_number("through")
+    reason, type, topic, key, since, until, error, place = (search.get(name) for name in _FILTERS)
+    allow_all = request.method == "GET" or through is not None  # a GET changes nothing, and a preview sets the bound
+    selection = parse_selection(
+        connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all, error=error
+    )
+    return replace(selection, place=place or selection.place, after=_row_number("after") or 0, through=through)
+
+
+def _choose(connection: Connection, operations: Operations, action: Action) -> SelectedDeadLetters:
+    selection = _selection(connection, operations)
+    return choose(
+        connection, operations, without_blocked(selection) if action.waiting else selection, waiting=action.waiting
+    )

@@ -14,6 +14,7 @@
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
 * `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.
+* `waiting_actions`: an operator's changes to waiting events.
 * `inspection`: read-only queries for the outbox commands.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.

@@ -32,9 +32,12 @@ _TRUNCATED_FIELDS = 512
 MAX_EVENT_BYTES = 256 << 20
 #: The reason for a finished job that a restored database has no record of.
 RESTORED = "restored"
-#: Reasons that stem from a recovery, and not from the consumer.
-_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED]
-#: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`.
+#: The reason for a waiting event that an operator has dead-lettered.
+GIVEN_UP = "given_up"
+#: Reasons that stem from a recovery or an operator, and not from the consumer.
+_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED, GIVEN_UP]
+#: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`. `WaitingActions` writes
+#: them too.
 _PENDING_KEYS = ("reason", "error", "attempts", "error_class", "causes", "traceback", "payload_dropped")
 
 

@@ -1,27 +1,46 @@
 """SQL for operator queries on dead letters and waiting events.
 
-Invariant: these queries take no row locks. Statements that change rows are in `consumer.ledger.actions`.
+Invariant: these queries take no row locks. Statements that change rows are in `consumer.ledger.actions` and
+`consumer.ledger.waiting_actions`.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any
+from typing import Any, LiteralString
 
 from psycopg import sql
 
 from consumer.ledger.actions import TOPIC, OperatorActions
-from consumer.ledger.selection import FailedMessage, Parameters, Selection, where_clause
+from consumer.ledger.selection import (
+    ERROR,
+    IS_BLOCKED,
+    PLACE,
+    BlockedKey,
+    ErrorGroup,
+    FailedMessage,
+    Parameters,
+    Selection,
+    where_clause,
+)
+from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import (
     Connection,
     ConsumerQueries,
     qualify,
+    uuid_array,
 )
+from consumer.ledger.waiting_actions import WaitingActions
 from outbox.envelope import QUEUE_PREFIX
 
+#: The table, topic and failure time of dead letters and of waiting events.
+_DEAD: tuple[str, LiteralString, LiteralString] = "{dead_letters}", TOPIC, "created_at"
+_WAITING: tuple[str, LiteralString, LiteralString] = "{message_failures}", "topic", "last_failed_at"
+#: Parked events that `Operations.blocked_keys` reads.
+_COUNTED_ROWS = 200_000
 _DEAD_COLUMNS = f"""
     id, event_id, {TOPIC} AS topic, type, key, version, reason, error_class, error, attempts, first_failed_at,
     created_at, stream, stream_id, cut, NULL::timestamptz, NULL::timestamptz, causes
@@ -37,11 +56,13 @@ class Operations(ConsumerQueries):
 
     Attributes:
         actions: The statements that requeue, discard and cancel.
+        waiting_actions: The statements that retry and give up.
     """
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
         super().__init__(consumer, schema)
         self.actions = OperatorActions(consumer, schema)
+        self.waiting_actions = WaitingActions(consumer, schema)
 
     def now(self, connection: Connection) -> datetime:
         """Return the database's current time."""
@@ -57,52 +78,57 @@ class Operations(ConsumerQueries):
 
     def dead_letters(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Stream dead letters by number. Requires a transaction. Scans dead_letters_pkey or sorts index matches."""
-        select = f"SELECT {_DEAD_COLUMNS} FROM {{dead_letters}}"
-        for row in self._stream(connection, select, *self._where_dead(selection), 1000):
+        for row in self._stream(connection, _DEAD_COLUMNS, *self._rows(selection, waiting=False), 1000):
             yield FailedMessage(*row)
 
     def dead_letters_with_fields(
         self, connection: Connection, selection: Selection
     ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `dead_letters`, with alternating raw field names and values. Fetches are small: rows may be large."""
-        select = f"SELECT {_DEAD_COLUMNS}, traceback, fields FROM {{dead_letters}}"
-        for *row, fields in self._stream(connection, select, *self._where_dead(selection), 10):
+        columns = f"{_DEAD_COLUMNS}, traceback, fields"
+        for *row, fields in self._stream(connection, columns, *self._rows(selection, waiting=False), 10):
             yield FailedMessage(*row), fields
 
     def waiting(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Like `dead_letters`, for waiting events."""
-        where, parameters = where_clause(self.consumer, selection, "topic", "last_failed_at")
-        select = f"SELECT {_WAITING_COLUMNS} FROM {{message_failures}}"
-        for row in self._stream(connection, select, where, parameters, 1000):
+        for row in self._stream(connection, _WAITING_COLUMNS, *self._rows(selection, waiting=True), 1000):
             yield FailedMessage(*row)
 
     def waiting_with_fields(
         self, connection: Connection, selection: Selection
     ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `dead_letters_with_fields`, for waiting events."""
-        where, parameters = where_clause(self.consumer, selection, "topic", "last_failed_at")
-        select = f"SELECT {_WAITING_COLUMNS}, traceback, fields FROM {{message_failures}}"
-        for *row, fields in self._stream(connection, select, where, parameters, 10):
+        columns = f"{_WAITING_COLUMNS}, traceback, fields"
+        for *row, fields in self._stream(connection, columns, *self._rows(selection, waiting=True), 10):
             yield FailedMessage(*row), fields
 
-    def _where_dead(self, selection: Selection) -> tuple[str, Parameters]:
-        return where_clause(self.consumer, selection, TOPIC, "created_at")
+    def _rows(self, selection: Selection, *, waiting: bool) -> tuple[str, Parameters]:
+        """Return the clauses from FROM to LIMIT that yield the selected rows, and their parameters."""
+        table, topic, time = _WAITING if waiting else _DEAD
+        where, parameters = where_clause(self.consumer, selection, topic, time)
+        return f"FROM {table} {where}" + (
+            " ORDER BY id LIMIT %(limit)s" if selection.limit is not None else ""
+        ), parameters
 
     def _stream(
-        self, connection: Connection, select: str, where: str, parameters: Parameters, fetch_rows: int
+        self, connection: Connection, columns: str, rows: str, parameters: Parameters, fetch_rows: int
     ) -> Iterator[tuple[Any, ...]]:
+        statement = f"SELECT * FROM (SELECT {columns} {rows}) selected ORDER BY id"
         with connection.cursor(name="failed_messages", binary=True) as cursor:
             cursor.itersize = fetch_rows
-            cursor.execute(qualify(self.schema, f"{select} {where} ORDER BY id LIMIT %(limit)s"), parameters)
+            cursor.execute(qualify(self.schema, statement), parameters)
             yield from cursor
 
-    def numbers(self, connection: Connection, selection: Selection, by_version: bool) -> Iterator[tuple[int, bool]]:
-        """Stream dead letter numbers, and whether each is first for its key. Requires a transaction.
+    def numbers(
+        self, connection: Connection, selection: Selection, by_version: bool, *, waiting: bool = False
+    ) -> Iterator[tuple[int, bool]]:
+        """Stream row numbers, and whether each is first for its key. Requires a transaction.
 
         Args:
             by_version: Sort each key by version. Otherwise sort by number and mark none as first.
+            waiting: Select waiting events instead of dead letters.
         """
-        where, parameters = self._where_dead(selection)
+        rows, parameters = self._rows(selection, waiting=waiting)
         first, order = (
             (
                 "key IS NULL OR version IS NULL "
@@ -113,33 +139,105 @@ class Operations(ConsumerQueries):
             else ("false", "id")
         )
         statement = f"""
-            SELECT id, {first} FROM (
-                SELECT id, {TOPIC} AS topic, key, version FROM {{dead_letters}} {where} ORDER BY id LIMIT %(limit)s
-            ) selected ORDER BY {order}
+            SELECT id, {first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
         """
         with connection.cursor(name="numbers", binary=True) as cursor:
             cursor.itersize = 5000
             cursor.execute(qualify(self.schema, statement), parameters)
             yield from cursor
 
-    def kinds(self, connection: Connection, selection: Selection, max_kinds: int) -> list[tuple[str, str | None, int]]:
-        """Return up to `max_kinds` (reason, type, count) tuples of dead letters, most frequent first."""
-        where, parameters = self._where_dead(selection)
+    def kinds(
+        self, connection: Connection, selection: Selection, max_kinds: int, *, waiting: bool = False
+    ) -> list[tuple[str, str | None, int]]:
+        """Return up to `max_kinds` (reason, type, count) tuples, most frequent first."""
+        rows, parameters = self._rows(selection, waiting=waiting)
         statement = f"""
-            SELECT reason, type, count(*)
-            FROM (SELECT reason, type FROM {{dead_letters}} {where} ORDER BY id LIMIT %(limit)s) selected
+            SELECT reason, type, count(*) FROM (SELECT reason, type {rows}) selected
             GROUP BY reason, type ORDER BY 3 DESC, 1, 2 LIMIT %(max_kinds)s
         """
         return self._run(connection, statement, parameters | {"max_kinds": max_kinds}).fetchall()
 
+    def error_groups(self, connection: Connection, selection: Selection, *, waiting: bool = False) -> list[ErrorGroup]:
+        """Group dead letters or waiting events by error class and place, largest group first. Reads every match."""
+        rows, parameters = self._rows(selection, waiting=waiting)
+        time = (_WAITING if waiting else _DEAD)[2]
+        statement = f"""
+            SELECT {ERROR}, {PLACE}, count(*), min(error COLLATE "C"), max(failed_at)
+            FROM (SELECT reason, error_class, error, {time} AS failed_at {rows}) selected
+            GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2
+        """
+        return [ErrorGroup(*row) for row in self._run(connection, statement, parameters, binary=True)]
+
+    def blocked_keys(self, connection: Connection, limit: int) -> list[BlockedKey]:
+        """Return up to `limit` keys that have parked events, those with the most first.
+
+        Counts at most `_COUNTED_ROWS` parked events. Omits a key whose next event only waits for a worker.
+
+        Args:
+            connection: In autocommit mode.
+        """
+        keys = f"""
+            SELECT topic, key, behind, head.event_id, missing.version FROM (
+                SELECT topic, key, reason, count(*) AS behind, min(version) AS lowest FROM (
+                    SELECT topic, key, reason, version FROM {{message_failures}}
+                    WHERE consumer = %(consumer)s AND {IS_BLOCKED} LIMIT %(rows)s
+                ) AS events GROUP BY topic, key, reason ORDER BY 4 DESC, 1, 2
+            ) AS parked LEFT JOIN LATERAL (
+                SELECT event_id FROM {{consumer_key_backlog}} b
+                WHERE parked.reason = 'key_blocked' AND consumer = %(consumer)s
+                    AND b.topic = parked.topic AND b.key = parked.key
+                ORDER BY position LIMIT 1
+            ) AS head ON true LEFT JOIN LATERAL (
+                SELECT coalesce(max(version), 0) + 1 AS version FROM {{entity_versions}} v
+                WHERE consumer = %(consumer)s AND v.topic = parked.topic AND type = '' AND v.key = parked.key
+            ) AS missing ON parked.reason = 'gap'
+            WHERE missing.version < lowest
+                OR (SELECT reason <> 'key_blocked' FROM {{message_failures}}
+                    WHERE consumer = %(consumer)s AND event_id = head.event_id)
+                OR (SELECT true FROM {{dead_letters}}
+                    WHERE consumer = %(consumer)s AND event_id = head.event_id LIMIT 1)
+            ORDER BY behind DESC, topic, key LIMIT %(limit)s
+        """
+        parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit}
+        with read_only_snapshot(connection):
+            found = self._run(connection, keys, parameters).fetchall()
+            waiting, dead = (self._blockers(connection, found, waiting=each) for each in (True, False))
+        blocked = []
+        for topic, key, behind, event_id, version in found:
+            name = event_id or (topic, key, version)
+            state: Any = "waiting" if name in waiting else "dead" if name in dead else "missing"
+            blocked.append(BlockedKey(topic, key, behind, version, state, waiting.get(name) or dead.get(name)))
+        return blocked
+
+    def _blockers(
+        self, connection: Connection, keys: Sequence[tuple[Any, ...]], *, waiting: bool
+    ) -> dict[object, FailedMessage]:
+        """Return the rows that may block `keys`, both by event ID and by (topic, key, version)."""
+        table, columns = (_WAITING[0], _WAITING_COLUMNS) if waiting else (_DEAD[0], _DEAD_COLUMNS)
+        select = (
+            f"SELECT {columns} FROM {table} WHERE consumer = %(consumer)s AND reason NOT IN ('lost', 'lost_applied')"
+        )
+        statement = f"""
+            {select} AND event_id = ANY (%(events)s::uuid[]) UNION ALL
+            {select} AND cardinality(%(keys)s::text[]) > 0
+                AND (key, version) IN (SELECT * FROM unnest(%(keys)s::text[], %(versions)s::bigint[]))
+        """
+        parameters = {
+            "consumer": self.consumer,
+            "events": uuid_array(event_id for *_, event_id, _ in keys if event_id),
+            "keys": [key for _, key, *_, version in keys if version],
+            "versions": [version for *_, version in keys if version],
+        }
+        rows = [FailedMessage(*row) for row in self._run(connection, statement, parameters, binary=True)]
+        return {name: row for row in rows for name in (row.event_id, (row.topic, row.key, row.version))}
+
     def count_blocked(self, connection: Connection, selection: Selection) -> int:
         """Count the later events of these dead letters' keys that are parked on a version gap."""
-        where, parameters = self._where_dead(selection)
+        rows, parameters = self._rows(selection, waiting=False)
         statement = f"""
             SELECT count(*) FROM {{message_failures}} w WHERE consumer = %(consumer)s AND reason = 'gap' AND EXISTS (
-                SELECT FROM (
-                    SELECT {TOPIC} AS topic, key, version FROM {{dead_letters}} {where} ORDER BY id LIMIT %(limit)s
-                ) d WHERE d.topic = w.topic AND d.key = w.key AND d.version < w.version)
+                SELECT FROM (SELECT {TOPIC} AS topic, key, version {rows}) d
+                WHERE d.topic = w.topic AND d.key = w.key AND d.version < w.version)
         """
         [(count,)] = self._run(connection, statement, parameters)
         return int(count)

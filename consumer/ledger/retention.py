@@ -63,7 +63,11 @@ class Retention(ConsumerQueries):
     """The retention requirements that consumers register in ``consumer_retention``."""
 
     def register(
-        self, connection: Connection, retention_seconds: int, oldest: Mapping[str, tuple[int | None, int]]
+        self,
+        connection: Connection,
+        retention_seconds: int,
+        oldest: Mapping[str, tuple[int | None, int]],
+        has_on_dead: bool | None = None,
     ) -> list[str]:
         """Record this consumer's retention requirements; see `needed_since`.
 
@@ -74,6 +78,7 @@ class Retention(ConsumerQueries):
         Args:
             oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
                 and the margin in seconds. A bound of None keeps the stored value.
+            has_on_dead: Whether the consumer has that callback, which operators' commands cannot import.
 
         Returns:
             The topics that are new to this consumer.
@@ -83,11 +88,12 @@ class Retention(ConsumerQueries):
                 DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND topic <> ALL (%(topics)s::text[])
                 AND seen_at < clock_timestamp() - make_interval(secs => retention_seconds)
             )
-            INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since)
-            SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since)
+            INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since, has_on_dead)
+            SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean
             FROM unnest(%(topics)s::text[], %(since)s::bigint[]) AS found (topic, since) ORDER BY topic
             ON CONFLICT (consumer, topic) DO UPDATE SET
                 retention_seconds = excluded.retention_seconds,
+                has_on_dead = excluded.has_on_dead,
                 seen_at = clock_timestamp(),
                 (outbox_since, before_since, begun_at) = (
                     SELECT CASE WHEN elapsed THEN excluded.outbox_since
@@ -107,6 +113,7 @@ class Retention(ConsumerQueries):
             {
                 "consumer": self.consumer,
                 "retention": retention_seconds,
+                "has_on_dead": has_on_dead,
                 "topics": list(oldest),
                 "since": [since for since, _ in oldest.values()],
                 "margins": json.dumps({topic: margin for topic, (_, margin) in oldest.items()}),

@@ -43,11 +43,11 @@ DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expir
 _REMOVING: Final[Privileges] = {**DEAD_LETTERS, "failure_history": "INSERT"}
 
 _READING: Final[Privileges] = dict.fromkeys((*CONSUMING, *MAINTENANCE), "SELECT")
-#: Requeue, discard, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.
+#: Requeue, discard, retry, give up, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.
 _OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
-    **_REMOVING,
+    **merge_privileges(_REMOVING, {"dead_letters": "INSERT"}),
     "entity_versions": "UPDATE",
     "consumer_retention": "DELETE",
     "consumer_checkpoints": "INSERT, UPDATE, DELETE",

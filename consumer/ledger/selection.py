@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, LiteralString
+from typing import Any, Final, Literal, LiteralString
 
 from consumer.ledger.statements import (
     uuid_array,
@@ -14,6 +14,23 @@ from outbox.errors import SettingsError
 
 Parameters = dict[str, Any]
 
+#: The place of an error that has no code location.
+NO_PLACE: Final = "-"
+#: A row's error class or, if no handler raised an exception, its reason.
+ERROR: LiteralString = "coalesce(error_class, reason)"
+#: The code location, which workers append to the error in parentheses. A capturing pattern is several times slower.
+PLACE: LiteralString = """CASE WHEN error_class IS NOT NULL AND split_part(error, ' (', -1) ~ ':[0-9]+ in [^ ]+[)]$'
+    THEN left(split_part(error, ' (', -1), -1) ELSE '-' END"""
+#: Whether a waiting event is parked behind an earlier event or a missing version of its key.
+IS_BLOCKED: LiteralString = "reason IN ('key_blocked', 'gap')"
+# The stored name lacks the module, and the typed one may lack enclosing classes, so either may be the longer one.
+_MATCHES_CLASS: LiteralString = f"""(starts_with(reverse('.' || {ERROR}), reverse('.' || %(error)s))
+    OR starts_with(reverse('.' || %(error)s), reverse('.' || {ERROR})))"""
+# Lists prefix the name of a nested class to its error.
+_MATCHES_MESSAGE: LiteralString = """(starts_with(error || ' ', %(words)s)
+    OR starts_with(error_class || ': ' || error || ' ', %(words)s))"""
+_TEXT_FILTERS = ("reason", "topic", "type", "key", "error", "place")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
@@ -21,8 +38,11 @@ class Selection:
 
     Attributes:
         numbers, events: Row numbers and event IDs. A row may match either.
+        error: An error class, with or without its module, or a whole error or its first words, as lists print it.
+        place: A code location, such as ``till.py:14 in sell`` or ``till.py:14``, or `NO_PLACE`.
+        blocked: Include the waiting events that are parked behind an earlier event or a missing version.
         since, until: Timezone-aware bounds on the dead-letter time or last failure. `until` is exclusive.
-        after: Only numbers above this one, for pagination.
+        after, through: Only numbers above `after` and up to `through`, for pagination.
         limit: Maximum rows, lowest number first.
     """
 
@@ -32,13 +52,17 @@ class Selection:
     topic: str | None = None
     type: str | None = None
     key: str | None = None
+    error: str | None = None
+    place: str | None = None
+    blocked: bool = True
     since: datetime | None = None
     until: datetime | None = None
     after: int = 0
+    through: int | None = None
     limit: int | None = None
 
     def __post_init__(self) -> None:
-        for name in ("reason", "topic", "type", "key"):
+        for name in _TEXT_FILTERS:
             value = getattr(self, name)
             if value is not None and not _is_text(value):
                 raise SettingsError(f"{name}: must be Unicode text without NUL")
@@ -88,6 +112,42 @@ class FailedMessage:
     traceback: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class ErrorGroup:
+    """The dead letters or waiting events that have the same error class and place.
+
+    Attributes:
+        error, place: The values of `Selection` that select the group.
+        example: The stored error of one member.
+        last_failed_at: Of the member that failed last.
+    """
+
+    error: str
+    place: str
+    count: int
+    example: str | None
+    last_failed_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class BlockedKey:
+    """A key whose events are parked behind an unfinished event or a missing version.
+
+    Attributes:
+        behind: The number of parked events.
+        version: Under `Order.NEXT`, the version that they wait for. None under `Order.KEY`.
+        state: Of the blocker: ``waiting``, ``dead`` or, for a version that has not arrived, ``missing``.
+        blocker: The event that they wait for; None if it is missing.
+    """
+
+    topic: str
+    key: str
+    behind: int
+    version: int | None
+    state: Literal["waiting", "dead", "missing"]
+    blocker: FailedMessage | None
+
+
 def where_clause(
     consumer: str, selection: Selection, topic: LiteralString, time: LiteralString
 ) -> tuple[str, Parameters]:
@@ -97,6 +157,14 @@ def where_clause(
         clauses.append("(id = ANY (%(numbers)s::bigint[]) OR event_id = ANY (%(events)s::uuid[]))")
     if selection.after:
         clauses.append("id > %(after)s")
+    if selection.through is not None:
+        clauses.append("id <= %(through)s")
+    if not selection.blocked:
+        clauses.append(f"NOT {IS_BLOCKED}")
+    if selection.error is not None:
+        clauses.append(f"({_MATCHES_CLASS} OR {_MATCHES_MESSAGE})" if " " in selection.error else _MATCHES_CLASS)
+    if selection.place is not None:
+        clauses.append(f"starts_with({PLACE} || ' ', %(place)s || ' ')")
     if selection.reason is not None:
         clauses.append("reason = %(reason)s")
     if selection.topic is not None:
@@ -109,11 +177,10 @@ def where_clause(
         clauses.append(f"{time} >= %(since)s")
     if selection.until is not None:
         clauses.append(f"{time} < %(until)s")
-    parameters = {
-        name: getattr(selection, name)
-        for name in ("reason", "topic", "type", "key", "since", "until", "after", "limit")
-    }
+    names = (*_TEXT_FILTERS, "since", "until", "after", "through", "limit")
+    parameters = {name: getattr(selection, name) for name in names}
     parameters |= {
+        "words": f"{selection.error} ".removesuffix("… "),  # whole words, unless a list has shortened the error
         "numbers": list(selection.numbers),
         "events": uuid_array(selection.events),
         "consumer": consumer,

@@ -10,6 +10,7 @@ waiting, or if another transaction has locked it.
 from __future__ import annotations
 
 import enum
+import time
 import uuid
 from array import array
 from collections import Counter
@@ -26,12 +27,14 @@ from outbox.retry import Stop
 _PAGE = 200
 #: Lock timeout, for when a consumer is processing a dead event whose ledger row was purged.
 _LOCK_TIMEOUT_SECONDS = 2.0
+#: Total time that a command waits for running attempts to end, and its poll interval.
+_RUNNING_SECONDS, _POLL_SECONDS = 3.0, 0.02
 #: Maximum (reason, type) pairs and example numbers to report.
 _KINDS, _EXAMPLES = 20, 20
 
 
 class SkipReason(enum.StrEnum):
-    """The reason a dead letter was skipped."""
+    """The reason a dead letter or waiting event was skipped."""
 
     CUT = "cut"  # stored truncated
     LOST = "lost"  # a lost event, whose version a committed event may need
@@ -39,15 +42,19 @@ class SkipReason(enum.StrEnum):
     WAITING = "waiting"  # its event is already scheduled for retry
     BUSY = "busy"  # another transaction has locked its ledger row
     GONE = "gone"  # requeued, deleted or locked by another transaction
+    RUNNING = "running"  # a worker has leased it
+    FINISHED = "finished"  # it is no longer waiting
+    BLOCKED = "blocked"  # parked behind an earlier event or a missing version
+    GIVEN_UP = "given_up"  # dead, and awaiting the on_dead callback
 
 
-#: Skip reason by dead letter number; None if not skipped.
-_Results = dict[int, SkipReason | None]
+#: Skip reason by row number; None if not skipped.
+Results = dict[int, SkipReason | None]
 
 
 @dataclass(slots=True)
 class SelectedDeadLetters:
-    """The dead letters selected for a command.
+    """The dead letters or waiting events selected for a command.
 
     Attributes:
         kinds: Up to 20 (reason, type, count) tuples, most frequent first.
@@ -62,6 +69,9 @@ class SelectedDeadLetters:
     def __len__(self) -> int:
         return len(self._numbers)
 
+    def __getitem__(self, index: int) -> int:
+        return self._numbers[index]
+
     def pages(self) -> Iterator[tuple[list[int], list[int]]]:
         """Yield each page's numbers, and the subset that are first for their key."""
         for start in range(0, len(self._numbers), _PAGE):
@@ -75,10 +85,10 @@ class Progress:
     """A command's progress.
 
     Attributes:
-        seen: Dead letters examined.
-        done: Dead letters requeued or discarded; in a dry run, those that would be.
-        kept: Skipped dead letters, counted by reason.
-        examples: The first dead letter numbers for each skip reason.
+        seen: Rows examined.
+        done: Rows changed; in a dry run, those that would be.
+        kept: Skipped rows, counted by reason.
+        examples: The first row numbers for each skip reason.
     """
 
     seen: int = 0
@@ -86,7 +96,7 @@ class Progress:
     kept: Counter[SkipReason] = field(default_factory=Counter)
     examples: dict[SkipReason, list[int]] = field(default_factory=dict)
 
-    def _add(self, results: _Results) -> None:
+    def _add(self, results: Results) -> None:
         self.seen += len(results)
         for number, reason in results.items():
             if reason is None:
@@ -99,21 +109,25 @@ class Progress:
 
 
 def choose(
-    connection: Connection, operations: Operations, selection: Selection, *, by_version: bool = False
+    connection: Connection,
+    operations: Operations,
+    selection: Selection,
+    *,
+    by_version: bool = False,
+    waiting: bool = False,
 ) -> SelectedDeadLetters:
     """Resolve a selection to a fixed list of dead letters.
 
     Args:
         connection: In autocommit mode.
         by_version: Sort each key by version, so that its first event can skip missing versions.
+        waiting: Select waiting events instead, for `consumer.operations.waiting`.
     """
     with read_only_snapshot(connection):
-        kinds, held_back = (
-            operations.kinds(connection, selection, _KINDS),
-            operations.count_blocked(connection, selection),
-        )
+        kinds = operations.kinds(connection, selection, _KINDS, waiting=waiting)
+        held_back = 0 if waiting else operations.count_blocked(connection, selection)
         chosen = SelectedDeadLetters(kinds, held_back)
-        for number, first in operations.numbers(connection, selection, by_version):
+        for number, first in operations.numbers(connection, selection, by_version, waiting=waiting):
             chosen._numbers.append(number)
             chosen._first.append(first)
     return chosen
@@ -140,8 +154,8 @@ def requeue(
         psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
-    def step(numbers: Sequence[int], first: Sequence[int]) -> _Results:
-        results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
+    def step(numbers: Sequence[int], first: Sequence[int]) -> Results:
+        results: Results = dict.fromkeys(numbers, SkipReason.GONE)
         wanted: dict[uuid.UUID | int, int] = {}  # by event ID, or by number for undecodable entries
         for number, event_id, cut, lost in operations.actions.find_dead_letters(connection, numbers, lock=not dry_run):
             if cut or lost:
@@ -166,7 +180,7 @@ def requeue(
             results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
         return results
 
-    return _pages(connection, operations, chosen, step, stopping)
+    return run_pages(connection, operations, chosen, step, stopping)
 
 
 def discard(
@@ -190,8 +204,8 @@ def discard(
         psycopg.Error: PostgreSQL is unavailable. Call `choose` again to resume.
     """
 
-    def step(numbers: Sequence[int], _first: Sequence[int]) -> _Results:
-        results: _Results = dict.fromkeys(numbers, SkipReason.GONE)
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
+        results: Results = dict.fromkeys(numbers, SkipReason.GONE)
         letters = operations.actions.find_dead_letters(connection, numbers, lock=True)
         results |= {number: None for number, *_ in letters}
         if forget:
@@ -203,40 +217,52 @@ def discard(
         operations.actions.discard(connection, [number for number, result in results.items() if result is None])
         return results
 
-    return _pages(connection, operations, chosen, step, stopping)
+    return run_pages(connection, operations, chosen, step, stopping)
 
 
 #: Skip reason by ledger outcome. None means that another transaction has locked the row.
 _REASONS = {"waiting": SkipReason.WAITING, None: SkipReason.BUSY}
 
 
-def _pages(
+def run_pages(
     connection: Connection,
     operations: Operations,
     chosen: SelectedDeadLetters,
-    step: Callable[[Sequence[int], Sequence[int]], _Results],
+    step: Callable[[Sequence[int], Sequence[int]], Results],
     stopping: Stop | None,
 ) -> Iterator[Progress]:
-    """Run `step` in one transaction per page. After a lock conflict, retry the page row by row."""
+    """Run `step` in one transaction per page. After a lock conflict, retry the page row by row.
 
-    def transact(numbers: Sequence[int], first: Sequence[int]) -> _Results:
+    Rows that a worker is running are tried again for a while: an event that keeps failing is often leased.
+    """
+
+    def transact(numbers: Sequence[int], first: Sequence[int]) -> Results:
         with read_committed(connection):
             operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
             return step(numbers, first)
 
-    progress = Progress()
-    for numbers, first in chosen.pages():
-        if stopping is not None and stopping.is_set():
-            return
+    def attempt(numbers: Sequence[int], first: Sequence[int]) -> Results:
         try:
-            results = transact(numbers, first)
+            return transact(numbers, first)
         except _LOCK_CONFLICTS:
-            results = {}
+            results: Results = {}
             for number in numbers:
                 try:
                     results |= transact([number], first)
                 except _LOCK_CONFLICTS:
                     results[number] = SkipReason.BUSY
+            return results
+
+    progress, seconds_left = Progress(), _RUNNING_SECONDS
+    for numbers, first in chosen.pages():
+        if stopping is not None and stopping.is_set():
+            return
+        results = attempt(numbers, first)
+        while seconds_left > 0 and (running := [number for number in numbers if results[number] is SkipReason.RUNNING]):
+            started = time.monotonic()
+            time.sleep(_POLL_SECONDS)
+            results |= attempt(running, first)
+            seconds_left -= time.monotonic() - started
         progress._add(results)
         yield progress
 

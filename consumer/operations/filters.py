@@ -11,6 +11,7 @@ from consumer.ledger import Connection, Operations, Selection
 from outbox.errors import SettingsError
 
 _AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
+_ERROR_AT_PLACE = re.compile(r"([^:]+?) at (-|[^:]+:\d+(?: in \S+)?)")
 _AGO_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
 
@@ -21,17 +22,18 @@ class InvalidFilter(SettingsError):
 def parse_selection(
     connection: Connection, operations: Operations, ids: Sequence[str] | None = None, reason: str | None = None,
     type: str | None = None, topic: str | None = None, key: str | None = None, since: str | None = None,
-    until: str | None = None, limit: int | None = None, allow_all: bool = True,
+    until: str | None = None, limit: int | None = None, allow_all: bool = True, error: str | None = None,
 ) -> Selection:  # fmt: skip
     """Build a Selection from the text of command-line options or form fields.
 
     Args:
         allow_all: Accept an empty filter, which selects every row.
+        error: `Selection.error`, or an error class and place such as ``KeyError at till.py:14 in sell``.
 
     Raises:
         SettingsError: An option is invalid, or a required filter is missing.
     """
-    if not allow_all and all(option is None for option in (ids, reason, type, topic, key, since, until, limit)):
+    if not allow_all and all(option is None for option in (ids, reason, type, topic, key, since, until, limit, error)):
         raise InvalidFilter("specify a filter (--id, --reason, --type, …) or --all")
     numbers, events = [], []
     for text in ids or ():
@@ -42,6 +44,9 @@ def parse_selection(
                 events.append(uuid.UUID(text))
         except ValueError:
             raise InvalidFilter(f"--id: {text!r} is neither a dead letter number nor an event ID") from None
+    place = None
+    if error is not None and (group := _ERROR_AT_PLACE.fullmatch(error := error.strip())):
+        error, place = group.groups()
     now = operations.now(connection) if since or until else datetime.now(UTC)
     return Selection(
         numbers=tuple(numbers),
@@ -50,6 +55,8 @@ def parse_selection(
         type=type,
         topic=topic,
         key=key,
+        error=error,
+        place=place,
         limit=limit,
         since=_parse_time("--since", since, now),
         until=_parse_time("--until", until, now),

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import islice
@@ -304,18 +304,18 @@ def open_job_admin(settings: Settings, schema: str) -> Iterator[JobAdmin]:
         SchemaError: The tables are missing or at another revision.
         psycopg.Error: PostgreSQL is unavailable. Redis errors are stored in `JobAdmin.redis_error`.
     """
-    lists = ListTransport.from_url(
-        settings.redis_url.get_secret_value(),
-        prefix=settings.key_prefix,
-        timeout_seconds=settings.redis_timeout_seconds,
+    url = settings.database_url.get_secret_value()
+    with open_queues(settings) as lists, connections.connect(url, "consumer jobs", autocommit=True) as connection:
+        schemas.check_revision(connection, "consumer", schema)
+        yield JobAdmin(connection, schema, lists)
+
+
+def open_queues(settings: Settings) -> closing[ListTransport]:
+    """Return a context manager for the queues in Redis. It connects on first use."""
+    url = settings.redis_url.get_secret_value()
+    return closing(
+        ListTransport.from_url(url, prefix=settings.key_prefix, timeout_seconds=settings.redis_timeout_seconds)
     )
-    try:
-        url = settings.database_url.get_secret_value()
-        with connections.connect(url, "consumer jobs", autocommit=True) as connection:
-            schemas.check_revision(connection, "consumer", schema)
-            yield JobAdmin(connection, schema, lists)
-    finally:
-        lists.close()
 
 
 def _suggest(name: str, names: Sequence[str]) -> str:

@@ -121,7 +121,8 @@ class Maintenance:
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
                 actions.inherit_cancellations(raw, self._consumer.topics)
-            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest)
+            has_on_dead = self._consumer.dead_callback is not None
+            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:

@@ -23,7 +23,7 @@ from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
 from tests.support.probing import refusing_port
 
-ACTION_PATHS = ("/dead/wallet/requeue", "/dead/wallet/discard")
+ACTION_PATHS = tuple(f"/dead/wallet/{action}" for action in ("requeue", "discard", "retry", "give-up"))
 TOKEN = "a-token-of-the-tests"
 #: Markup, a text direction override and a terminal escape sequence.
 UNSAFE_TEXT = "<script>alert('x')</script>\u202e\x1b[31m"

@@ -82,7 +82,7 @@ class DeadLetterCommands:
             "fields": [b"data", b"1"],
             "reason": "failed",
         } | columns
-        if given["reason"] != "failed":
+        if given["reason"] not in ("failed", "key_blocked"):
             given["give_up_at"] = "2030-01-01T00:00:00Z"
         self._insert("message_failures", given)
 

@@ -90,6 +90,9 @@ class Scenario:
         self._read_keys()
         self._command("consumer jobs cancel", "mailer", unstarted[-1].id)
         self._command("consumer jobs requeue", "mailer", jobs[-1].id)
+        for name in ("retry", "give-up"):
+            self._command(f"consumer {name}", "wallet", "--all", "--dry-run")
+            self._command(f"consumer {name}", "wallet", "--all", "--yes")
         self._command("consumer dead discard", "wallet", "--all", "--dry-run")
         self._command("consumer dead requeue", "wallet", "--all", "--dry-run")
         self._command("consumer dead requeue", "wallet", "--all", "--yes")

@@ -1,0 +1,104 @@
+"""SQL that retries and gives up waiting events.
+
+Invariants:
+
+* A row is changed only while it is locked and has no valid lease. The lease matters because a job's handler may run
+  without a transaction, and so without a lock.
+* A changed row loses its expired lease, so the worker that held it can no longer resolve it.
+* Locks are taken in a worker's order: the ``message_failures`` row, then the ledger row.
+* An event keeps its place in ``consumer_key_backlog``, as it does when a worker dead-letters it.
+"""
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Sequence
+from typing import LiteralString, NamedTuple
+
+from consumer.ledger.dead_letters import GIVEN_UP
+from consumer.ledger.selection import IS_BLOCKED
+from consumer.ledger.statements import Connection, ConsumerQueries
+
+_ERROR: LiteralString = "coalesce(error, 'an operator gave up this event while it was waiting: ' || reason)"
+
+
+class WaitingRow(NamedTuple):
+    """The state of a waiting event.
+
+    Attributes:
+        is_given_up: It is dead, and only awaits the `on_dead` callback.
+        is_done: The ledger has a final outcome for its event.
+    """
+
+    number: int
+    is_leased: bool
+    is_blocked: bool
+    is_given_up: bool
+    is_done: bool
+
+
+class WaitingActions(ConsumerQueries):
+    """The steps of an operator's action on one consumer's waiting events. The caller runs them in one transaction."""
+
+    def find(self, connection: Connection, numbers: Sequence[int], lock: bool) -> list[WaitingRow]:
+        """Return the rows that exist. With `lock`, lock them and skip those already locked."""
+        statement = f"""
+            SELECT id, lease IS NOT NULL AND coalesce(next_attempt_at > clock_timestamp(), false), {IS_BLOCKED},
+                   dead_letter IS NOT NULL, coalesce((
+                       SELECT outcome <> 'waiting' FROM {{processed_messages}} p
+                       WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false)
+            FROM {{message_failures}} f WHERE consumer = %s AND id = ANY (%s::bigint[]) ORDER BY id
+        """
+        if lock:
+            statement += " FOR UPDATE OF f SKIP LOCKED"
+        return [WaitingRow(*row) for row in self._run(connection, statement, (self.consumer, list(numbers)))]
+
+    def make_due(self, connection: Connection, numbers: Sequence[int]) -> None:
+        """Make locked rows due now. Their counters stay."""
+        statement = """
+            UPDATE {message_failures} SET lease = NULL, next_attempt_at = least(next_attempt_at, clock_timestamp())
+            WHERE id = ANY (%s::bigint[])
+        """
+        self._run(connection, statement, (list(numbers),))
+
+    def may_have_callback(self, connection: Connection) -> bool:
+        """Whether the consumer has an `on_dead` callback, or runs a release that does not record this."""
+        statement = """
+            SELECT has_on_dead IS NOT false FROM {consumer_retention} WHERE consumer = %s ORDER BY seen_at DESC LIMIT 1
+        """
+        return self._run(connection, statement, (self.consumer,)).fetchone() == (True,)
+
+    def hand_to_callback(self, connection: Connection, numbers: Sequence[int]) -> None:
+        """Store a dead letter in each locked row, as `pending_retry` does. No worker then calls the handler."""
+        statement = f"""
+            UPDATE {{message_failures}} SET
+                reason = 'failed', lease = NULL, starts = 0, next_attempt_at = clock_timestamp(), give_up_at = NULL,
+                dead_letter = json_build_object(
+                    'reason', %s::text, 'error', {_ERROR}, 'attempts', attempts, 'error_class', error_class,
+                    'causes', causes, 'traceback', traceback, 'payload_dropped', false)::text
+            WHERE id = ANY (%s::bigint[])
+        """
+        self._run(connection, statement, (GIVEN_UP, list(numbers)))
+
+    def dead_letter(self, connection: Connection, numbers: Sequence[int]) -> list[tuple[str, uuid.UUID | None, str]]:
+        """Move locked rows to dead_letters, in order. Return the stream, event ID and error of each."""
+        statement = f"""
+            WITH moved AS (
+                DELETE FROM {{message_failures}} WHERE id = ANY (%s::bigint[]) RETURNING *
+            ), marked AS (
+                INSERT INTO {{processed_messages}} AS p (consumer, event_id, outcome)
+                SELECT consumer, event_id, 'dead' FROM moved WHERE event_id IS NOT NULL ORDER BY event_id
+                ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'dead', processed_at = now()
+                WHERE p.outcome = 'waiting' RETURNING event_id
+            )
+            INSERT INTO {{dead_letters}} (consumer, stream, stream_id, event_id, topic, type, key, version, reason,
+                                          error_class, error, fields, attempts, first_failed_at, causes, traceback)
+            SELECT consumer, stream, stream_id, event_id, topic, type, key, version, %s,
+                   error_class, {_ERROR}, fields, attempts, first_failed_at, causes, traceback
+            FROM moved WHERE event_id IS NULL OR event_id IN (SELECT event_id FROM marked) ORDER BY id
+            ON CONFLICT (consumer, stream, stream_id) WHERE event_id IS NULL DO NOTHING
+            RETURNING stream, event_id, error
+        """
+        return self._run(connection, statement, (list(numbers), GIVEN_UP)).fetchall()

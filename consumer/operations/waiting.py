@@ -1,0 +1,124 @@
+"""Retry and give up waiting events, with the paging of `consumer.operations.dead_letters`.
+
+Giving up is final once its transaction commits, whether or not a worker runs. An `on_dead` callback must commit
+together with the dead letter, so for a consumer that has one, the dead letter is stored by the next worker; see
+`consumer.processing.on_dead`.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.waiting_actions import WaitingRow
+from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, run_pages
+from outbox.envelope import is_queue
+from outbox.errors import TransportError
+from outbox.retry import Stop
+from outbox.transport import Settled, Transport
+
+_log = logging.getLogger("consumer.jobs")
+
+
+def without_blocked(selection: Selection) -> Selection:
+    """Leave out the events that are only parked behind others, unless the selection names them or their reason."""
+    return replace(selection, blocked=bool(selection.numbers or selection.events or selection.reason))
+
+
+def retry(
+    connection: Connection,
+    operations: Operations,
+    chosen: SelectedDeadLetters,
+    *,
+    dry_run: bool = False,
+    stopping: Stop | None = None,
+) -> Iterator[Progress]:
+    """Make waiting events due now. Their attempts are not reset. Runs lazily, yielding after each page.
+
+    The arguments and errors are those of `consumer.operations.dead_letters.requeue`.
+    """
+
+    def skip_reason(row: WaitingRow) -> SkipReason | None:
+        return SkipReason.BLOCKED if row.is_blocked else _skip_reason(row)
+
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
+        results = _examine(connection, operations, numbers, skip_reason, dry_run)
+        if not dry_run:
+            operations.waiting_actions.make_due(connection, _ready(results))
+        return results
+
+    return run_pages(connection, operations, chosen, step, stopping)
+
+
+def give_up(
+    connection: Connection,
+    operations: Operations,
+    chosen: SelectedDeadLetters,
+    *,
+    queues: Transport | None = None,
+    dry_run: bool = False,
+    stopping: Stop | None = None,
+) -> Iterator[Progress]:
+    """Dead-letter waiting events with the reason ``given_up``. Otherwise like `retry`.
+
+    Args:
+        queues: Receives the status of jobs after each page. PostgreSQL is authoritative, so a failure is only logged.
+    """
+    actions = operations.waiting_actions
+    failed: dict[str, dict[uuid.UUID, Settled]] = defaultdict(dict)
+
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
+        results = _examine(connection, operations, numbers, _skip_reason, dry_run)
+        if dry_run:
+            return results
+        if actions.may_have_callback(connection):
+            actions.hand_to_callback(connection, _ready(results))
+            return results
+        for stream, event_id, error in actions.dead_letter(connection, _ready(results)):
+            if event_id and is_queue(stream):
+                failed[stream][event_id] = Settled("failed", error=error)
+        return results
+
+    for progress in run_pages(connection, operations, chosen, step, stopping):
+        try:
+            while queues and failed:
+                queues.settle(*failed.popitem())
+        except TransportError as error:
+            _log.warning("the jobs are dead letters, but Redis still reports them as waiting: %s", error)
+            queues = None  # each further page could wait for a time-out
+        failed.clear()
+        yield progress
+
+
+def _examine(
+    connection: Connection,
+    operations: Operations,
+    numbers: Sequence[int],
+    skip_reason: Callable[[WaitingRow], SkipReason | None],
+    dry_run: bool,
+) -> Results:
+    """Lock the rows, unless it is a dry run, and return the skip reason of each."""
+    results: Results = dict.fromkeys(numbers, SkipReason.FINISHED)
+    rows = operations.waiting_actions.find(connection, numbers, lock=False)
+    if dry_run:  # the command would wait for a running attempt
+        return results | {row.number: skip_reason(row._replace(is_leased=False)) for row in rows}
+    results |= {row.number: SkipReason.RUNNING for row in rows}
+    return results | {
+        row.number: skip_reason(row) for row in operations.waiting_actions.find(connection, numbers, lock=True)
+    }
+
+
+def _skip_reason(row: WaitingRow) -> SkipReason | None:
+    if row.is_given_up:
+        return SkipReason.GIVEN_UP
+    if row.is_done:
+        return SkipReason.FINISHED
+    return SkipReason.RUNNING if row.is_leased else None
+
+
+def _ready(results: Results) -> list[int]:
+    return [number for number, reason in results.items() if reason is None]

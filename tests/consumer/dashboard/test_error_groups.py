@@ -1,0 +1,120 @@
+"""Error groups on the dashboard, and the actions on waiting events."""
+
+from __future__ import annotations
+
+import html
+import re
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+from flask import render_template_string
+from flask.testing import FlaskClient
+
+from consumer.dashboard import dead_letters as pages
+from consumer.ledger import Operations, Selection
+from consumer.operations import dead_letters
+from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
+from tests.support.dead_letter_commands import NAME, DeadLetterCommands
+
+ERRORS = [
+    ("KeyError", "KeyError: 'currency' (till.py:14 in sell)"),
+    ("KeyError", "KeyError: 'amount' (till.py:14 in sell)"),
+    ("KeyError", "KeyError: 'amount' (till.py:20 in refund)"),
+    ("Reject", f'Reject: {UNSAFE_TEXT} ("<b>&\u202e.py:3 in <lambda>)'),
+]
+
+
+@pytest.fixture
+def rows(database_url: str) -> Iterator[DeadLetterCommands]:
+    """Dead letters 1 to 4 and waiting events 1 to 4 have the `ERRORS`. Waiting event 5 is parked."""
+    commands = DeadLetterCommands(database_url)
+    with closing(commands.db):
+        for error_class, error in ERRORS:
+            commands.add_dead_letter(uuid.uuid4(), error_class=error_class, error=error)
+            commands.add_waiting(error_class=error_class, error=error, next_attempt_at="2999-01-01T00:00Z")
+        commands.add_waiting(reason="key_blocked", next_attempt_at=None)
+        yield commands
+
+
+@pytest.fixture
+def browser(database_url: str, rows: DeadLetterCommands) -> FlaskClient:
+    return log_in(client(database_url))
+
+
+def forms(page: str) -> list[tuple[str, dict[str, str]]]:
+    """Return the action and the hidden fields of each POST form in the page's main element."""
+    found = []
+    for action, body in re.findall(
+        r'<form method="post" class="[^"]*"(?: action="([^"]*)")?>(.*?)</form>', page.split("<main")[-1], re.DOTALL
+    ):
+        fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', body)
+        found.append((action, {name: html.unescape(value) for name, value in fields}))
+    return found
+
+
+def link(page: str, label: str) -> str:
+    (found,) = re.findall(rf'href="([^"]*)" aria-label="{label}"', page)
+    return html.unescape(found)
+
+
+def test_each_group_is_requeued_with_one_click(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    page = browser.get("/dead/wallet/").text
+    assert page.index("4 dead letters") < page.index("Requeue all") < page.index("by error") < page.index("checkbox")
+    assert ("<script>" in page, "<b>" in page) == (False, False)
+    remaining = []
+    for action, fields in forms(page):
+        assert browser.post(action, data=fields).status_code == 200
+        remaining.append(rows.numbers())
+    assert remaining == [[3, 4], [4], []]
+
+
+def test_a_group_keeps_the_search(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    page = browser.get("/dead/wallet/?error=KeyError: 'amount'").text
+    assert "2 of 4 dead letters" in page
+    action, fields = forms(page)[0]
+    assert "1 requeued" in browser.post(action, data=fields).text
+    assert rows.numbers() == [1, 3, 4]
+
+
+def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    confirmation = browser.get(link(browser.get("/dead/wallet/").text, "Discard: KeyError at till.py:14 in sell")).text
+    assert "Discard 2 dead letters for wallet?" in confirmation
+    rows.add_dead_letter(uuid.uuid4(), error_class=ERRORS[0][0], error=ERRORS[0][1])
+    assert rows.numbers() == [1, 2, 3, 4, 5]
+    assert "2 discarded" in browser.post("/dead/wallet/discard", data=forms(confirmation)[0][1]).text
+    assert rows.numbers() == [3, 4, 5]
+
+
+def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    groups = Operations(NAME).error_groups(rows.db, Selection(), waiting=True)
+    template = '{% from "groups.html" import error_groups with context %}{{ error_groups("wallet", groups, true) }}'
+    with browser:
+        browser.get("/dead/wallet/")
+        page = render_template_string(template, groups=groups)
+    assert (len(groups), len(forms(page))) == (4, 3), "parked events have no actions"
+    action, fields = forms(page)[0]
+    assert "2 due now" in browser.post(action, data=fields).text
+    assert rows.all("SELECT id FROM message_failures WHERE next_attempt_at <= now() ORDER BY id") == [(1,), (2,)]
+    confirmation = browser.get(link(page, "Give up: KeyError at till.py:20 in refund")).text
+    assert "Give up 1 waiting event for wallet?" in confirmation
+    assert "1 given up" in browser.post("/dead/wallet/give-up", data=forms(confirmation)[0][1]).text
+    assert rows.all("SELECT error FROM dead_letters WHERE reason = 'given_up'") == [(ERRORS[2][1],)]
+    assert "Give up 3 waiting events" in browser.get("/dead/wallet/give-up").text, "without the parked event"
+
+
+@pytest.mark.parametrize("action", ["requeue", "discard", "retry", "give-up"])
+def test_an_action_continues_where_it_stopped(
+    browser: FlaskClient, rows: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    monkeypatch.setattr(dead_letters, "_PAGE", 2)
+    monkeypatch.setattr(pages, "_ACTION_SECONDS", 0)
+    path, form = f"/dead/wallet/{action}", csrf_field(browser.get("/dead/wallet/"))
+    assert browser.post(path, data=form).status_code == 400, "a filter is required"
+    first = browser.post(path, data=form | {"error": "KeyError"}).text
+    assert ("<h1>2 " in first, "1 remaining" in first) == (True, True)
+    rows.add_dead_letter(uuid.uuid4(), error_class="KeyError")
+    rows.add_waiting(error_class="KeyError")
+    second = browser.post(path, data=forms(first)[0][1]).text
+    assert ("<h1>1 " in second, forms(second)) == (True, [])
