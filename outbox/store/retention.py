@@ -181,13 +181,14 @@ class RetentionQueries:
         if found.high > (min(newest, expiry.sealed.after + 1) if expiry.sealed.open else newest):
             return False
         # An empty partition was either thinned or is receiving uncommitted rows. The next row's age tells which.
+        # Tables are locked in the order of the text. The outbox comes first, as in a drop, or the two would deadlock.
         query = sql.SQL("""
+            WITH next_row AS (SELECT created_at FROM {outbox} WHERE position >= %(high)s ORDER BY position LIMIT 1)
             SELECT NOT EXISTS (
                 SELECT FROM {child} WHERE xid >= pg_snapshot_xmin(%(snap)s::pg_snapshot)
                 AND NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)
             ) AND coalesce(
-                (SELECT created_at FROM {child} ORDER BY position DESC LIMIT 1),
-                (SELECT created_at FROM {outbox} WHERE position >= %(high)s ORDER BY position LIMIT 1)
+                (SELECT created_at FROM {child} ORDER BY position DESC LIMIT 1), (SELECT created_at FROM next_row)
             ) < clock_timestamp() - make_interval(secs => %(keep)s)
             WHERE {fence}
         """).format(child=sql.Identifier(found.schema, found.name), **self._sql.names)

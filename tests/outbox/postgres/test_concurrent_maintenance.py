@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import psycopg
@@ -15,7 +16,7 @@ from outbox.postgres import connections
 from outbox.relay.retention import purge_expired
 from outbox.retry import Stop
 from outbox.store import Expiry, Store
-from tests.support.relay_harness import RelayHarness
+from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually, fault_seconds, flush_statistics
 
 #: Counts sessions with excessive lock waits, and all sessions.
@@ -115,3 +116,24 @@ def test_sampling_detects_a_blocked_session(harness: RelayHarness) -> None:
         eventually(lambda: harness.one(_SAMPLES)[0] == 1)
         held.rollback()
         thread.join(60)
+
+
+def test_expiry_check_locks_no_partition_while_it_waits_for_the_outbox(harness: RelayHarness) -> None:
+    """A drop locks the outbox first. The opposite order would block all writers until the drop's lock timeout."""
+    store = Store()
+    store.partitions.create(harness.db, 1000, 3)
+    harness.fill(2500)
+    drain(harness.relay(partition_rows=1000))
+    oldest = next(found for found in store.retention._partitions.present(harness.db) if found.ours)
+    expiry = Expiry(store.batches.newest(harness.db).rest, 0)
+    with (
+        ThreadPoolExecutor() as pool,
+        psycopg.connect(harness.database_url, autocommit=True) as checking,
+        psycopg.connect(harness.database_url) as dropping,
+    ):
+        dropping.execute("LOCK TABLE ONLY public.outbox")
+        has_expired = pool.submit(store.retention._has_expired, checking, oldest, expiry, 2500)
+        eventually(lambda: harness.one(_SAMPLES)[0] == 1)
+        dropping.execute(f"LOCK TABLE {oldest.name} NOWAIT")
+        dropping.rollback()
+        assert has_expired.result()
