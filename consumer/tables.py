@@ -331,6 +331,8 @@ def metadata(schema: str = "public") -> MetaData:
         meta,
         Column("consumer", Text, primary_key=True, doc="the consumer"),
         Column("paused_at", time, nullable=False, server_default=text("clock_timestamp()"), doc="when it was paused"),
+        Column("paused_by", Text, doc="who paused it"),
+        Column("reason", Text, doc="why, if the operator said so"),
         info={"doc": "Consumers that an operator has paused with `consumer pause`."},
     )
     Table(

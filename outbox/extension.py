@@ -19,7 +19,7 @@ from psycopg import Connection
 
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
-from outbox.transport.reports import FailureSummary, GapSummary
+from outbox.transport.reports import FailureSummary, GapSummary, Pause
 
 _log = logging.getLogger("outbox")
 _loading = threading.Lock()
@@ -87,8 +87,8 @@ class ConsumerExtension(Protocol):
     def gap_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
         """Return the ranges of events that each consumer may lack. Scans a table that is usually empty."""
 
-    def pause_times(self, connection: Connection[Any], schema: str) -> dict[str, str] | None:
-        """Return the consumers that an operator has paused, each with the time in ISO 8601 format."""
+    def pauses(self, connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
+        """Return the operators' pauses by consumer."""
 
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
@@ -113,7 +113,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    ledger_rows = dead_letters = waiting_events = pause_times = _unreadable
+    ledger_rows = dead_letters = waiting_events = pauses = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

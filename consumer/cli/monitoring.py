@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import typer
@@ -18,7 +18,6 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
-from consumer.ledger.inspection import failure_summaries, gap_summaries, pause_times, summarize_failures
 from consumer.operations.doctor import examine
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
@@ -30,9 +29,14 @@ from outbox.cli.commands import (
     TransactionSeconds,
     report,
 )
-from outbox.cli.status_text import problem_lines
+from outbox.cli.status_text import problem_lines, state_line
 from outbox.doctor import TRANSACTION_SECONDS, Limits
+from outbox.errors import SettingsError, TransportError
+from outbox.operations.consumer_status import stored_consumers
+from outbox.operations.monitoring import stored_consumer_states
 from outbox.operations.problems import consumer_problems
+from outbox.operations.states import ConsumerState
+from outbox.settings import RelaySettings
 from outbox.text.formatting import format_duration, plain
 from outbox.transport.reports import ConsumerStatus
 
@@ -40,7 +44,8 @@ from outbox.transport.reports import ConsumerStatus
 def status(name: OptionalName = None, as_json: Json = False, schema: Schema = None) -> None:
     """Summarize a consumer's waiting events and dead letters by reason. Changes nothing.
 
-    Problems come first, with their error classes. Without a name, list the consumers.
+    Problems come first, with their error classes. With REDIS_URL, its state follows. Without a name,
+    list the consumers.
 
     Also reports whether an operator or the dead letter limit has paused the consumer. For the latter, set
     CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
@@ -55,18 +60,16 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     with open_operations(name, schema) as (connection, operations):
         found = operations.totals(connection)
         explain_empty(connection, operations, len(found))
-        failures = summarize_failures(connection, operations.schema, name)
-        gaps = gap_summaries(connection, operations.schema) or {}
-        paused_at = (pause_times(connection, operations.schema) or {}).get(name)
+        consumer = stored_consumers(connection, operations.schema).get(name) or ConsumerStatus(name, [])
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
         paused = 0 < limit <= Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
+    states = _states({name: consumer}, operations.schema)
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
-        if paused_at:
-            totals["paused_at"] = paused_at
+        totals |= _state_keys(consumer, states)
         if paused:
             totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
         for label, reason, *values in found:
@@ -80,7 +83,9 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
             f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
             "when they are requeued, discarded or older than that"
         )
-    _print_problems([ConsumerStatus(name, [], failures, gaps=gaps.get(name, []), paused_at=paused_at)])
+    _print_problems([consumer])
+    for state in states.values():
+        typer.echo(state_line(state))
     for label, reason, count, oldest, due in found:
         verb = "first failed" if label == "waiting" else "was dead-lettered"
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
@@ -96,22 +101,35 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
             found[name] = {"waiting": 0, "dead": 0}
             for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][label] += count
-        gaps = gap_summaries(connection, operations.schema) or {}
-        failures = failure_summaries(connection, operations.schema) or {}
-        pauses = pause_times(connection, operations.schema) or {}
-    for name, paused_at in pauses.items():
-        found.setdefault(name, {"waiting": 0, "dead": 0})["paused_at"] = paused_at
+        consumers = stored_consumers(connection, operations.schema)
+    states = _states(consumers, operations.schema)
+    for name, consumer in consumers.items():
+        found.setdefault(name, {"waiting": 0, "dead": 0}).update(_state_keys(consumer, states))
     if as_json:
         typer.echo(json.dumps(found, indent=2))
         return
-    _print_problems(
-        ConsumerStatus(name, [], failures.get(name, []), gaps=gaps.get(name, []), paused_at=pauses.get(name))
-        for name in sorted({*failures, *gaps, *pauses})
-    )
+    _print_problems(consumers[name] for name in sorted(consumers))
     for name, totals in found.items():
-        typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead")
+        state = f" ({states[name].state})" if name in states else ""
+        typer.echo(f"{plain(name)}: {totals['waiting']:,} waiting, {totals['dead']:,} dead{state}")
     if not found:
         typer.echo("no consumer is registered in this schema", err=True)
+
+
+def _states(consumers: Mapping[str, ConsumerStatus], schema: str) -> dict[str, ConsumerState]:
+    """Return the consumers' states, or none without Redis, which the rest of the command does not need."""
+    try:
+        return stored_consumer_states(RelaySettings(), schema, consumers)
+    except (SettingsError, TransportError):
+        return {}
+
+
+def _state_keys(consumer: ConsumerStatus, states: Mapping[str, ConsumerState]) -> dict[str, Any]:
+    """Return the JSON keys of the consumer's state and pause that have a value."""
+    keys = {"paused_at": consumer.paused_at, "paused_by": consumer.paused_by, "pause_reason": consumer.pause_reason}
+    if state := states.get(consumer.name):
+        keys |= {"state": state.state, "detail": state.detail}
+    return {key: value for key, value in keys.items() if value}
 
 
 def _print_problems(consumers: Iterable[ConsumerStatus]) -> None:

@@ -30,6 +30,7 @@ def register_status_pages(app: Flask, sources: Sources, cache: StatusCache) -> N
             stages=summary.stages(result.value) if result.value else [],
             topics=summary.most_delayed(topics, _OVERVIEW_TOPICS),
             omitted_topics=max(0, len(topics) - _OVERVIEW_TOPICS),
+            states=summary.states(result.value),
             queues=cache.queues.get(),
             problems=problems,
             pages=summary.DETAIL_PAGES,
@@ -46,6 +47,7 @@ def register_status_pages(app: Flask, sources: Sources, cache: StatusCache) -> N
         return render_template(
             "topics.html",
             result=result,
+            states=summary.states(result.value),
             search=search,
             total=len(all_topics),
             matches=len(matching),

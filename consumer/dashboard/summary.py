@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
@@ -12,6 +11,7 @@ from outbox.envelope import is_queue
 from outbox.operations import GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.problems import DEFAULT_THRESHOLDS, problems
 from outbox.operations.rates import StatusSnapshot, unsealed
+from outbox.operations.states import ConsumerState, backlogs, consumer_states
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 
@@ -66,6 +66,11 @@ def topics(status: Status) -> list[Topic]:
     for topic in by_name.values():
         topic.groups = [_merge_lanes(groups) for groups in _groups_by_name(topic.streams).values()]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
+
+
+def states(snapshot: StatusSnapshot | None) -> dict[str, ConsumerState]:
+    """Return the consumers' states by name."""
+    return {each.name: each for each in consumer_states(snapshot.found.status)} if snapshot else {}
 
 
 def most_delayed(candidates: Sequence[Topic], limit: int) -> list[Topic]:
@@ -129,7 +134,7 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
         _outbox_stage(overview, rates.recorded if rates else None),
         _unpublished_stage(overview.status),
         _streams_stage(overview.status, rates.published if rates else None),
-        _consumers_stage(overview, sum(rates.applied.values()) if rates else None),
+        _consumers_stage(overview.status, sum(rates.applied.values()) if rates else None),
         _failures_stage(overview),
     ]
 
@@ -161,36 +166,21 @@ def _streams_stage(status: Status, rate: float | None) -> Stage:
     return Stage("streams", count, "warning" if any(stream.error for stream in streams) else "ok", caption, rate)
 
 
-def _consumers_stage(overview: Overview, rate: float | None) -> Stage:
-    groups = [group for stream in overview.status.streams if not is_queue(stream.stream) for group in stream.groups]
-    queues = overview.queues or []
-    # Delayed jobs do not count as backlog.
-    count = sum(group.unacknowledged for group in groups)
-    count += sum(queue.counts["ready"] + queue.counts["running"] for queue in queues)
-    ages = [group.unacknowledged_seconds for group in groups] + [queue.oldest_ready_seconds for queue in queues]
-    age = oldest(ages) or 0
+def _consumers_stage(status: Status, rate: float | None) -> Stage:
+    found = backlogs(status)
+    count, age = sum(each.count for each in found), oldest(each.seconds for each in found) or 0
     caption = f"in backlog, oldest {format_duration(age)}" if count else "no backlog"
     return Stage("consumers", count, "warning" if age > DEFAULT_THRESHOLDS.max_age_seconds else "ok", caption, rate)
 
 
 def _failures_stage(overview: Overview) -> Stage:
-    consumers = overview.status.consumers
-    if overview.failures.dead is None and not consumers:
+    if overview.failures.dead is None and not overview.status.consumers:
         return Stage("failures", None, "ok", "unknown: no access to the consumer tables")
-    # The summaries also cover consumers in other databases, but are limited to a number of rows.
-    summarized = Counter[tuple[bool, str]]()
-    counted = Counter[tuple[bool, str]]()
-    for consumer in consumers:
-        for each in consumer.failures:
-            summarized[each.state == "dead", consumer.name] += each.count
-    for is_dead, counts in ((True, overview.failures.dead), (False, overview.failures.waiting)):
-        for (_, name), count in (counts or {}).items():
-            counted[is_dead, name] += count
-    totals = summarized | counted
-    dead = sum(count for (is_dead, _), count in totals.items() if is_dead)
-    waiting = totals.total() - dead
-    caption = f"{waiting:,} waiting, {dead:,} dead" if totals else "no retries or dead letters"
-    return Stage("failures", totals.total(), "warning" if totals else "ok", caption)
+    consumers = consumer_states(overview.status)
+    waiting, dead = sum(each.waiting for each in consumers), sum(each.dead for each in consumers)
+    if not (waiting or dead):
+        return Stage("failures", 0, "ok", "no retries or dead letters")
+    return Stage("failures", waiting + dead, "warning", f"{waiting:,} waiting, {dead:,} dead")
 
 
 #: The detail page per finding code. None if the overview has the details. Other findings link to the doctor page.

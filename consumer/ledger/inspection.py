@@ -24,6 +24,7 @@ from outbox.transport.reports import (
     SUMMARY_ROWS,
     FailureSummary,
     GapSummary,
+    Pause,
 )
 
 
@@ -96,11 +97,11 @@ def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[Ga
     return found
 
 
-def pause_times(connection: Connection[Any], schema: str) -> dict[str, str] | None:
-    """Return the consumers that an operator has paused, each with the time in ISO 8601 format."""
+def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
+    """Return the operators' pauses by consumer."""
     if not _readable(connection, schema, "consumer_pauses"):
         return None
-    return {name: pause.since for name, pause in list_pauses(connection, schema).items()}
+    return list_pauses(connection, schema)
 
 
 def summarize_failures(connection: Connection[Any], schema: str, consumer: str) -> list[FailureSummary]:

@@ -6,37 +6,20 @@ worker can see the consumer resumed with the old deadlines.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from datetime import UTC, datetime
-
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
-
-
-@dataclass(frozen=True, slots=True)
-class Pause:
-    """An operator's pause.
-
-    Attributes:
-        seconds: Its duration so far, by PostgreSQL's clock.
-    """
-
-    paused_at: datetime
-    seconds: float
-
-    @property
-    def since(self) -> str:
-        """`paused_at` in ISO 8601 format."""
-        return f"{self.paused_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+from outbox.transport.reports import Pause as Pause
 
 
 def list_pauses(connection: Connection, schema: str, consumer: str | None = None) -> dict[str, Pause]:
     """Return the pause of one consumer or of all, by name. Reads a table that is usually empty."""
+    # `outbox status` also reads consumer tables that are not migrated yet, and lack the last two columns.
     statement = """
-        SELECT consumer, paused_at, greatest(0, extract(epoch FROM clock_timestamp() - paused_at))::float8
-        FROM {consumer_pauses} WHERE consumer = coalesce(%s, consumer)
+        SELECT consumer, paused_at, greatest(0, extract(epoch FROM clock_timestamp() - paused_at))::float8,
+               to_jsonb(pause) ->> 'paused_by', to_jsonb(pause) ->> 'reason'
+        FROM {consumer_pauses} AS pause WHERE consumer = coalesce(%s, consumer)
     """
     rows = execute(connection, qualify(schema, statement), (consumer,), binary=True)
-    return {name: Pause(paused_at, seconds) for name, paused_at, seconds in rows}
+    return {name: Pause(*values) for name, *values in rows}
 
 
 class Pauses(ConsumerQueries):
@@ -46,10 +29,12 @@ class Pauses(ConsumerQueries):
         """Return the pause, if there is one."""
         return list_pauses(connection, self.schema, self.consumer).get(self.consumer)
 
-    def begin(self, connection: Connection) -> bool:
-        """Pause the consumer. Return False if it already was, which keeps the original time."""
-        statement = "INSERT INTO {consumer_pauses} (consumer) VALUES (%s) ON CONFLICT DO NOTHING"
-        return self._run(connection, statement, (self.consumer,)).rowcount > 0
+    def begin(self, connection: Connection, by: str | None = None, reason: str | None = None) -> bool:
+        """Pause the consumer. Return False if it already was, which keeps the original pause."""
+        statement = """
+            INSERT INTO {consumer_pauses} (consumer, paused_by, reason) VALUES (%s, %s, %s) ON CONFLICT DO NOTHING
+        """
+        return self._run(connection, statement, (self.consumer, by, reason)).rowcount > 0
 
     def end(self, connection: Connection) -> bool:
         """Resume the consumer, and return whether it was paused.

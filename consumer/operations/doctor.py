@@ -8,7 +8,7 @@ from contextlib import closing
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
 from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.inspection import pause_times, summarize_failures
+from consumer.ledger.inspection import pauses, summarize_failures
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
@@ -50,7 +50,7 @@ from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import Router, StreamInfo
 from outbox.transport.naming import replay_stream_of
-from outbox.transport.reports import ConsumerStatus, FailureSummary
+from outbox.transport.reports import ConsumerStatus
 
 #: Warning thresholds for waiting events: count, time since the first failure, and time overdue.
 _MANY_WAITING, _LONG_WAITING_SECONDS, _OVERDUE_SECONDS = 1000, 3600.0, 300.0
@@ -145,7 +145,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
         failures = summarize_failures(connection, ledger.schema, ledger.consumer)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
         present = ledger.partitions.existing(connection)
-        paused_at = (pause_times(connection, ledger.schema) or {}).get(ledger.consumer)
+        pause = (pauses(connection, ledger.schema) or {}).get(ledger.consumer)
         gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
         recent = ledger.dead_letters.count_recent(
             connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
@@ -165,16 +165,17 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     else:
         yield _retention_holder(holder, ledger.schema)
     yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
-    yield _failing(ledger, failures, paused_at)
-    yield from _failures(ledger, totals, is_paused=paused_at is not None)
-    yield operator_pause(ledger.consumer, paused_at) if paused_at else ok("operator-pause", "not paused by an operator")
+    status = ConsumerStatus(ledger.consumer, [], failures).with_pause(pause)
+    yield _failing(ledger, status)
+    yield from _failures(ledger, totals, is_paused=pause is not None)
+    yield operator_pause(status) if pause else ok("operator-pause", "not paused by an operator")
     yield _paused(ledger, settings, recent)
 
 
-def _failing(ledger: Ledger, failures: list[FailureSummary], paused_at: str | None) -> Finding:
+def _failing(ledger: Ledger, status: ConsumerStatus) -> Finding:
     """Apply the rule of `outbox status`. Only a warning, because an error would block the deployment of a fix."""
     schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
-    for problem in consumer_problems(ConsumerStatus(ledger.consumer, [], failures, paused_at=paused_at)):
+    for problem in consumer_problems(status):
         if problem.code == "consumer-failing":
             do = f"Inspect the errors: consumer waiting {ledger.consumer}{schema}."
             return warning("consumer-failing", plain(problem.what), do)

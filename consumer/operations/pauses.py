@@ -5,22 +5,41 @@ from __future__ import annotations
 from consumer.ledger import Connection, Operations
 from consumer.ledger.pauses import Pauses
 from outbox.errors import SettingsError
-from outbox.text.formatting import plain
+from outbox.text.formatting import one_line, plain
+
+#: In characters. Every report of a paused worker repeats the reason.
+MAX_REASON_LENGTH = 200
 
 
-def set_paused(connection: Connection, operations: Operations, *, paused: bool, force: bool = False) -> bool:
+def set_paused(
+    connection: Connection,
+    operations: Operations,
+    *,
+    paused: bool,
+    force: bool = False,
+    by: str | None = None,
+    reason: str | None = None,
+) -> bool:
     """Pause or resume a consumer, and return whether that changed its state.
 
     Args:
         force: Accept a name that is not registered, such as a consumer that has not started yet.
+        by, reason: Who pauses it and why. They are shown with its state.
 
     Raises:
-        SettingsError: The consumer is neither registered nor paused.
+        SettingsError: The consumer is neither registered nor paused, or the reason is too long.
     """
+    if reason and len(reason) > MAX_REASON_LENGTH:
+        raise SettingsError(f"the reason must have at most {MAX_REASON_LENGTH} characters, got {len(reason)}")
     pauses, known = Pauses(operations.consumer, operations.schema), operations.registered_consumers(connection)
     if not (force or operations.consumer in known or pauses.current(connection)):
         others = f"; registered consumers: {', '.join(map(plain, known))}" if known else ""
         raise SettingsError(
             f"consumer {operations.consumer!r} is not registered in schema {operations.schema!r}{others}"
         )
-    return pauses.begin(connection) if paused else pauses.end(connection)
+    return pauses.begin(connection, _storable(by), _storable(reason)) if paused else pauses.end(connection)
+
+
+def _storable(text: str | None) -> str | None:
+    """Return the text on one line, without the characters that PostgreSQL or a terminal would not accept."""
+    return plain(one_line(text or "")) or None

@@ -23,6 +23,7 @@ from outbox.doctor import TRANSACTION_SECONDS, Limits, examine
 from outbox.operations import rates as sampling
 from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
 from outbox.operations.problems import DEFAULT_THRESHOLDS, Thresholds, problems
+from outbox.operations.states import consumer_states
 from outbox.transport.reports import SUMMARY_ROWS
 
 DOCTOR_NOTE = "Failing events and dead letters are not checked here: run `outbox status`."
@@ -49,7 +50,7 @@ def status(
     schema: Schema = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
     check: Annotated[
-        bool, typer.Option("--check", help="Print only problems; exit with 1 if events are not flowing.")
+        bool, typer.Option("--check", help="Print only problems; exit with 1 if any is marked FAIL.")
     ] = False,
     max_age: Annotated[
         float, typer.Option("--max-age", min=1, metavar="SECONDS", help="How long an event may wait or keep failing.")
@@ -65,10 +66,11 @@ def status(
         ),
     ] = DEFAULT_THRESHOLDS.max_failing,
 ) -> None:
-    """Show current problems, then the backlog of every stream and consumer. Read-only.
+    """Show current problems, then each consumer's state and each stream's backlog. Read-only.
 
     Problems marked FAIL mean that events are not flowing: Redis is unavailable, a backlog has no relay, a stream is
-    paused, or a consumer is failing, paused, stalled or absent. They affect the exit code only with --check.
+    paused, or a consumer is failing, stalled, absent or paused by a limit. They affect the exit code only with --check.
+    An operator's pause is a warning.
 
     Example: as a monitoring probe: outbox status --check
     """
@@ -77,14 +79,16 @@ def status(
     redis_seconds = settings.redis_timeout_seconds if check else REDIS_TIMEOUT_SECONDS
     found = operations.detailed_overview(settings, consumer_schema_name(), redis_seconds)
     current = problems(found, Thresholds(max_age, max_failing))
+    states = consumer_states(found.status, Thresholds(max_age, max_failing))
     if as_json:
-        typer.echo(json.dumps(asdict(found.status) | {"problems": [asdict(each) for each in current]}, indent=2))
+        derived = {"states": [asdict(each) for each in states], "problems": [asdict(each) for each in current]}
+        typer.echo(json.dumps(asdict(found.status) | derived, indent=2, default=datetime.isoformat))
     else:
         typer.echo(
             "\n".join(
-                check_lines(current)
+                check_lines(current, states)
                 if check
-                else [*problem_lines(current), *[""] * bool(current), *status_lines(found)]
+                else [*problem_lines(current), *[""] * bool(current), *status_lines(found, states)]
             )
         )
     if check and any(each.level == "error" for each in current):
@@ -116,6 +120,7 @@ def top(
     applied = [{"stream": stream, "group": group, "rate": rate} for (stream, group), rate in rates.applied.items()]
     record = {
         "problems": [asdict(each) for each in problems(found.found)],
+        "states": [asdict(each) for each in consumer_states(found.found.status)],
         "recorded": rates.recorded,
         "published": rates.published,
         "applied": applied,

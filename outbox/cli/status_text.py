@@ -8,6 +8,7 @@ from typing import get_args
 from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import QUEUE_PREFIX, Priority
+from outbox.operations.states import ConsumerState
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import QueueState
@@ -21,14 +22,25 @@ def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
             yield f"      -> {plain(problem.do)}"
 
 
-def check_lines(problems: Sequence[Finding]) -> Iterator[str]:
+def check_lines(problems: Sequence[Finding], states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the result of ``status --check``. The first line is the verdict or the most important error."""
     if all(problem.level != "error" for problem in problems):
-        yield "ok    events are flowing" + (f" ({format_count(len(problems), 'warning')})" if problems else "")
+        stopped = [
+            f"consumer {plain(each.name)} is {each.state}" for each in states if each.state in ("paused", "absent")
+        ]
+        stopped += [problem.what for problem in problems if problem.code == "relay-missing"]
+        verdict = f"no errors, but {' and '.join(stopped)}" if stopped else "events are flowing"
+        yield f"ok    {verdict}" + (f" ({format_count(len(problems), 'warning')})" if problems else "")
     yield from problem_lines(problems)
 
 
-def status_lines(overview: operations.Overview) -> Iterator[str]:
+def state_line(state: ConsumerState) -> str:
+    """Format a consumer's state."""
+    workers = f", {format_count(state.workers, 'worker')}" if state.workers else ""
+    return plain(f"consumer {state.name}: {state.state}{workers}. {state.detail}")
+
+
+def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
     found = overview.status
     memory = "?" if found.redis_error else "no limit"
@@ -41,6 +53,7 @@ def status_lines(overview: operations.Overview) -> Iterator[str]:
         yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
+    yield from map(state_line, states)
     queues = {QUEUE_PREFIX + queue.queue: queue for queue in overview.queues or ()}
     for stream in found.streams:
         yield ""

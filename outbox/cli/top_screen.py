@@ -30,11 +30,11 @@ from outbox.operations.problems import problems
 from outbox.operations.rates import (
     RESPONSE_TIMEOUT_SECONDS,
     StatusSnapshot,
-    outstanding,
     sample_rates,
     take_snapshot,
     unsealed,
 )
+from outbox.operations.states import consumer_states
 from outbox.settings import RelaySettings
 from outbox.text.formatting import format_duration, one_line, plain
 
@@ -85,8 +85,9 @@ class Screen:
         head = [self._title(last), *self._rates(width)]
         warnings = _alert_lines(labeled, max(1, (height - len(head)) // 2), width)
         rest = height - len(head) - len(warnings)
-        queues = _queues(last, width, max(0, rest // 3 if last.found.status.streams else rest))
-        streams = _streams(last, width, rest - (queues.row_count + 1 if queues else 0))
+        states = {each.name: each.state for each in consumer_states(last.found.status)}
+        queues = _queues(last, states, width, max(0, rest // 3 if last.found.status.streams else rest))
+        streams = _streams(last, states, width, rest - (queues.row_count + 1 if queues else 0))
         tables: list[RenderableType] = [table for table in (streams, queues) if table]
         return Group(head[0], *warnings, *head[1:], *tables)
 
@@ -140,6 +141,7 @@ def _alert_lines(alerts: Sequence[tuple[Level, str]], limit: int, width: int) ->
 _STREAM_COLUMNS = {
     "stream": 9,
     "group": 9,
+    "state": 6,
     "applied/s": 7,
     "behind": 8,
     "oldest": 6,
@@ -152,6 +154,7 @@ _STREAM_COLUMNS = {
 _QUEUE_COLUMNS = {
     "queue": 9,
     "consumer": 8,
+    "state": 6,
     "done/s": 6,
     "ready": 9,
     "oldest": 7,
@@ -163,34 +166,32 @@ _QUEUE_COLUMNS = {
 }
 
 
-def _streams(last: StatusSnapshot, width: int, height: int) -> Table | None:
+def _streams(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per group, largest backlog first."""
     streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
-    return _table(_STREAM_COLUMNS, [_cells(last, *row) for row in rows], width, height)
+    return _table(_STREAM_COLUMNS, [_cells(last, states, *row) for row in rows], width, height)
 
 
 def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
-    """Return the group's backlog. Falls back to the relay's stored progress if Redis does not report it."""
-    if group is None:
-        return stream.unpublished or 0
-    left = outstanding(group)
-    return group.unacknowledged if left is None or stream.unpublished is None else left + stream.unpublished
+    return group.unacknowledged if group else stream.unpublished or 0
 
 
-def _cells(last: StatusSnapshot, stream: StreamStatus, group: GroupStatus | None) -> list[str]:
+def _cells(
+    last: StatusSnapshot, states: Mapping[str, str], stream: StreamStatus, group: GroupStatus | None
+) -> list[str]:
     shared = [_number(stream.unpublished), _number(None if last.found.status.redis_error else stream.entries)]
     if group is None:
-        return [stream.stream, "no consumer", *["-"] * 6, *shared]
+        return [stream.stream, "no consumer", *["-"] * 7, *shared]
     rate = last.rates.applied.get((stream.stream, group.name)) if last.rates else None
-    behind = _behind(stream, group)
     return [
         stream.stream,
         group.name,
+        states[group.name],
         "?" if rate is None else f"{rate:,.0f}",
-        _number(behind),
-        format_duration(group.unacknowledged_seconds or 0) if behind else "-",
+        _number(group.unacknowledged),
+        format_duration(group.unacknowledged_seconds or 0) if group.unacknowledged else "-",
         _number(group.pending),
         _number(group.waiting),
         _number(group.dead),
@@ -198,7 +199,7 @@ def _cells(last: StatusSnapshot, stream: StreamStatus, group: GroupStatus | None
     ]
 
 
-def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
+def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per queue, most ready jobs first."""
     found, rows = last.found, []
     groups: dict[tuple[str, str | None], GroupStatus] = {
@@ -213,6 +214,7 @@ def _queues(last: StatusSnapshot, width: int, height: int) -> Table | None:
             [
                 queue.queue,
                 queue.group or "no consumer",
+                states.get(queue.group or "", "-"),
                 "-" if rate is None else f"{rate:,.0f}",
                 _number(queue.counts["ready"]),
                 "-" if queue.oldest_ready_seconds is None else format_duration(queue.oldest_ready_seconds),
@@ -241,7 +243,7 @@ def _table(columns: Mapping[str, int], rows: Sequence[Sequence[str]], width: int
         kept.pop()
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="reverse")
     for number in sorted(kept):
-        table.add_column(names[number], justify="left" if number < 2 else "right", no_wrap=True, overflow="ellipsis")
+        table.add_column(names[number], justify="left" if number < 3 else "right", no_wrap=True, overflow="ellipsis")
     if len(rows) > height - 1:
         shown[-1] = [f"and {len(rows) - height + 2} more", *[""] * (len(names) - 1)]
     for row in shown:

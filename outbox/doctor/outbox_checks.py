@@ -209,8 +209,7 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
                 f"group {group.name} has made no progress on stream {group.stream} for "
                 f"{format_duration(group.silent_seconds)}; {format_count(group.events, 'unacknowledged event')} "
                 "cannot be trimmed",
-                "Check that the consumer is running, and read its log. If it is decommissioned, run `outbox "
-                "drop-group`.",
+                "To see whether the consumer is paused, failing or absent, and what to do, run `outbox status`.",
             )
         else:
             healthy += 1

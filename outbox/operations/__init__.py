@@ -9,6 +9,8 @@
 - `admin`: dropping a consumer group and starting a new epoch.
 - `retirement`: retiring an outbox.
 - `rates`: event rates.
+- `states`: each consumer's state and backlog, derived from a status.
+- `failures`: when a consumer counts as failing, and descriptions of its failures and pauses.
 - `problems`: the current problems, derived from a snapshot.
 - `trace`, `trace_report`: locating one event, and describing its progress.
 - `replay`: republishing retained events.

@@ -7,11 +7,13 @@ from contextlib import suppress
 
 from outbox.errors import SettingsError, StreamUnusable, TransportError
 from outbox.operations.connections import opened
+from outbox.operations.consumer_status import count_workers
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.lease import force_acquire
 from outbox.relay.registration import assign_name
 from outbox.settings import RelaySettings
-from outbox.transport import Transport, streams_of
+from outbox.transport import Router, streams_of, topic_of
+from outbox.transport.reports import ConsumerStatus
 
 _DROP_ATTEMPTS, _DROP_DELAY_SECONDS = 20, 0.25
 #: A group that polled within this period is active. Consumers poll at least every 30 seconds.
@@ -25,7 +27,7 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
         force: Drop an active group too. Its consumer recreates it immediately, but loses its unacknowledged events.
 
     Raises:
-        SettingsError: The group does not exist, or polled within the last minute.
+        SettingsError: The group does not exist, has running workers, or polled within the last minute.
         TransportError: Redis failed. Call again to finish dropping the group.
     """
     streams: set[str] = set()
@@ -51,7 +53,13 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
     return sorted(streams)
 
 
-def _require_inactive(transport: Transport, name: str, streams: list[str]) -> None:
+def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
+    # A worker does not poll while it is paused, backfills or runs a slow handler.
+    if count_workers(transport, [ConsumerStatus(name, [topic_of(stream) for stream in streams])]).get(name):
+        raise SettingsError(
+            f"group {name!r} is active: its workers are running, and would lose its unacknowledged events. "
+            "Stop the consumer, or use --force"
+        )
     for stream in streams:
         with suppress(StreamUnusable):
             for group in transport.inspect(stream).groups:

@@ -16,6 +16,7 @@ from outbox.extension import consumer_extension
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
 from outbox.transport import Router, StreamState, topic_of
+from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
 from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
 
@@ -29,14 +30,14 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     if failures is None:
         return {}
     gaps = extension.gap_summaries(connection, schema) or {}
-    pauses = extension.pause_times(connection, schema) or {}
+    pauses = extension.pauses(connection, schema) or {}
     topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *pauses)}
     for name, topic, _ in extension.subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
     return {
         name: ConsumerStatus(
-            name, topics[name], failures.get(name, []), gaps=gaps.get(name, []), paused_at=pauses.get(name)
-        )
+            name, topics[name], failures.get(name, []), gaps=gaps.get(name, []), is_local=True
+        ).with_pause(pauses.get(name))
         for name in topics
     }
 
@@ -52,12 +53,29 @@ def merge_consumers(
     merged = dict(stored)
     for name, report in reports.items():
         if name in stored:
-            own = stored[name]
-            merged[name] = replace(report, failures=own.failures, gaps=own.gaps, paused_at=own.paused_at)
+            merged[name] = replace(
+                stored[name],
+                topics=report.topics,
+                paused=report.paused,
+                reported_seconds=report.reported_seconds,
+                refused_seconds=report.refused_seconds,
+                absent_outboxes=report.absent_outboxes,
+            )
         elif any(topic not in foreign_topics for topic in report.topics):
-            # Without a running worker, the consumer may have been resumed since its report.
-            merged[name] = report if report.is_current else replace(report, paused_at=None)
+            merged[name] = report
     return [merged[name] for name in sorted(merged)]
+
+
+def count_workers(transport: Router, consumers: Iterable[ConsumerStatus]) -> dict[str, int]:
+    """Count the running workers of each consumer for which that is known.
+
+    Every worker saves checkpoints in the unnamed outbox's streams, whichever outboxes it reads.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    store = capabilities_of(transport).checkpoints
+    return store.count_workers({each.name: _first_streams(each.topics) for each in consumers}) if store else {}
 
 
 def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:

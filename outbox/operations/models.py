@@ -5,9 +5,26 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Final
 
 from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus
+
+
+@dataclass(frozen=True, slots=True)
+class Thresholds:
+    """When a backlog or failures become a problem.
+
+    Attributes:
+        max_age_seconds: How long an event may wait or keep failing.
+        max_failing: The number of failing events at which a consumer counts as failing, regardless of their age.
+    """
+
+    max_age_seconds: float = 60.0
+    max_failing: int = 10
+
+
+DEFAULT_THRESHOLDS: Final = Thresholds()
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,9 +32,9 @@ class GroupStatus:
     """A consumer group's progress in a stream.
 
     Attributes:
-        unacknowledged: Events in batches after `acked_batch`, published or not. Never an undercount, even after data
-            loss in Redis.
-        unacknowledged_seconds: Time since the oldest of them was sealed, if its batch is known.
+        unacknowledged: The backlog: pending, undelivered and sealed but unpublished events. For a queue, or if Redis is
+            unavailable or has lost data, all events in batches after `acked_batch`, which is never an undercount.
+        unacknowledged_seconds: Time since the first batch after `acked_batch` was sealed, if there is a backlog.
         undelivered: Unread events, or None if unknown. Counted from sealed batches, because the server's ``lag`` is
             null or wrong after trims and deletions.
         pending: Events delivered but not acknowledged.
@@ -47,6 +64,11 @@ class GroupStatus:
     waiting: int | None
     orphaned: int | None
     backfill_seconds: float | None = None
+
+    @property
+    def outstanding(self) -> int | None:
+        """The number of undelivered and pending events, or None if unknown."""
+        return None if self.undelivered is None else self.undelivered + self.pending
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +141,7 @@ class Status:
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
         outbox: The outbox's name, if it has one.
         outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
+        queues: Queue states, or None if Redis is unavailable.
     """
 
     relays: int | None
@@ -136,6 +159,7 @@ class Status:
     retention_seconds: int | None = None
     outbox: str | None = None
     outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
+    queues: list[QueueState] | None = None
 
     @property
     def unpublished(self) -> int:
@@ -163,7 +187,7 @@ class Overview:
 
     Attributes:
         status: The status. Only `detailed_overview` includes replay streams.
-        queues: Queue states, or None if Redis is unavailable.
+        queues: The same as `Status.queues`.
         failures: Counts of dead letters and waiting events.
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.

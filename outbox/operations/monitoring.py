@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
 from types import MappingProxyType
 
-from outbox.envelope import is_queue
-from outbox.errors import TransportError
+import psycopg
+
+from outbox.errors import SchemaError, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
-from outbox.operations.models import FailureCounts, Overview, Status
+from outbox.operations.consumer_status import count_workers, merge_consumers
+from outbox.operations.models import FailureCounts, Overview
+from outbox.operations.states import ConsumerState, backlogs, consumer_states, state_without_outbox
 from outbox.operations.stream_status import (
     MONITORING_COUNT_LIMIT,
     STATUS_COUNT_LIMIT,
     collect_status,
     count_failures,
+    status,
     with_replay_streams,
 )
 from outbox.postgres import connections
 from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, open_transactions, prepared_transactions
-from outbox.transport import QueueState, Router, queue_of
+from outbox.transport import Router
+from outbox.transport.reports import ConsumerStatus
 
 
 def failure_counts(
@@ -83,7 +89,7 @@ def overview(
             sealed = {
                 stream: events for (stream, _, _), (events, _) in store.batches.range_totals(connection, parts).items()
             }
-        return Overview(found, _queues(transport, found), failures, sizes, oldest, sealed)
+        return Overview(found, found.queues, failures, sizes, oldest, sealed)
 
 
 def detailed_overview(
@@ -103,17 +109,29 @@ def detailed_overview(
         with connections.response_timeout(connection, seconds):
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
             oldest = _oldest_transaction_seconds(connection)
-        return Overview(with_replay_streams(found, transport, known), _queues(transport, found), failures, {}, oldest)
+        return Overview(with_replay_streams(found, transport, known), found.queues, failures, {}, oldest)
+
+
+def stored_consumer_states(
+    settings: RelaySettings, consumer_schema: str, stored: Mapping[str, ConsumerStatus]
+) -> dict[str, ConsumerState]:
+    """Return the states of the consumers whose tables are in this database, whether or not their outbox is.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    url, prefix = settings.redis_url.get_secret_value(), settings.key_prefix
+    with closing(Router.from_url(url, prefix=prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
+        consumers = merge_consumers(stored, transport.reports.read() if transport.reports else {}, ())
+        workers = count_workers(transport, consumers)
+    states = {each.name: state_without_outbox(replace(each, workers=workers.get(each.name))) for each in consumers}
+    with suppress(SchemaError, psycopg.Error):  # the outbox is elsewhere, or this role may not read it
+        found = status(settings, consumer_schema)
+        readers = {each.consumer for each in backlogs(found)}
+        states |= {each.name: each for each in consumer_states(found) if each.name in readers}
+    return {name: states[name] for name in stored}
 
 
 def _oldest_transaction_seconds(connection: Connection) -> float:
     ages = [transaction.seconds for transaction in open_transactions(connection)]
     return max([*ages, *(age for _, _, age in prepared_transactions(connection))], default=0.0)
-
-
-def _queues(transport: Router, found: Status) -> list[QueueState] | None:
-    if not found.redis_error:
-        recorded = [queue_of(stream.stream) for stream in found.streams if is_queue(stream.stream)]
-        with suppress(TransportError):
-            return transport.lists.queues(recorded, ended=False)
-    return None

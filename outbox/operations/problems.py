@@ -8,51 +8,31 @@ lost, and fails `outbox status --check`; anything else is a ``warning``. To add 
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from datetime import UTC, datetime
+from dataclasses import dataclass, replace
 from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
-from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations.models import GroupStatus, Overview, StreamStatus
+from outbox.envelope import is_queue
+from outbox.operations import failures
+from outbox.operations.failures import causes, describe, in_state, total
+from outbox.operations.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
+from outbox.operations.models import Overview, StreamStatus
+from outbox.operations.models import Thresholds as Thresholds
+from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.store.moves import NOT_ADOPTED
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import (
-    CURRENT_REPORT_SECONDS,
-    LOST,
-    LOST_APPLIED,
-    SUMMARY_KEYS,
-    SUMMARY_ROWS,
-    ConsumerStatus,
-    FailureSummary,
-    GapSummary,
-)
-
-#: Backlog age that a routine restart of a relay or consumer stays below.
-_RESTART_SECONDS: Final = 10.0
-#: Error classes named per problem.
-_MAX_CAUSES: Final = 3
+from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_KEYS, ConsumerStatus, GapSummary
 
 
 @dataclass(frozen=True, slots=True)
-class Thresholds:
-    """When a backlog or failures become a problem.
+class ConsumerFinding(Finding):
+    """A problem that concerns one consumer."""
 
-    Attributes:
-        max_age_seconds: How long an event may wait or keep failing.
-        max_failing: The number of failing events at which a consumer counts as failing, regardless of their age.
-    """
-
-    max_age_seconds: float = 60.0
-    max_failing: int = 10
-
-
-DEFAULT_THRESHOLDS: Final = Thresholds()
+    consumer: str = ""
 
 
 def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
@@ -63,14 +43,10 @@ def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> li
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
     """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
-    name, noun = consumer.name, "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
-    failures = [each for each in consumer.failures if each.cause not in (LOST, LOST_APPLIED)]
-    retrying, parked, dead = (
-        [each for each in failures if each.state == state] for state in ("retrying", "parked", "dead")
-    )
+    name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
-    if consumer.refused_seconds is not None and consumer.refused_seconds <= CURRENT_REPORT_SECONDS:
+    if consumer.is_refused:
         yield error(
             "database-copy",
             f"consumer {name} runs with two databases, and one of them is refused as a copy",
@@ -78,30 +54,25 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
         )
     if consumer.paused_at:
-        yield operator_pause(name, consumer.paused_at)
-    if retrying:
-        what = _describe(retrying, noun, " awaiting retry")
-        is_overdue = _oldest(retrying) > thresholds.max_age_seconds and not consumer.paused_at
-        if _total(retrying) >= thresholds.max_failing or is_overdue:
-            yield error(
-                "consumer-failing", f"consumer {name} is failing with {_causes(retrying)}: {what}", show_waiting
-            )
-        else:
-            yield warning("consumer-retrying", f"consumer {name} failed with {_causes(retrying)}: {what}", show_waiting)
-    if dead:
-        what = _describe(dead, "dead letter")
-        if sum(each.recent for each in dead) >= thresholds.max_failing:
-            yield error("dead-letters", f"consumer {name} is failing with {_causes(dead)}: {what}", show_dead)
-        else:
-            yield warning("dead-letters", f"consumer {name} has {what}: {_causes(dead)}", show_dead)
-    if _is_paused(consumer):
-        limit = "CONSUMER_MAX_WAITING" if consumer.paused == "waiting" else "CONSUMER_DEAD_LETTER_LIMIT"
+        yield operator_pause(consumer)
+    if failures.are_retries_failing(consumer, thresholds):
+        what = f"consumer {name} is failing with {failures.describe_retries(consumer)}"
+        yield error("consumer-failing", what, show_waiting)
+    elif in_state(consumer, "retrying"):
+        what = f"consumer {name} failed with {failures.describe_retries(consumer)}"
+        yield warning("consumer-retrying", what, show_waiting)
+    if failures.are_dead_letters_failing(consumer, thresholds):
+        what = f"consumer {name} is failing with {causes(dead)}: {describe(dead, 'dead letter')}"
+        yield error("dead-letters", what, show_dead)
+    elif dead:
+        yield warning("dead-letters", f"consumer {name} has {describe(dead, 'dead letter')}: {causes(dead)}", show_dead)
+    if limit := failures.describe_limit(consumer):
         do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
-        yield error("consumer-paused", f"consumer {name} is paused: it has reached {limit}", do)
-    if parked and _oldest(parked) > thresholds.max_age_seconds:
+        yield error("consumer-paused", f"consumer {name} is {limit}", do)
+    if failures.oldest(parked) > thresholds.max_age_seconds:
         yield warning(
             "events-parked",
-            f"consumer {name} has {_describe(parked, f'parked {noun}')}: {_causes(parked)}",
+            f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key, which may "
             f"be slow, retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
         )
@@ -119,7 +90,7 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
         named = ", ".join(map(repr, keys[:SUMMARY_KEYS])) + (", …" if len(keys) >= SUMMARY_KEYS else "")
         yield error(
             "events-lost",
-            f"consumer {name} has applied {format_count(_total(applied), 'event')} {cause}"
+            f"consumer {name} has applied {format_count(total(applied), 'event')} {cause}"
             + (f"; keys: {named}" if keys else ""),
             f"Run `consumer reconcile --repair`, and list them with `consumer dead list {name} --reason "
             f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them.",
@@ -127,18 +98,18 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
     if unapplied := [each for each in consumer.failures if each.cause == LOST]:
         yield warning(
             "events-lost",
-            f"consumer {name} has dead-lettered {format_count(_total(unapplied), 'event')} {cause}",
+            f"consumer {name} has dead-lettered {format_count(total(unapplied), 'event')} {cause}",
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
             "are needed, then discard them.",
         )
 
 
-def operator_pause(consumer: str, paused_at: str) -> Finding:
+def operator_pause(consumer: ConsumerStatus) -> Finding:
     """Report an operator's pause. It is only a warning, because it is deliberate."""
     return warning(
         "operator-pause",
-        f"consumer {consumer} is paused by an operator since {paused_at}",
-        f"Its events wait until you run `consumer resume {consumer}`.",
+        f"consumer {consumer.name} is {failures.describe_operator_pause(consumer)}",
+        f"Its events wait until you run `consumer resume {consumer.name}`.",
     )
 
 
@@ -155,9 +126,21 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str)
         "topic-unknown",
         f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
         f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. If its producer "
-        "has not started yet, no action is needed. If the consumer is decommissioned, run "
-        f"`outbox drop-group {consumer}`, then `consumer forget {consumer}` once it has been stopped for an hour.",
+        "has not started yet, no action is needed.",
     )
+
+
+def _about(consumer: str, finding: Finding) -> ConsumerFinding:
+    return ConsumerFinding(finding.code, finding.level, finding.what, finding.do, consumer)
+
+
+def _droppable(found: Overview, thresholds: Thresholds) -> set[str]:
+    """Return the consumers that may be decommissioned. Dropping the group of any other would lose its events."""
+    return {each.name for each in consumer_states(found.status, thresholds) if each.state == "absent"}
+
+
+def _drop_advice(consumer: str, droppable: set[str]) -> str:
+    return f" If it is decommissioned, run `outbox drop-group {consumer}`." if consumer in droppable else ""
 
 
 def _suggestion(topic: str, candidates: Iterable[str]) -> str:
@@ -171,38 +154,6 @@ def _subscribed_topics(found: Overview) -> set[str]:
     subscribed = {topic for consumer in found.status.consumers for topic in consumer.topics}
     subscribed.update(found.status.outdated_consumers)
     return subscribed | {topic_of(stream.stream) for stream in found.status.streams if stream.groups}
-
-
-def _total(failures: Sequence[FailureSummary]) -> int:
-    return sum(each.count for each in failures)
-
-
-def _oldest(failures: Sequence[FailureSummary]) -> float:
-    return max(each.oldest_seconds for each in failures)
-
-
-def _describe(failures: Sequence[FailureSummary], noun: str, state: str = "") -> str:
-    count = ("at least " if _total(failures) >= SUMMARY_ROWS else "") + format_count(_total(failures), noun)
-    return f"{count}{state}, oldest {format_duration(_oldest(failures))}"
-
-
-def _causes(failures: Sequence[FailureSummary]) -> str:
-    """Name the most frequent causes, with their counts if there are several."""
-    counts = Counter[str]()
-    for each in failures:
-        counts[each.cause] += each.count
-    if len(counts) == 1:
-        return failures[0].cause
-    named = ", ".join(f"{cause} ({count:,})" for cause, count in counts.most_common(_MAX_CAUSES))
-    return named + (f" and {len(counts) - _MAX_CAUSES} more" if len(counts) > _MAX_CAUSES else "")
-
-
-def _reported_within(consumer: ConsumerStatus, seconds: float) -> bool:
-    return consumer.reported_seconds is not None and consumer.reported_seconds <= seconds
-
-
-def _is_paused(consumer: ConsumerStatus) -> bool:
-    return consumer.paused is not None and consumer.is_current
 
 
 def _source(stream: str) -> str:
@@ -219,8 +170,8 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    for consumer in sorted(found.status.consumers, key=lambda consumer: -_total(consumer.failures)):
-        yield from consumer_problems(consumer, thresholds)
+    for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
+        yield from (_about(consumer.name, finding) for finding in consumer_problems(consumer, thresholds))
 
 
 def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
@@ -258,13 +209,13 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
         yield error(
             "backlog-old", f"publishing is behind: {backlog}", "Check that a relay is running, and read its log."
         )
-    elif age > _RESTART_SECONDS and not status.redis_error:
+    elif age > RESTART_SECONDS and not status.redis_error:
         yield warning("backlog-old", f"publishing is behind: {backlog}", "Check the relay's log.")
 
 
 def _streams(found: Overview, _: Thresholds) -> Iterator[Finding]:
     remedies = {
-        "length": "A consumer is slow or stopped. Start it or, if it is decommissioned, run: outbox drop-group NAME",
+        "length": "A consumer is slow, paused or stopped. Publishing resumes when it catches up.",
         "memory": "Redis is low on memory. Free memory or raise maxmemory.",
     }
     for stream in found.status.streams:
@@ -280,94 +231,48 @@ def _streams(found: Overview, _: Thresholds) -> Iterator[Finding]:
             yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
 
 
-@dataclass(frozen=True, slots=True)
-class _Backlog:
-    """Published work that a consumer has not finished.
-
-    Attributes:
-        idle_seconds: Time since a worker last contacted Redis. None if the group has no workers.
-        progressing: Whether there is evidence that a worker is processing it.
-    """
-
-    consumer: str
-    stream: str
-    count: int
-    seconds: float
-    idle_seconds: float | None
-    progressing: bool
-
-
-def _stream_backlogs(found: Overview, max_age: float) -> Iterator[_Backlog]:
-    # A slow consumer can take minutes to finish a batch, so a recent report also counts as progress.
-    reporting = {
-        (consumer.name, topic)
-        for consumer in found.status.consumers
-        if _reported_within(consumer, max(max_age, _RESTART_SECONDS))
-        for topic in consumer.topics
-    }
-    for stream in found.status.streams:
-        for group in () if is_queue(stream.stream) or stream.error else stream.groups:
-            # Prefer Redis: `unacknowledged` is only as current as the relay's last inspection.
-            count = group.unacknowledged if group.undelivered is None else group.undelivered + group.pending
-            advanced = group.acked_batch > 0 and (group.still_seconds or 0) <= max_age
-            progressing = advanced or (group.name, topic_of(stream.stream)) in reporting
-            age = group.unacknowledged_seconds or 0
-            yield _Backlog(group.name, stream.stream, count, age, group.idle_seconds, progressing)
-
-
-def _queue_backlogs(found: Overview, max_age: float) -> Iterator[_Backlog]:
-    groups: dict[str, GroupStatus] = {each.stream: group for each in found.status.streams for group in each.groups}
-    for queue in found.queues or ():
-        stream = QUEUE_PREFIX + queue.queue
-        idle = groups[stream].idle_seconds if stream in groups else None
-        # Only workers move due jobs to the ready lists, and requeue orphaned ones. Other delayed jobs are no backlog.
-        overdue = (datetime.now(UTC) - queue.next_due).total_seconds() if queue.next_due else 0.0
-        count = queue.counts["ready"] + queue.orphaned + (overdue > 0)
-        age = max(queue.oldest_ready_seconds or 0, overdue, (idle or 0) if queue.orphaned else 0)
-        running = queue.counts["running"] > queue.orphaned  # a long job keeps its worker from polling
-        progressing = running or (idle is not None and idle <= max_age)
-        yield _Backlog(queue.group or "", stream, count, age, 0.0 if running else idle, progressing)
-
-
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    max_age = thresholds.max_age_seconds
-    paused = {consumer.name for consumer in found.status.consumers if _is_paused(consumer) or consumer.paused_at}
-    for backlog in (*_stream_backlogs(found, max_age), *_queue_backlogs(found, max_age)):
-        name, idle = backlog.consumer, backlog.idle_seconds
-        grace = min(max_age, _RESTART_SECONDS) if idle is None else max_age
-        if not backlog.count or backlog.seconds <= grace or name in paused or _is_outdated(found, backlog.stream, name):
-            continue
-        queue = is_queue(backlog.stream)
-        what = (
-            f"{format_count(backlog.count, 'unprocessed job' if queue else 'unprocessed event')} in "
-            f"{_source(backlog.stream) if queue else f'stream {backlog.stream}'}, "
-            f"oldest {format_duration(backlog.seconds)}"
-        )
-        start = f"Start it or, if it is decommissioned, run: outbox drop-group {name}"
-        if not name:
-            do = _suggestion(backlog.stream, _subscribed_topics(found)) + _unowned_remedy(backlog.stream)
-            yield error("consumer-absent", f"no consumer is running: {what}", do)
-        elif idle is None:
-            yield error("consumer-absent", f"consumer {name} is not running: {what}", start)
-        elif backlog.progressing:
-            do = "Check the consumer's log, and add processes if needed."
-            yield warning("group-behind", f"consumer {name} is behind: {what}", do)
-        elif idle > max_age:
-            yield error("consumer-absent", f"consumer {name} was last seen {format_duration(idle)} ago: {what}", start)
-        else:
-            do = "Check its log and /livez for a hanging handler or an unavailable database."
-            yield error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
+    droppable = _droppable(found, thresholds)
+    for delay in delays(found.status, thresholds):
+        name = delay.backlog.consumer
+        if not _is_outdated(found, delay.backlog.stream, name):
+            finding = _delay_problem(found, delay, _drop_advice(name, droppable))
+            yield _about(name, finding) if name else finding
 
 
-def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
+def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:
+    backlog = delay.backlog
+    name, stream, idle, queue = backlog.consumer, backlog.stream, backlog.idle_seconds, is_queue(backlog.stream)
+    what = (
+        f"{format_count(backlog.count, 'unprocessed job' if queue else 'unprocessed event')} in "
+        f"{_source(stream) if queue else f'stream {stream}'}, oldest {format_duration(backlog.seconds)}"
+    )
+    if not name:
+        do = _suggestion(stream, _subscribed_topics(found)) + _unowned_remedy(stream)
+        return error("consumer-absent", f"no consumer is running: {what}", do)
+    if delay.cause == "behind":
+        do = "Check the consumer's log, and add processes if needed."
+        return warning("group-behind", f"consumer {name} is behind: {what}", do)
+    if delay.cause == "stalled":
+        do = "Check its log and /livez for a hanging handler or an unavailable database."
+        return error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
+    if delay.cause == "unsubscribed":
+        do = "Subscribe it again. Its group can be removed safely only while it is stopped and has no other backlog."
+        return error("consumer-absent", f"consumer {name} no longer reads {_source(stream)}: {what}", do)
+    seen = "is not running" if idle is None else f"was last seen {format_duration(idle)} ago"
+    do = f"Start it, or check that it can reach its database.{drop}"
+    return error("consumer-absent", f"consumer {name} {seen}: {what}", do)
+
+
+def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    droppable = _droppable(found, thresholds)
     for stream in found.status.streams:
         for group in stream.groups:
             if group.there is False and not _is_outdated(found, stream.stream, group.name):
                 yield warning(
                     "group-missing",
                     f"group {group.name} of stream {stream.stream} is missing from Redis",
-                    "Start the consumer to recreate the group. If it is decommissioned, run: outbox drop-group "
-                    f"{group.name}",
+                    f"A running worker recreates the group.{_drop_advice(group.name, droppable)}",
                 )
     for queue in found.queues or ():
         if queue.orphaned:
@@ -379,13 +284,15 @@ def _groups(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    retention = found.status.retention_seconds or math.inf
+    retention, droppable = found.status.retention_seconds or math.inf, _droppable(found, thresholds)
     for stream in found.status.streams:
-        for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds):
+        for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds, droppable):
             yield warning("cleanup-delayed", f"cleanup of {_source(stream.stream)} waits for {cause}", do)
 
 
-def _cleanup_delays(stream: StreamStatus, retention: float, max_age: float) -> Iterator[tuple[str, str]]:
+def _cleanup_delays(
+    stream: StreamStatus, retention: float, max_age: float, droppable: set[str]
+) -> Iterator[tuple[str, str]]:
     """Yield each reason that a stream's events outlast their retention, and its remedy."""
     if (age := stream.unpublished_seconds or 0) > retention:
         cause = f"unpublished events of stream {stream.stream}, oldest {format_duration(age)}"
@@ -393,17 +300,17 @@ def _cleanup_delays(stream: StreamStatus, retention: float, max_age: float) -> I
     if (age := stream.oldest_seconds or 0) > retention:
         yield f"jobs without a consumer, oldest {format_duration(age)}", _unowned_remedy(stream.stream)
     for group in stream.groups:
-        drop = f"If it is decommissioned, run `outbox drop-group {group.name}`."
+        drop = _drop_advice(group.name, droppable)
         # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
         if (age := group.backfill_seconds or 0) > max_age:
             yield (
                 f"the backfill of consumer {group.name}, pending for {format_duration(age)}",
                 f"To cancel the backfill, run `consumer gaps dismiss {group.name} --stream {stream.stream} --pending`. "
-                f"Otherwise keep the consumer running until it finishes. {drop}",
+                f"Otherwise keep the consumer running until it finishes.{drop}",
             )
         if (age := group.unacknowledged_seconds or 0) > retention:
             cause = f"consumer {group.name} to acknowledge stream {stream.stream}, oldest {format_duration(age)}"
-            yield cause, f"Start the consumer, or let it catch up. {drop}"
+            yield cause, f"Start the consumer, or let it catch up.{drop}"
 
 
 def _unowned_remedy(stream: str) -> str:
@@ -414,13 +321,16 @@ def _unowned_remedy(stream: str) -> str:
     )
 
 
-def _unknown_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    status = found.status
+def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    status, droppable = found.status, _droppable(found, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
     for consumer in status.consumers:
         for topic in consumer.topics:
             if topic in status.unknown_topics:
-                yield unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
+                finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
+                if drop := _drop_advice(consumer.name, droppable):
+                    drop += f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
+                yield replace(finding, do=finding.do + drop)
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:

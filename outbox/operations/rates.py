@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from outbox.operations import GroupStatus, Overview, overview
+from outbox.operations import Overview, overview
 from outbox.settings import RelaySettings
 
 #: Response timeout after which PostgreSQL is reported as unavailable.
@@ -74,9 +74,9 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
             continue
         new = max(0, sealed + old.unpublished - stream.unpublished)
         published += new
-        left = {group.name: outstanding(group) for group in old.groups}
+        left = {group.name: group.outstanding for group in old.groups}
         for group in stream.groups:
-            was, rest = left.get(group.name), outstanding(group)
+            was, rest = left.get(group.name), group.outstanding
             if was is not None and rest is not None:
                 applied[stream.stream, group.name] = max(0, new + was - rest) / seconds
     return Rates(max(0.0, recorded) / seconds, published / seconds, applied)
@@ -85,8 +85,3 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
 def unsealed(found: Overview) -> int:
     """Count committed events that are not sealed yet."""
     return sum(count for count, _ in found.status.unsealed.values())
-
-
-def outstanding(group: GroupStatus) -> int | None:
-    """Count the group's undelivered and pending events, or return None if unknown."""
-    return None if group.undelivered is None else group.undelivered + group.pending

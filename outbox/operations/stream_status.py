@@ -13,6 +13,7 @@ from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import (
     Counts,
+    count_workers,
     localize_consumer,
     localize_counts,
     merge_consumers,
@@ -27,7 +28,7 @@ from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
-from outbox.transport import GroupState, Marker, Router, StreamState, replay_stream, topic_of
+from outbox.transport import GroupState, Marker, QueueState, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 
 T = TypeVar("T")
@@ -82,6 +83,7 @@ def collect_status(
     reports: Mapping[str, ConsumerStatus] = {}
     other_topics: Mapping[str, bool] = {}  # published before the retained batches, or by another outbox
     outdated: dict[str, list[str]] = {}
+    workers: Mapping[str, int] = {}
     markers: Mapping[str, Marker | TransportError | None] = {}
     states: Mapping[str, StreamState | TransportError] = {}
     try:
@@ -94,6 +96,7 @@ def collect_status(
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)
+        workers = count_workers(transport, {**consumers, **reports}.values())
     except TransportError as error:
         redis_error = error
     namespace = transport.namespace
@@ -113,8 +116,8 @@ def collect_status(
         lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, counted))
     )
     merged = merge_consumers(consumers, reports, {topic for topic, is_foreign in other_topics.items() if is_foreign})
-    merged = [localize_consumer(consumer, namespace) for consumer in merged]
-    stored = replace(stored, reported={each.name: each for each in merged if each.name not in consumers})
+    merged = [replace(localize_consumer(each, namespace), workers=workers.get(each.name)) for each in merged]
+    stored = replace(stored, reported={each.name: each for each in merged if not each.is_local})
     recorded |= {*unsealed, *other_topics, *map(topic_of, stored.groups)}
     unknown = set() if redis_error else {topic for consumer in merged for topic in consumer.topics} - recorded
     observed = []
@@ -146,7 +149,15 @@ def collect_status(
         retention,
         namespace.outbox,
         outdated,
+        None if redis_error else _queues(transport, heads),
     ), stored
+
+
+def _queues(transport: Router, heads: Iterable[StreamHead]) -> list[QueueState] | None:
+    try:
+        return transport.lists.queues([queue_of(head.stream) for head in heads if is_queue(head.stream)], ended=False)
+    except TransportError:
+        return None
 
 
 def count_failures(
@@ -238,12 +249,17 @@ def _stream_status(
     groups = []
     for name in sorted(observed.declared.keys() | in_redis.keys()):
         group, undelivered = in_redis.get(name), None
+        backlog, backlog_seconds = shares[observed.unacknowledged(name)]
         if group and (part := observed.undelivered(group)):
             undelivered = group.undelivered + (shares[part][0] if group.undelivered else 0)
+            # PostgreSQL counts whole batches, as of the relay's last inspection. An intact stream is exact.
+            if not (is_queue(stream) or state.missing):
+                backlog = group.pending + undelivered + unpublished
         groups.append(
             GroupStatus(
                 name,
-                *shares[observed.unacknowledged(name)],
+                backlog,
+                backlog_seconds if backlog else None,
                 undelivered,
                 group.pending if group else 0,
                 None if is_queue(stream) else _age(group),

@@ -12,6 +12,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 from outbox.errors import StreamUnusable
@@ -23,7 +24,7 @@ REPORTS_KEY: Final = "{@consumers}"
 SUMMARY_ROWS: Final = 10_000
 #: Dead letters up to this age count as `FailureSummary.recent`.
 RECENT_SECONDS: Final = 300.0
-#: Age up to which a report's pause state is current. Workers report about every 5 seconds.
+#: Age up to which a report is current. Workers report about every 5 seconds.
 CURRENT_REPORT_SECONDS: Final = 60.0
 #: Dead-letter reasons of an event that the outbox's database lost after publishing it: before and after it was applied.
 LOST: Final = "lost"
@@ -93,6 +94,26 @@ class AbsentOutbox:
 
 
 @dataclass(frozen=True, slots=True)
+class Pause:
+    """An operator's pause.
+
+    Attributes:
+        seconds: Its duration so far, by PostgreSQL's clock.
+        by, reason: Who began it and why, if known.
+    """
+
+    paused_at: datetime
+    seconds: float
+    by: str | None = None
+    reason: str | None = None
+
+    @property
+    def since(self) -> str:
+        """`paused_at` in ISO 8601 format."""
+        return f"{self.paused_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumerStatus:
     """A consumer's subscriptions and failures.
 
@@ -103,6 +124,9 @@ class ConsumerStatus:
         refused_seconds: Time since a worker reported that its database is refused as a copy, if one has.
         paused_at: When an operator paused it, in ISO 8601 format. None if it is not paused by an operator.
         absent_outboxes: None if there is no report, or the worker's version cannot read named outboxes.
+        paused_by, pause_reason: See `Pause`.
+        workers: Running workers. None if unknown.
+        is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
     """
 
     name: str
@@ -114,10 +138,28 @@ class ConsumerStatus:
     refused_seconds: float | None = None
     paused_at: str | None = None
     absent_outboxes: list[AbsentOutbox] | None = None
+    paused_by: str | None = None
+    pause_reason: str | None = None
+    workers: int | None = None
+    is_local: bool = False
+
+    def with_pause(self, pause: Pause | None) -> ConsumerStatus:
+        """Return a copy that has an operator's pause, if one is given."""
+        return replace(self, paused_at=pause.since, paused_by=pause.by, pause_reason=pause.reason) if pause else self
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a worker is running, according to the checkpoints or else to the report."""
+        return self.is_current if self.workers is None else self.workers > 0
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a running worker's database is refused as a copy."""
+        return self.refused_seconds is not None and self.refused_seconds <= CURRENT_REPORT_SECONDS
 
     @property
     def is_current(self) -> bool:
-        """Whether a worker has reported recently enough for the pause state to hold."""
+        """Whether a worker has reported recently."""
         return self.reported_seconds is not None and self.reported_seconds <= CURRENT_REPORT_SECONDS
 
 
@@ -146,6 +188,8 @@ class ConsumerReports:
         paused_at: str | None = None,
         transactional: bool = True,
         absent_outboxes: Sequence[AbsentOutbox] = (),
+        paused_by: str | None = None,
+        pause_reason: str | None = None,
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -155,6 +199,8 @@ class ConsumerReports:
                 "paused": paused,
                 "gaps": [asdict(each) for each in gaps],
                 "paused_at": paused_at,
+                "paused_by": paused_by,
+                "pause_reason": pause_reason,
                 "transactional": transactional,
                 "absent_outboxes": [asdict(each) for each in absent_outboxes],
             }
@@ -249,8 +295,20 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         for each in report.get("gaps", ())
     ]
     topics = list(map(str, report["topics"]))
-    paused, paused_at = (str(value or "") or None for value in (report["paused"], report.get("paused_at")))
+    paused = str(report["paused"] or "") or None
+    since, by, reason = (str(report.get(key) or "") or None for key in ("paused_at", "paused_by", "pause_reason"))
     absent = report.get("absent_outboxes")
     if absent is not None:
         absent = [AbsentOutbox(str(each["topic"]), str(each["outbox"] or "") or None) for each in absent]
-    return ConsumerStatus(name, topics, failures, paused, age, gaps, paused_at=paused_at, absent_outboxes=absent)
+    return ConsumerStatus(
+        name,
+        topics,
+        failures,
+        paused,
+        age,
+        gaps,
+        paused_at=since,
+        absent_outboxes=absent,
+        paused_by=by,
+        pause_reason=reason,
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -164,7 +165,8 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     ]
     failures = FailureCounts({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 52})
     rates = Rates(412, 409, {("payments", "wallet"): 371, ("payments", "reports"): 190, ("customers", "wallet"): 38})
-    return StatusSnapshot(time.monotonic(), Overview(status(), waiting, failures, {}, 0.2), rates)
+    overview = Overview(replace(status(), queues=waiting), waiting, failures, {}, 0.2)
+    return StatusSnapshot(time.monotonic(), overview, rates)
 
 
 SOURCES = Sources(snapshot, queues, findings, trace, lambda _: Newest())

@@ -60,7 +60,7 @@ class FailureLimits:
             reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
             pause = self._operator.pause
             self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
-            self._reporter.report(reason, bool(dead or waiting), pause.since if pause else None)
+            self._reporter.report(reason, bool(dead or waiting), pause)
         return self.too_many_dead or by_operator
 
     def _log_status(self, before: tuple[bool, bool]) -> None:

@@ -11,6 +11,7 @@ from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
+from outbox.transport.reports import Pause
 
 _log = logging.getLogger("consumer.worker")
 
@@ -27,12 +28,13 @@ class StatusReporter:
         self._timer, self._denial_log = Timer(), Throttle()
         self._state: tuple[str | None, bool, str | None] = (None, False, None)
 
-    def report(self, paused: str | None, failing: bool, paused_at: str | None) -> None:
+    def report(self, paused: str | None, failing: bool, pause: Pause | None) -> None:
         """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
 
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
+        paused_at = pause.since if pause else None
         if self._reports is None or not (self._timer.is_due() or (paused, failing, paused_at) != self._state):
             return
         consumer, ledger = self._consumer, self._gateway.ledger
@@ -50,6 +52,8 @@ class StatusReporter:
                 paused_at,
                 consumer.is_transactional,
                 self._outboxes.absent(),
+                pause.by if pause else None,
+                pause.reason if pause else None,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

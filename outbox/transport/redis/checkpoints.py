@@ -21,6 +21,8 @@ from outbox.transport.redis.servers import Servers
 
 _READ = Script.of("redis/checkpoints", flags="no-writes")
 _WRITE = Script.of("redis/checkpoints", flags="allow-oom")
+#: Idle time up to which a writer counts as a running worker. By default, it is active every two seconds.
+_ACTIVE_SECONDS = 15.0
 _FIELD = re.compile(rb"([0-9a-f]{32})=(\d{1,18}):(\d{1,18}):(\d{1,18})")
 
 
@@ -75,6 +77,20 @@ class CheckpointStore:
             stream: reply if isinstance(reply, TransportError) else _parse(*reply) for stream, reply in replies.items()
         }
 
+    def count_workers(self, streams: Mapping[str, Sequence[str]]) -> dict[str, int]:
+        """Count each group's running workers from its checkpoints in the given streams, in one round trip.
+
+        A worker stays active while it is paused, backfills or runs a handler. A group is omitted if no worker is active
+        and not all have stopped: they may have crashed, or have a long CONSUMER_TAKEOVER_SECONDS.
+        """
+        keys = {self._key(group, stream): group for group, names in streams.items() for stream in names}
+        commands = [(key, (b"EVAL", _READ.text, 1, key, "read")) for key in keys]
+        found: dict[str, list[Checkpoint]] = {}
+        for group, reply in zip(keys.values(), self._servers.run(commands) if commands else [], strict=True):
+            if not isinstance(reply, TransportError):
+                found.setdefault(group, []).extend(_parse(*reply).checkpoints)
+        return {group: count for group, each in found.items() if (count := _count_workers(each)) is not None}
+
     def save(self, group: str, streams: Sequence[str], writer: uuid.UUID, seq: int) -> dict[str, TransportError]:
         """Save the writer's checkpoint in each stream."""
         return self._write(group, dict.fromkeys(streams, ("save", writer.hex, seq, "")))
@@ -106,9 +122,21 @@ class CheckpointStore:
 
     def _run(self, script: Script, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
         # The script is short, so it is sent with each call, which needs no handling of NOSCRIPT.
-        keys = {stream: f"{self._prefix}{{{stream}}}:checkpoints:{group}" for stream in calls}
+        keys = {stream: self._key(group, stream) for stream in calls}
         commands = [(key, (b"EVAL", script.text, 1, key, *calls[stream])) for stream, key in keys.items()]
         return dict(zip(calls, self._servers.run(commands) if commands else [], strict=True))
+
+    def _key(self, group: str, stream: str) -> str:
+        return f"{self._prefix}{{{stream}}}:checkpoints:{group}"
+
+
+def _count_workers(checkpoints: Sequence[Checkpoint]) -> int | None:
+    active = [each for each in checkpoints if each.seen_ms and each.idle_seconds <= _ACTIVE_SECONDS]
+    if not active:
+        return 0 if checkpoints and not any(each.seen_ms for each in checkpoints) else None
+    # A worker changes its writer now and then. The previous one is not seen after its successor has joined.
+    newest_join = max(each.joined_ms for each in active)
+    return len({each.writer for each in active if each.seen_ms >= newest_join})
 
 
 def _parse(now: bytes, server: bytes, flat: Sequence[bytes]) -> StreamCheckpoints:

@@ -22,3 +22,10 @@ def test_unknown_consumer_needs_force(cli: DeadLetterCommands) -> None:
         assert isinstance(cli.run(command, "walet").exception, SettingsError)
     assert cli.json("pause", "walet", "--force")["changed"]
     assert cli.json("resume", "walet")["changed"]
+
+
+def test_reason_is_stored_as_one_printable_line(cli: DeadLetterCommands) -> None:
+    assert isinstance(cli.run("pause", NAME, "--force", "--reason", "x" * 201).exception, SettingsError)
+    assert cli.json("pause", NAME, "--force", "--reason", "bank\n\x1b[2J\udcff")["changed"]
+    found = cli.json("status", NAME)
+    assert (found["pause_reason"], "@" in found["paused_by"]) == (r"bank \x1b[2J\udcff", True)

@@ -14,6 +14,7 @@ from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
 from outbox.operations.rates import StatusSnapshot
+from outbox.transport.reports import ConsumerStatus
 from tests.support.dashboard import (
     UNSAFE_TEXT,
     client,
@@ -82,3 +83,18 @@ def test_event_is_found_by_key() -> None:
     assert f'href="/event?id={uuid.UUID(int=7)}"' in page
     assert "<script>alert" not in page
     assert 'role="alert"' in browser.get("/event?id=10").text
+
+
+def test_pages_show_the_state_of_each_consumer() -> None:
+    def paused(_previous: StatusSnapshot | None) -> StatusSnapshot:
+        found = snapshot(None)
+        consumer = ConsumerStatus(UNSAFE_TEXT, ["payments"], paused_at="noon", paused_by="ops", pause_reason='"><b>')
+        return replace(found, found=replace(found.found, status=replace(found.found.status, consumers=[consumer])))
+
+    for source, tag in (
+        (snapshot, '; 3 unprocessed events, oldest 75 s.">failing<'),
+        (paused, 'title="Paused by ops since noon: &#34;&gt;&lt;b&gt;.">paused<'),
+    ):
+        browser = log_in(client(sources=Sources(source, list, list, empty_trace, events_by_key)))
+        assert tag in browser.get("/").text
+        assert tag in browser.get("/topics").text

@@ -250,7 +250,7 @@ def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
     drain(harness.relay())
     age_batches(harness)
     start_worker(wallet())
-    assert status(harness.settings()).streams[0].groups[0].unacknowledged == 1
+    assert status(harness.settings()).streams[0].groups[0].acked_batch == 0
     assert current(harness) == []
 
 
@@ -261,7 +261,8 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     assert current(harness, max_age_seconds=0.001) == []
     found = detailed_overview(harness.settings())
     (queue,) = found.queues or ()
-    overdue = replace(found, queues=[replace(queue, next_due=datetime.now(UTC) - timedelta(minutes=5))])
+    due = replace(queue, next_due=datetime.now(UTC) - timedelta(minutes=5))
+    overdue = replace(found, status=replace(found.status, queues=[due]))
     assert levels(problems(overdue)) == {"consumer-absent": "error"}
     start_worker(wallet(queues=["mail"]))
     assert current(harness, max_age_seconds=0.001) == []

@@ -50,7 +50,7 @@ def test_status_reports_group_progress(harness: RelayHarness) -> None:
     (group,) = stream.groups
     assert 3 * 3600 <= (group.unacknowledged_seconds or 0) < 3 * 3600 + 60, "of the second batch"
     assert (stream.batch, stream.published_batch, stream.unpublished, stream.paused) == (4, 4, 0, None)
-    assert (group.unacknowledged, group.undelivered, group.pending) == (25, 18, 5)
+    assert (group.unacknowledged, group.undelivered, group.pending) == (23, 18, 5)
     assert (group.acked_batch, group.there) == (1, True)
     assert 0 <= (group.oldest_pending_seconds or -1) < 60
     assert group.idle_seconds is not None

@@ -1,0 +1,97 @@
+"""Judge and describe a consumer's failures and pauses, for both its state and its problems."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Final
+
+from outbox.envelope import is_queue
+from outbox.operations.models import Thresholds
+from outbox.text.counts import format_count
+from outbox.text.formatting import format_duration
+from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_ROWS, ConsumerStatus, FailureSummary
+
+#: Error classes named per description.
+_MAX_CAUSES: Final = 3
+
+
+def describe_pause(consumer: ConsumerStatus) -> str | None:
+    """Say who or what has paused the consumer, if anything has."""
+    return describe_operator_pause(consumer) if consumer.paused_at else describe_limit(consumer)
+
+
+def describe_operator_pause(consumer: ConsumerStatus) -> str:
+    """Say who paused the consumer, when and why."""
+    text = f"paused by {consumer.paused_by or 'an operator'} since {consumer.paused_at}"
+    if consumer.reported_seconds is not None and not (consumer.is_local or consumer.is_running):
+        text += f", as a worker last reported {format_duration(consumer.reported_seconds)} ago"
+    return f"{text}: {consumer.pause_reason}" if consumer.pause_reason else text
+
+
+def describe_limit(consumer: ConsumerStatus) -> str | None:
+    """Name the limit that has paused the running workers, if one has."""
+    if not (consumer.paused and consumer.is_running):
+        return None
+    limit = "CONSUMER_MAX_WAITING" if consumer.paused == "waiting" else "CONSUMER_DEAD_LETTER_LIMIT"
+    return f"paused: it has reached {limit}"
+
+
+def describe_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> str | None:
+    """Describe the handler failures that exceed the thresholds, if any do."""
+    if are_retries_failing(consumer, thresholds):
+        return f"failing with {describe_retries(consumer)}"
+    if are_dead_letters_failing(consumer, thresholds):
+        dead = in_state(consumer, "dead")
+        return f"failing with {causes(dead)}: {describe(dead, 'dead letter')}"
+    return None
+
+
+def are_retries_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> bool:
+    """Return whether too many events await a retry, or one has failed for too long."""
+    retrying = in_state(consumer, "retrying")
+    is_overdue = oldest(retrying) > thresholds.max_age_seconds and not consumer.paused_at
+    return total(retrying) >= thresholds.max_failing or is_overdue
+
+
+def are_dead_letters_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> bool:
+    """Return whether too many events were dead-lettered recently."""
+    return sum(each.recent for each in in_state(consumer, "dead")) >= thresholds.max_failing
+
+
+def in_state(consumer: ConsumerStatus, state: str) -> list[FailureSummary]:
+    """Return the consumer's failures in a state, without lost events, which no handler caused."""
+    return [each for each in consumer.failures if each.state == state and each.cause not in (LOST, LOST_APPLIED)]
+
+
+def failure_noun(consumer: ConsumerStatus) -> str:
+    return "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
+
+
+def describe_retries(consumer: ConsumerStatus) -> str:
+    retrying = in_state(consumer, "retrying")
+    return f"{causes(retrying)}: {describe(retrying, failure_noun(consumer), ' awaiting retry')}"
+
+
+def total(failures: Sequence[FailureSummary]) -> int:
+    return sum(each.count for each in failures)
+
+
+def oldest(failures: Sequence[FailureSummary]) -> float:
+    return max((each.oldest_seconds for each in failures), default=0.0)
+
+
+def describe(failures: Sequence[FailureSummary], noun: str, state: str = "") -> str:
+    count = ("at least " if total(failures) >= SUMMARY_ROWS else "") + format_count(total(failures), noun)
+    return f"{count}{state}, oldest {format_duration(oldest(failures))}"
+
+
+def causes(failures: Sequence[FailureSummary]) -> str:
+    """Name the most frequent causes, with their counts if there are several."""
+    counts = Counter[str]()
+    for each in failures:
+        counts[each.cause] += each.count
+    if len(counts) == 1:
+        return failures[0].cause
+    named = ", ".join(f"{cause} ({count:,})" for cause, count in counts.most_common(_MAX_CAUSES))
+    return named + (f" and {len(counts) - _MAX_CAUSES} more" if len(counts) > _MAX_CAUSES else "")

@@ -1,0 +1,235 @@
+"""A consumer's state and backlog. Every command and page that shows one takes it from here. Queries no server."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Final, Literal
+
+from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.operations.failures import describe_failing, describe_pause, total
+from outbox.operations.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
+from outbox.text.counts import format_count
+from outbox.text.formatting import format_duration
+from outbox.transport import topic_of
+from outbox.transport.reports import ConsumerStatus
+
+State = Literal["running", "catching up", "backfilling", "paused", "failing", "absent"]
+
+#: Backlog age that a routine restart of a relay or consumer stays below.
+RESTART_SECONDS: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerState:
+    """What a consumer is doing, across its topics or queues in one outbox.
+
+    Attributes:
+        detail: One sentence that explains the state. It may contain an operator's text.
+        workers: Running workers. None if unknown.
+        backlog: Events that it has not acknowledged, or jobs that are due or running.
+        lag_seconds: Age of the oldest of them, not counting running jobs. 0 without a backlog.
+        waiting: Events waiting for a retry, a handler or an earlier version.
+        dead: Dead letters.
+    """
+
+    name: str
+    state: State
+    detail: str
+    workers: int | None
+    backlog: int
+    lag_seconds: float
+    waiting: int
+    dead: int
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """A consumer's unfinished work in one stream or queue.
+
+    Attributes:
+        consumer: Empty for a queue that no consumer has opened.
+        seconds: See `ConsumerState.lag_seconds`.
+        is_published: Whether a worker could read any of it. Otherwise it waits for the relay.
+        idle_seconds: Time since a worker polled. None if the group has no members.
+        still_seconds: Time since the group made progress. None if it never has.
+    """
+
+    consumer: str
+    stream: str
+    count: int
+    seconds: float
+    is_published: bool
+    idle_seconds: float | None
+    still_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Delay:
+    """A published backlog that is too old, and why."""
+
+    backlog: Backlog
+    cause: Literal["absent", "unsubscribed", "stalled", "behind"]
+
+
+def consumer_states(status: Status, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[ConsumerState]:
+    """Return the state of every consumer that has tables, a report or a group, sorted by name."""
+    return [each.state() for each in _observations(status, thresholds) if each.consumer.name]
+
+
+def state_without_outbox(consumer: ConsumerStatus) -> ConsumerState:
+    """Return a consumer's state where its outbox cannot be read, so that its backlog is unknown."""
+    dead = sum(each.count for each in consumer.failures if each.state == "dead")
+    observation = _Observation(consumer, DEFAULT_THRESHOLDS, [], total(consumer.failures) - dead, dead)
+    return observation.state("for its backlog, run `outbox status` with the outbox's database")
+
+
+def delays(status: Status, thresholds: Thresholds) -> list[Delay]:
+    """Return the backlogs that are too old, unless a pause or a backfill explains them."""
+    return [delay for each in _observations(status, thresholds) for delay in each.delays()]
+
+
+def backlogs(status: Status) -> list[Backlog]:
+    """Return the backlog of every group. A queue's state in Redis, if known, replaces that of its stream."""
+    found = {(each.stream, each.consumer): each for each in (*_stream_backlogs(status), *_queue_backlogs(status))}
+    return list(found.values())
+
+
+def _stream_backlogs(status: Status) -> Iterator[Backlog]:
+    for stream in status.streams:
+        for group in stream.groups:
+            count, seconds = group.unacknowledged, group.unacknowledged_seconds or 0.0
+            published = count if group.outstanding is None else group.outstanding
+            # Only a queue's state in Redis tells due jobs from delayed ones.
+            is_published = bool(published) and not (stream.error or is_queue(stream.stream))
+            still = (group.still_seconds or 0.0) if group.acked_batch else None
+            yield Backlog(group.name, stream.stream, count, seconds, is_published, group.idle_seconds, still)
+
+
+def _queue_backlogs(status: Status) -> Iterator[Backlog]:
+    groups: dict[str, GroupStatus] = {each.stream: group for each in status.streams for group in each.groups}
+    for queue in status.queues or ():
+        stream = QUEUE_PREFIX + queue.queue
+        idle = groups[stream].idle_seconds if stream in groups else None
+        # Only workers move due jobs to the ready lists, and requeue orphaned ones. Other delayed jobs are no backlog.
+        overdue = (datetime.now(UTC) - queue.next_due).total_seconds() if queue.next_due else 0.0
+        count = queue.counts["ready"] + queue.counts["running"] + (overdue > 0)
+        seconds = max(queue.oldest_ready_seconds or 0.0, overdue, (idle or 0.0) if queue.orphaned else 0.0)
+        if queue.counts["running"] > queue.orphaned:  # a long job keeps its worker from polling
+            idle = 0.0
+        yield Backlog(queue.group or "", stream, count, seconds, count > 0, idle, idle)
+
+
+def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observation]:
+    consumers = {consumer.name: consumer for consumer in status.consumers}
+    by_consumer: dict[str, list[Backlog]] = {name: [] for name in consumers}
+    for backlog in backlogs(status):
+        by_consumer.setdefault(backlog.consumer, []).append(backlog)
+    dead, waiting = _failure_totals(status)
+    for name, own in sorted(by_consumer.items()):
+        consumer = consumers.get(name) or ConsumerStatus(name, [])
+        is_outdated = any(name in names for names in status.outdated_consumers.values())
+        yield _Observation(consumer, thresholds, own, waiting[name], dead[name], is_outdated, bool(status.redis_error))
+
+
+def _failure_totals(status: Status) -> tuple[Counter[str], Counter[str]]:
+    """Count dead letters and waiting events by consumer. Summaries cover more streams, but fewer rows, than groups."""
+    summarized, counted = Counter[tuple[bool, str, str]](), Counter[tuple[bool, str, str]]()
+    for consumer in status.consumers:
+        for each in consumer.failures:
+            summarized[each.state == "dead", consumer.name, each.stream] += each.count
+    for stream in status.streams:
+        for group in stream.groups:
+            counted[True, group.name, stream.stream] = group.dead or 0
+            counted[False, group.name, stream.stream] = group.waiting or 0
+    dead, waiting = Counter[str](), Counter[str]()
+    for (is_dead, name, _), count in (summarized | counted).items():
+        (dead if is_dead else waiting)[name] += count
+    return dead, waiting
+
+
+@dataclass(frozen=True, slots=True)
+class _Observation:
+    """Everything that is known about one consumer."""
+
+    consumer: ConsumerStatus
+    thresholds: Thresholds
+    backlogs: Sequence[Backlog]
+    waiting: int
+    dead: int
+    is_outdated: bool = False
+    is_redis_unavailable: bool = False
+
+    def state(self, no_backlog: str = "no backlog") -> ConsumerState:
+        read = [each for each in self.backlogs if not self._is_unsubscribed(each)]
+        count, lag = sum(each.count for each in read), max((each.seconds for each in read), default=0.0)
+        noun = "job" if any(is_queue(each.stream) for each in read) else "event"
+        backlog = f"{format_count(count, f'unprocessed {noun}')}, oldest {format_duration(lag)}"
+        state, clause = self._classify(backlog if count else no_backlog, lag)
+        workers = (self.consumer.workers or None) if self._is_alive or self.is_redis_unavailable else 0
+        detail = f"{clause[0].upper()}{clause[1:]}."
+        return ConsumerState(self.consumer.name, state, detail, workers, count, lag, self.waiting, self.dead)
+
+    def _classify(self, backlog: str, lag: float) -> tuple[State, str]:
+        """Return the first state that applies, and the reason."""
+        consumer, gaps = self.consumer, {gap.condition: gap.problem for gap in self.consumer.gaps}
+        if pause := describe_pause(consumer):
+            return "paused", pause
+        if self.is_redis_unavailable:
+            return "failing", "Redis is unavailable"
+        if consumer.is_refused:
+            return "failing", "one of its two databases is refused as a copy"
+        if self.is_outdated:
+            return "failing", "its version does not support named outboxes"
+        if not self._is_alive:
+            return "absent", f"no worker is running; {backlog}"
+        if failure := describe_failing(consumer, self.thresholds) or gaps.get("stalled") or gaps.get("expired"):
+            return "failing", failure
+        if any(delay.cause == "stalled" for delay in self.delays()):
+            return "failing", f"a handler is slow or hanging, or its database is not responding; {backlog}"
+        if "backfilling" in gaps:
+            return "backfilling", gaps["backfilling"]
+        is_behind = lag > min(self.thresholds.max_age_seconds, RESTART_SECONDS)
+        return "catching up" if is_behind else "running", backlog
+
+    def delays(self) -> Iterator[Delay]:
+        consumer, max_age = self.consumer, self.thresholds.max_age_seconds
+        # A pause that only a stopped worker has reported may have ended since.
+        if describe_pause(consumer) and (consumer.is_running or consumer.is_local):
+            return
+        for backlog in self.backlogs:
+            has_shut_down = backlog.idle_seconds is None and not self._is_alive
+            grace = min(max_age, RESTART_SECONDS) if has_shut_down else max_age
+            if not backlog.is_published or backlog.seconds <= grace:
+                continue
+            if not self._is_alive:
+                yield Delay(backlog, "absent")
+            elif self._is_unsubscribed(backlog):
+                yield Delay(backlog, "unsubscribed")
+            elif not self._is_progressing(backlog):
+                yield Delay(backlog, "stalled")
+            elif not any(gap.condition == "backfilling" and gap.stream == backlog.stream for gap in consumer.gaps):
+                yield Delay(backlog, "behind")
+
+    @property
+    def _is_alive(self) -> bool:
+        """Whether a worker is running. Polls alone do not tell: it does not poll in a pause, backfill or handler."""
+        consumer = self.consumer
+        has_polled = consumer.workers is None and any(map(self._is_polled, self.backlogs))
+        return consumer.is_running or consumer.is_refused or has_polled
+
+    def _is_polled(self, backlog: Backlog) -> bool:
+        return backlog.idle_seconds is not None and backlog.idle_seconds <= self.thresholds.max_age_seconds
+
+    def _is_unsubscribed(self, backlog: Backlog) -> bool:
+        """Whether the running workers read only other topics. In a rolling deployment, their topics may differ."""
+        consumer = self.consumer
+        return consumer.is_current and topic_of(backlog.stream) not in consumer.topics and not self._is_polled(backlog)
+
+    def _is_progressing(self, backlog: Backlog) -> bool:
+        """A slow consumer can take minutes to finish a batch, so a report, written between handlers, also counts."""
+        max_age, reported = self.thresholds.max_age_seconds, self.consumer.reported_seconds
+        has_advanced = backlog.still_seconds is not None and backlog.still_seconds <= max_age
+        return has_advanced or (reported is not None and reported <= max(max_age, RESTART_SECONDS))
