@@ -68,7 +68,7 @@ def add_pages(
     register_error_pages(app)
     register_status_pages(app, sources, cache)
     app.register_blueprint(dead_letters.create_blueprint(databases))
-    app.register_blueprint(pauses.create_blueprint(databases))
+    app.register_blueprint(pauses.create_blueprint(databases, cache.snapshot))
     app.register_blueprint(jobs.create_blueprint(databases, cache.queues.get))
 
     @app.context_processor

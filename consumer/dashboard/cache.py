@@ -67,6 +67,11 @@ class CachedQuery(Generic[T]):
                 error = error or f"no response for {now - self._started_at:.0f} s"
             return CachedResult(self._value, now - self._succeeded_at, error)
 
+    def expire(self) -> None:
+        """Make the next `get` start a refresh, unless one is running."""
+        with self._changed:
+            self._finished_at = float("-inf")
+
     @property
     def cached(self) -> T | None:
         """The cached result, without waiting or refreshing."""

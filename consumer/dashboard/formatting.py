@@ -23,6 +23,7 @@ def configure_templates(app: Flask) -> None:
         lines=_lines,
         precise_time=_precise_time,
         rate=_rate,
+        short_count=_short_count,
         time=_time,
         verbatim=_verbatim,
     )
@@ -58,6 +59,14 @@ def _precise_time(instant: datetime) -> str:
 
 def _count(number: int | None) -> str:
     return "?" if number is None else f"{number:,}"
+
+
+def _short_count(number: int) -> str:
+    """Abbreviate a round number for an axis."""
+    for unit, size in (("M", 1_000_000), ("k", 1_000)):
+        if number >= size:
+            return f"{number / size:g}{unit}"
+    return str(number)
 
 
 def _rate(number: float) -> str:

@@ -1,35 +1,126 @@
-"""The page that lists, pauses and resumes consumers."""
+"""The list of consumers and the page of each, which pause and resume them."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+import psycopg
 from flask import Blueprint, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard.database import ConsumerDatabases
-from consumer.ledger import Connection, Operations
-from consumer.ledger.pauses import Pause, list_pauses
-from consumer.operations.pauses import set_paused
+from consumer.dashboard import summary
+from consumer.dashboard.cache import CachedQuery
+from consumer.dashboard.charts import bar_chart
+from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
+from consumer.dashboard.security import acting_user
+from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.activity import Activity, DailyCounts
+from consumer.ledger.pauses import Pauses, list_pauses
+from consumer.ledger.selection import BlockedKey, ErrorGroup, FailedMessage
+from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
+from outbox.errors import OutboxError
+from outbox.operations.rates import StatusSnapshot
+from outbox.postgres.connections import response_timeout
+from outbox.text.formatting import one_line
+from outbox.transport.reports import Pause
+
+#: The most waiting events and blocked keys on a consumer's page.
+_ROWS: Final = 20
+#: The page does not wait longer for its charts. Its next refresh adds them.
+_CHART_WAIT_SECONDS: Final = 0.5
+_CHART_MAX_AGE_SECONDS: Final = 30.0
 
 
-def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
+@dataclass(frozen=True, slots=True)
+class Details:
+    """What a consumer's own database says about it. `waiting` and `groups` omit the events behind a blocked key."""
+
+    pause: Pause | None
+    groups: list[ErrorGroup]
+    waiting: list[FailedMessage]
+    blocked: list[BlockedKey]
+
+
+def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
     """Create the blueprint for ``/consumers``."""
     blueprint = Blueprint("pauses", __name__, url_prefix="/consumers")
+    activity: dict[str, CachedQuery[DailyCounts]] = {}
 
     @blueprint.get("/")
     def overview() -> ResponseReturnValue:
         results, errors = databases.query_all(_read_pauses)
         pauses = {name: pause for result in results for name, pause in result.items()}
-        return render_template("pauses.html", names=sorted(pauses), pauses=pauses, errors=errors)
+        status = snapshot.get()
+        states = summary.states(status.value)
+        return render_template(
+            "pauses.html", names=sorted({*pauses, *states}), states=states, pauses=pauses, status=status, errors=errors
+        )
+
+    @blueprint.get("/<name>/")
+    def consumer(name: str) -> ResponseReturnValue:
+        status = snapshot.get()
+        state, details, counts, errors = summary.states(status.value).get(name), None, None, []
+        try:
+            details = _read_details(databases, name)
+        except (psycopg.Error, OutboxError) as error:
+            if state is None and isinstance(error, ConsumerElsewhere):
+                raise
+            errors.append(one_line(error))
+        else:
+            query = CachedQuery(partial(_count_last_day, databases, name), _CHART_MAX_AGE_SECONDS)
+            counts = activity.setdefault(name, query).get(_CHART_WAIT_SECONDS)
+        return render_template(
+            "consumer.html",
+            name=name,
+            status=status,
+            state=state,
+            rate=_rate(status.value, name),
+            details=details,
+            counts=counts,
+            errors=errors,
+            limit=_ROWS,
+            max_reason_length=MAX_REASON_LENGTH,
+            bar_chart=bar_chart,
+        )
 
     @blueprint.post("/<any(pause, resume):action>")
     def change(action: str) -> ResponseReturnValue:
-        with databases.open(request.form.get("name", "")) as (connection, operations):
-            set_paused(connection, operations, paused=action == "pause")
-        return redirect(url_for(".overview"), 303)
+        name, reason = request.form.get("name", ""), request.form.get("reason")
+        with databases.open(name) as (connection, operations):
+            set_paused(connection, operations, paused=action == "pause", by=acting_user(), reason=reason)
+        snapshot.expire()
+        return redirect(url_for(".consumer", name=name) if "from_page" in request.form else url_for(".overview"), 303)
 
     return blueprint
+
+
+def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:
+    """Return the events that a consumer acknowledges per second, or None until there are two snapshots."""
+    if snapshot is None or snapshot.rates is None:
+        return None
+    return sum(rate for (_, consumer), rate in snapshot.rates.applied.items() if consumer == name)
 
 
 def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]:
     """Return the pause, or None, of each consumer that is registered or paused."""
     return {**dict.fromkeys(Operations("", schema).registered_consumers(connection)), **list_pauses(connection, schema)}
+
+
+def _read_details(databases: ConsumerDatabases, name: str) -> Details:
+    with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
+        with connection.transaction():
+            waiting = list(operations.waiting(connection, Selection(blocked=False, limit=_ROWS)))
+        return Details(
+            Pauses(name, operations.schema).current(connection),
+            operations.error_groups(connection, Selection(blocked=False), waiting=True),
+            waiting,
+            operations.blocked_keys(connection, _ROWS),
+        )
+
+
+def _count_last_day(databases: ConsumerDatabases, name: str) -> DailyCounts:
+    # A ledger that is not cached takes a disk read per sampled page.
+    with databases.open(name) as (connection, operations), response_timeout(connection, 6 * QUERY_TIMEOUT_SECONDS):
+        return Activity(name, operations.schema).last_day(connection)

@@ -183,22 +183,23 @@ def _failures_stage(overview: Overview) -> Stage:
     return Stage("failures", waiting + dead, "warning", f"{waiting:,} waiting, {dead:,} dead")
 
 
+_CONSUMERS: Final = ("pauses.overview", "Consumers")
 #: The detail page per finding code. None if the overview has the details. Other findings link to the doctor page.
 DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),
     "stream-paused": ("topics", "Topics"),
     "topic-unknown": None,
     "topic-unread": None,
-    "group-behind": None,
-    "consumer-absent": None,
+    "group-behind": _CONSUMERS,
+    "consumer-absent": _CONSUMERS,
     "consumer-outdated": None,
     "outbox-absent": None,
-    "consumer-stalled": None,
-    "consumer-failing": None,
-    "consumer-retrying": None,
-    "consumer-paused": None,
-    "operator-pause": ("pauses.overview", "Consumers"),
-    "events-parked": None,
+    "consumer-stalled": _CONSUMERS,
+    "consumer-failing": _CONSUMERS,
+    "consumer-retrying": _CONSUMERS,
+    "consumer-paused": _CONSUMERS,
+    "operator-pause": _CONSUMERS,
+    "events-parked": _CONSUMERS,
     "dead-letters": ("dead.consumers", "Dead letters"),
     "jobs-orphaned": ("jobs.overview", "Jobs"),
 }

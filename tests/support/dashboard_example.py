@@ -75,6 +75,7 @@ def status() -> Status:
                     FailureSummary("payments", "dead", "Reject", 4, 1140),
                     FailureSummary("payments", "dead", "ReadTimeout", 3, 1020),
                 ],
+                workers=4,
             ),
         ],
     )
@@ -219,3 +220,33 @@ def insert_dead_letters(connection: psycopg.Connection[Any]) -> None:
                 NOON + timedelta(seconds=40 * n),
             ),
         )
+
+
+#: A day with a peak, an outage in the night, and 52 events that are retrying or wait behind them.
+_ACTIVITY = """
+    INSERT INTO processed_messages (consumer, event_id, processed_at)
+    SELECT 'wallet', gen_random_uuid(), now() - n * interval '30 minutes'
+    FROM generate_series(0, 47) AS n, generate_series(1, (330 + 220 * cos(n / 7.0) + 40 * sin(n * 2.1))::int)
+    WHERE n NOT IN (29, 30);
+
+    INSERT INTO failure_history (consumer, topic, reason, attempts, failed_at, action)
+    SELECT 'wallet', 'payments', 'attempts', 5, now() - n * interval '30 minutes', 'requeued'
+    FROM (VALUES (8, 2), (17, 1), (29, 74), (30, 61)) AS failures (n, events), generate_series(1, events);
+
+    INSERT INTO message_failures (consumer, stream, stream_id, topic, event_id, type, key, fields, reason, attempts,
+                                  tries, error_class, error, next_attempt_at)
+    SELECT 'wallet', 'payments', n || '-0', 'payments', gen_random_uuid(), 'payment.received',
+           'w' || 1300 + CASE WHEN n > 43 THEN n % 4 / 3 ELSE n END, '{}', reason, tries, tries, class,
+           class || ': rates.example.com refused the connection (rates.py:31 in convert)', now() + interval '1 minute'
+    FROM generate_series(0, 51) AS n, LATERAL (
+        SELECT 'failed', 3, 'ConnectionRefusedError' WHERE n <= 43 UNION ALL SELECT 'key_blocked', 0, NULL WHERE n > 43
+    ) AS failure (reason, tries, class);
+
+    INSERT INTO consumer_key_backlog (consumer, topic, key, event_id)
+    SELECT consumer, topic, key, event_id FROM message_failures ORDER BY id;
+"""
+
+
+def insert_activity(connection: psycopg.Connection[Any]) -> None:
+    """Insert the rows behind the page of consumer `wallet`."""
+    connection.execute(_ACTIVITY)

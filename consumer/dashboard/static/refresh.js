@@ -1,4 +1,4 @@
-// Polls the current page and patches the DOM in place, which avoids flicker and preserves focus.
+// Polls the current page and patches the DOM in place, which avoids flicker and preserves focus and open details.
 (() => {
   const POLL_INTERVAL_MS = 2000;
 
@@ -15,7 +15,7 @@
       if (old.getAttribute(name) !== value) old.setAttribute(name, value);
     }
     for (const { name } of [...old.attributes]) {
-      if (!fresh.hasAttribute(name)) old.removeAttribute(name);
+      if (!fresh.hasAttribute(name) && name !== "open") old.removeAttribute(name);
     }
     const oldChildren = [...old.childNodes], freshChildren = [...fresh.childNodes];
     freshChildren.forEach((child, i) => (i < oldChildren.length ? patch(oldChildren[i], child) : old.append(child.cloneNode(true))));

@@ -6,30 +6,26 @@
 from __future__ import annotations
 
 import os
-import shutil
-import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
-import waitress
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser
 
-from consumer.dashboard.app import create_app
-from outbox.settings import DashboardSettings
-from pytest_outbox import missing
 from tests.support import dashboard_example as example
+from tests.support.browser import PHONE, open_page, serve
+from tests.support.browser import browser as browser
 from tests.support.dashboard import TOKEN, failure_counts
-from tests.support.probing import refusing_port
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("browser")]  # one browser for all tests
 
 PAGES = (
     "/",
     "/topics",
+    "/consumers/",
+    "/consumers/wallet/",
     "/dead/",
     "/dead/wallet/",
     "/dead/wallet/1",
@@ -38,32 +34,6 @@ PAGES = (
     "/doctor",
     f"/event?id={example.EVENT}",
 )
-PHONE, DESKTOP = {"width": 360, "height": 740}, {"width": 1120, "height": 760}
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    program = (
-        shutil.which("chromium") or shutil.which("google-chrome") or missing("no Chromium: apt-get install chromium")
-    )
-    with sync_playwright() as playwright:
-        chromium = playwright.chromium.launch(executable_path=program)
-        yield chromium
-        chromium.close()
-
-
-@contextmanager
-def serve(database_url: str, **options: Any) -> Iterator[str]:
-    """Serve a dashboard and yield its URL."""
-    settings = DashboardSettings(database_url=database_url, redis_url=f"redis://127.0.0.1:{refusing_port()}")
-    server = waitress.create_server(create_app(settings, TOKEN, **options), host="127.0.0.1", port=0)
-    thread = threading.Thread(target=server.run, daemon=True)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.effective_port}"
-    finally:
-        server.close()
-        thread.join(10)
 
 
 @pytest.fixture(scope="module")
@@ -72,25 +42,9 @@ def example_url(new_database_url: Callable[[], str]) -> Iterator[str]:
     url = new_database_url()
     with psycopg.connect(url) as connection:
         example.insert_dead_letters(connection)
+        example.insert_activity(connection)
     with serve(url, sources=example.SOURCES, history=example.history()) as base_url:
         yield base_url
-
-
-@contextmanager
-def open_page(browser: Browser, base_url: str, log_in: bool = True, **options: Any) -> Iterator[Page]:
-    """Open a page. On exit, assert that there was no console output and no request to another origin."""
-    context = browser.new_context(**({"viewport": DESKTOP} | options))
-    context.set_default_timeout(120_000)  # milliseconds
-    page = context.new_page()
-    problems: list[str] = []
-    page.on("console", lambda message: problems.append(message.text))
-    page.on("pageerror", lambda error: problems.append(str(error)))
-    page.on("request", lambda request: request.url.startswith((base_url, "about:")) or problems.append(request.url))
-    if log_in:
-        page.goto(f"{base_url}/login?token={TOKEN}")
-    yield page
-    context.close()
-    assert problems == []
 
 
 #: Returns the texts below the WCAG 2 AA contrast ratio for small text, and the luminance of the page background.
@@ -216,6 +170,7 @@ if "DASHBOARD_SCREENSHOTS" in os.environ:  # takes screenshots and asserts nothi
         folder = Path(os.environ["DASHBOARD_SCREENSHOTS"])
         for name, path, options in (
             ("overview", "/", {}),
+            ("consumer", "/consumers/wallet/", {"viewport": {"width": 1120, "height": 1100}}),
             ("letters", "/dead/wallet/", {}),
             ("event", f"/event?id={example.EVENT}", {"viewport": PHONE, "color_scheme": "dark"}),
         ):

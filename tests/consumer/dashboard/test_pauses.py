@@ -1,13 +1,20 @@
-"""Pausing and resuming consumers on the dashboard."""
+"""The list of consumers and the page of each."""
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import psycopg
+import pytest
 
+from consumer import Consumer, Order, Retry
+from consumer.dashboard import pauses
+from consumer.dashboard.charts import bar_chart
 from consumer.ledger.pauses import list_pauses
-from tests.support.dashboard import client, csrf_field, log_in
+from outbox import Event, record
+from tests.support import dashboard_example as example
+from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
 
 
 def test_pause_and_resume(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
@@ -28,7 +35,53 @@ def test_refused_requests_change_nothing(database_url: str, dead_letters: psycop
         read_only.post("/consumers/pause", data=csrf_field(page) | name),
         browser.post("/consumers/pause", data=name),
         browser.post("/consumers/pause", data=token | {"name": "walet"}),
-        browser.get("/consumers/pause", query_string=name),
+        browser.get("/consumers/pause", query_string=name, follow_redirects=True),
     ]
-    assert [response.status_code for response in responses] == [401, 403, 400, 404, 405]
+    assert [response.status_code for response in responses] == [401, 403, 400, 404, 404]
     assert not list_pauses(dead_letters, "public")
+
+
+@pytest.fixture
+def blocked_keys(database_url, outbox_run, monkeypatch):
+    """Consumer `wallet` has applied one event. One key waits behind a retry, and one for a missing version."""
+    monkeypatch.setattr(pauses, "_CHART_WAIT_SECONDS", 60)
+    wallet = Consumer("wallet", topics=["payments", "limits"], retry=Retry(first_seconds=600))
+
+    @wallet.on("paid", order=Order.KEY)
+    def pay(event, session):
+        if event.key == "<i>":
+            raise ConnectionError(UNSAFE_TEXT)
+
+    wallet.on("raised", order=Order.NEXT)(pay)
+    with psycopg.connect(database_url) as connection:
+        record(connection, *(Event(topic="payments", type="paid", key=key, payload={}) for key in ("<i>", "<i>", "b")))
+        record(connection, Event(topic="limits", type="raised", key="c", version=2, payload={}))
+    outbox_run(wallet)
+
+
+@pytest.mark.usefixtures("blocked_keys")
+@pytest.mark.parametrize("read_only", [False, True])
+def test_page_shows_what_blocks_each_key_as_text(database_url, read_only):
+    page = log_in(client(database_url, dashboard_read_only=read_only)).get("/consumers/wallet/").text
+    assert ("&lt;i&gt;" in page, "&lt;script&gt;" in page) == (True, True)
+    assert not re.search("<i>|<script>|\u202e|\x1b", page)
+    assert "version 1, which has not arrived" in page
+    assert re.findall(r'aria-label="(\w+: \d+) in the last', page) == ["Applied: 1", "Failed: 1"]
+    assert ("/dead/wallet/retry" in page, "/consumers/pause" in page) == (not read_only, not read_only)
+
+
+def test_page_shows_the_state_without_the_consumers_database(database_url):
+    elsewhere, unavailable = (log_in(client(url, sources=example.SOURCES)) for url in (database_url, None))
+    for browser, cause in ((elsewhere, "OUTBOX_DASHBOARD_CONSUMER_DATABASES"), (unavailable, "Cannot read")):
+        page = browser.get("/consumers/reports/")
+        assert (page.status_code, "12,480" in page.text, "190/s" in page.text) == (200, True, True)
+        assert cause in page.text
+    assert elsewhere.get("/consumers/nobody/").status_code == 404
+
+
+@pytest.mark.parametrize(("peak", "top"), [(0, 2), (1, 2), (9, 10), (10, 20), (4_001, 6_000), (999_999, 1_000_000)])
+def test_chart_has_a_round_axis_and_shows_a_single_event(peak, top):
+    chart = bar_chart(example.NOON, [0, min(1, peak), peak])
+    assert (chart.top, chart.bars[0].height) == (top, 0)
+    assert chart.bars[2].height == 100 * peak / top
+    assert (chart.bars[1].height >= 1) == (peak > 0)

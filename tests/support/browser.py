@@ -1,0 +1,64 @@
+"""A browser, and a dashboard for it to open."""
+
+from __future__ import annotations
+
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+import waitress
+from playwright.sync_api import Browser, Page, sync_playwright
+
+from consumer.dashboard.app import create_app
+from outbox.settings import DashboardSettings
+from pytest_outbox import missing
+from tests.support.dashboard import TOKEN
+from tests.support.probing import refusing_port
+
+PHONE, DESKTOP = {"width": 360, "height": 740}, {"width": 1120, "height": 760}
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    program = (
+        shutil.which("chromium") or shutil.which("google-chrome") or missing("no Chromium: apt-get install chromium")
+    )
+    with sync_playwright() as playwright:
+        chromium = playwright.chromium.launch(executable_path=program)
+        yield chromium
+        chromium.close()
+
+
+@contextmanager
+def serve(database_url: str, redis_url: str = "", key_prefix: str = "", **options: Any) -> Iterator[str]:
+    """Serve a dashboard and yield its URL."""
+    redis_url = redis_url or f"redis://127.0.0.1:{refusing_port()}"
+    settings = DashboardSettings(database_url=database_url, redis_url=redis_url, key_prefix=key_prefix)
+    server = waitress.create_server(create_app(settings, TOKEN, **options), host="127.0.0.1", port=0)
+    thread = threading.Thread(target=server.run, daemon=True)
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.effective_port}"
+    finally:
+        server.close()
+        thread.join(10)
+
+
+@contextmanager
+def open_page(browser: Browser, base_url: str, log_in: bool = True, **options: Any) -> Iterator[Page]:
+    """Open a page. On exit, assert that there was no console output and no request to another origin."""
+    context = browser.new_context(**({"viewport": DESKTOP} | options))
+    context.set_default_timeout(120_000)  # milliseconds
+    page = context.new_page()
+    problems: list[str] = []
+    page.on("console", lambda message: problems.append(message.text))
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on("request", lambda request: request.url.startswith((base_url, "about:")) or problems.append(request.url))
+    if log_in:
+        page.goto(f"{base_url}/login?token={TOKEN}")
+    yield page
+    context.close()
+    assert problems == []
