@@ -59,7 +59,7 @@ def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
     assert (len(wide) <= 24, len(narrow) <= 12, max(map(len, narrow)) <= 50) == (True, True, True)
     assert any(f"{TOPIC} has been paused" in line for line in wide)
     row = next(line.split() for line in wide if line.startswith(f"{TOPIC} "))
-    assert row[:4] == [TOPIC, "wallet", "?", "23"], "the largest backlog comes first"
+    assert row[:5] == [TOPIC, "wallet", "running", "?", "23"], "the largest backlog comes first"
     assert "more" in wide[-1]
     assert any("behind" in line and "entries" not in line for line in narrow), "low-priority columns are dropped"
 
