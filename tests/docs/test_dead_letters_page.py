@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 
 from consumer.cli.options import REASONS
+from consumer.ledger.dead_letters import GIVEN_UP
 from consumer.processing.outcomes import CRASH_REASONS
 from tests.support.paths import ROOT
 
 #: Reasons that appear as literals in the source.
 LITERAL_REASON = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
-COMPOSED = {"no_key", "no_version", "restored", "lost", "lost_applied", *CRASH_REASONS.values()}
+COMPOSED = {"no_key", "no_version", "restored", "lost", "lost_applied", GIVEN_UP, *CRASH_REASONS.values()}
 
 
 def test_every_reason_is_explained() -> None:
