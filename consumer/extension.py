@@ -4,32 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from consumer.ledger.event_records import event_records, failed_events
 from consumer.ledger.inspection import (
     count_dead_letters,
     count_waiting_events,
-    dead_letters,
     failure_summaries,
     gap_summaries,
-    ledger_rows,
     pauses,
     subscriptions,
     table_sizes,
-    waiting_events,
 )
 from outbox.settings import DashboardSettings
 
 __all__ = [
     "count_dead_letters",
     "count_waiting_events",
-    "dead_letters",
+    "event_records",
+    "failed_events",
     "failure_summaries",
     "gap_summaries",
-    "ledger_rows",
     "load_dashboard",
     "pauses",
     "subscriptions",
     "table_sizes",
-    "waiting_events",
 ]
 
 

@@ -10,7 +10,7 @@ import importlib.metadata
 import logging
 import threading
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Protocol
@@ -43,6 +43,8 @@ class FailureRecord:
         stream: The source stream.
         last_failed_at: For a dead letter, the time it was dead-lettered.
         next_attempt_at: None for a dead letter.
+        blocked_by: For a parked event, the unfinished event that blocks its key.
+        awaited_version: For a parked event, the missing version, if known.
     """
 
     consumer: str
@@ -55,23 +57,55 @@ class FailureRecord:
     first_failed_at: datetime
     last_failed_at: datetime
     next_attempt_at: datetime | None
+    blocked_by: uuid.UUID | None = None
+    awaited_version: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class PastFailure:
+    """A dead letter that an operator has removed.
+
+    Attributes:
+        error: None after a discard.
+        failed_at: The time it was dead-lettered.
+        action: ``requeued`` or ``discarded``.
+    """
+
+    consumer: str
+    reason: str
+    attempts: int
+    error_class: str | None
+    error: str | None
+    failed_at: datetime
+    action: str
+    acted_at: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class EventRecords:
+    """The rows that one database's consumer tables have for some events, by event ID.
+
+    Attributes:
+        consumers: The consumers that use this database.
+    """
+
+    consumers: list[str]
+    ledger: dict[uuid.UUID, list[LedgerRow]]
+    dead: dict[uuid.UUID, list[FailureRecord]]
+    waiting: dict[uuid.UUID, list[FailureRecord]]
+    history: dict[uuid.UUID, list[PastFailure]]
 
 
 class ConsumerExtension(Protocol):
     """Read-only access to the consumer tables. None means that a table is missing from `schema` or unreadable."""
 
-    def ledger_rows(
-        self, connection: Connection[Any], schema: str, event_id: uuid.UUID, consumers: Iterable[str]
-    ) -> list[LedgerRow] | None:
-        """Return an event's ledger rows for `consumers` and all registered consumers, with one index probe each."""
+    def event_records(
+        self, connection: Connection[Any], schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str]
+    ) -> EventRecords | None:
+        """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes."""
 
-    def dead_letters(self, connection: Connection[Any], schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
-        """Return an event's dead letters, using an index."""
-
-    def waiting_events(
-        self, connection: Connection[Any], schema: str, event_id: uuid.UUID
-    ) -> list[FailureRecord] | None:
-        """Return an event's retrying and parked rows. Scans all currently waiting events."""
+    def failed_events(self, connection: Connection[Any], schema: str, key: str, limit: int) -> list[uuid.UUID] | None:
+        """Return up to `limit` events of a key that are waiting or were dead-lettered. Uses indexes."""
 
     def count_dead_letters(self, connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
         """Count dead letters by stream and consumer. Scans the table."""
@@ -113,7 +147,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    ledger_rows = dead_letters = waiting_events = pauses = _unreadable
+    event_records = failed_events = pauses = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

@@ -11,6 +11,7 @@ from consumer.dashboard import dead_letters, jobs, pauses
 from consumer.dashboard.cache import History
 from consumer.dashboard.database import ConsumerDatabases, with_connect_timeout
 from consumer.dashboard.errors import register_error_pages
+from consumer.dashboard.events import register_event_page
 from consumer.dashboard.formatting import configure_templates
 from consumer.dashboard.login import require_login
 from consumer.dashboard.security import is_read_only, protect
@@ -66,7 +67,8 @@ def add_pages(
     configure_templates(app)
     protect(app, read_only=settings.dashboard_read_only)
     register_error_pages(app)
-    register_status_pages(app, sources, cache)
+    register_status_pages(app, cache)
+    register_event_page(app, sources, cache, databases)
     app.register_blueprint(dead_letters.create_blueprint(databases))
     app.register_blueprint(pauses.create_blueprint(databases, cache.snapshot))
     app.register_blueprint(jobs.create_blueprint(databases, cache.queues.get))

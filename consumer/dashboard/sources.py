@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery, History
 from outbox import doctor, operations
 from outbox.operations import rates
-from outbox.operations.trace import Newest, Trace, newest_events, trace
+from outbox.operations.trace import KeyTrace, Trace, trace, trace_key
 from outbox.settings import DashboardSettings
-
-#: Time limit for searching the outbox by key, or by an ID without a timestamp.
-_SEARCH_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +21,8 @@ class Sources:
     snapshot: Callable[[rates.StatusSnapshot | None], rates.StatusSnapshot]
     queues: Callable[[], list[operations.QueueStatus]]
     findings: Callable[[], list[doctor.Finding]]
-    trace: Callable[[uuid.UUID, bool], Trace]
-    events_by_key: Callable[[str], Newest]
+    trace: Callable[..., Trace]
+    trace_key: Callable[..., KeyTrace]
 
     @classmethod
     def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
@@ -34,8 +31,8 @@ class Sources:
             lambda previous: rates.take_snapshot(settings, consumer_schema, previous),
             lambda: operations.queues(settings, consumer_schema),
             lambda: doctor.examine(settings, None, consumer_schema),
-            lambda id, payload: trace(settings, id, consumer_schema, payload=payload, search_seconds=_SEARCH_SECONDS),
-            lambda key: newest_events(settings, None, key, search_seconds=_SEARCH_SECONDS),
+            partial(trace, settings, consumer_schema=consumer_schema),
+            partial(trace_key, settings, consumer_schema=consumer_schema),
         )
 
 

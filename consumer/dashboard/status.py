@@ -1,22 +1,19 @@
-"""The read-only pages: overview, topics, event trace and doctor."""
+"""The read-only pages: overview, topics and doctor."""
 
 from __future__ import annotations
-
-import uuid
 
 from flask import Flask, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import summary
 from consumer.dashboard.formatting import sparkline_points
-from consumer.dashboard.sources import Sources, StatusCache
-from outbox.operations.trace import Newest
+from consumer.dashboard.sources import StatusCache
 
 #: Maximum topics on the overview and on the topics page.
 _OVERVIEW_TOPICS, _PAGE_SIZE = 20, 100
 
 
-def register_status_pages(app: Flask, sources: Sources, cache: StatusCache) -> None:
+def register_status_pages(app: Flask, cache: StatusCache) -> None:
     """Add the read-only pages to `app`."""
 
     @app.get("/")
@@ -53,16 +50,6 @@ def register_status_pages(app: Flask, sources: Sources, cache: StatusCache) -> N
             matches=len(matching),
             topics=summary.most_delayed(matching, _PAGE_SIZE),
         )
-
-    @app.get("/event")
-    def event() -> ResponseReturnValue:
-        query, payload = request.args.get("id", "").strip(), "payload" in request.args
-        try:
-            event_id = uuid.UUID(query)
-        except ValueError:
-            newest = sources.events_by_key(query) if query else Newest()
-            return render_template("event.html", query=query, trace=None, newest=newest)
-        return render_template("event.html", query=str(event_id), trace=sources.trace(event_id, payload))
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:

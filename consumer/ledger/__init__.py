@@ -15,8 +15,8 @@
 * `catalog`: deferrable constraints and functions of the application.
 * `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.
 * `waiting_actions`: an operator's changes to waiting events.
-* `inspection`: read-only queries for the outbox commands.
 * `activity`: counts of the last day, for the dashboard's charts.
+* `inspection`, `event_records`: read-only queries for the outbox commands, on consumers and on single events.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.
 """

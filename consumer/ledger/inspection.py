@@ -5,9 +5,7 @@ A result of None means that the table is missing from the schema or unreadable.
 
 from __future__ import annotations
 
-import uuid
-from collections.abc import Iterable
-from typing import Any, LiteralString
+from typing import Any
 
 from psycopg import Connection, Cursor, sql
 from psycopg.rows import tuple_row
@@ -16,7 +14,6 @@ from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
-from outbox.extension import FailureRecord, LedgerRow
 from outbox.transport.reports import (
     LOST_APPLIED,
     RECENT_SECONDS,
@@ -26,33 +23,6 @@ from outbox.transport.reports import (
     GapSummary,
     Pause,
 )
-
-
-def ledger_rows(
-    connection: Connection[Any], schema: str, event_id: uuid.UUID, consumers: Iterable[str]
-) -> list[LedgerRow] | None:
-    """Return an event's ledger rows for `consumers` and all registered consumers, with one index probe each."""
-    if not (
-        _readable(connection, schema, "processed_messages") and _readable(connection, schema, "consumer_retention")
-    ):
-        return None
-    query = sql.SQL("""
-        SELECT consumer, outcome, processed_at FROM {ledger}
-        WHERE event_id = %s AND consumer = ANY (ARRAY(SELECT consumer FROM {known} UNION SELECT unnest(%s::text[])))
-        ORDER BY consumer
-    """).format(ledger=sql.Identifier(schema, "processed_messages"), known=sql.Identifier(schema, "consumer_retention"))
-    with connection.cursor(binary=True) as cursor:
-        return [LedgerRow(*row) for row in cursor.execute(query, (event_id, list(consumers)))]
-
-
-def dead_letters(connection: Connection[Any], schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
-    """Return an event's dead letters, using an index."""
-    return _failures(connection, schema, "dead_letters", "created_at, NULL::timestamptz", event_id)
-
-
-def waiting_events(connection: Connection[Any], schema: str, event_id: uuid.UUID) -> list[FailureRecord] | None:
-    """Return an event's retrying and parked rows. Scans all currently waiting events."""
-    return _failures(connection, schema, "message_failures", "last_failed_at, next_attempt_at", event_id)
 
 
 def count_dead_letters(connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
@@ -168,19 +138,6 @@ def table_sizes(connection: Connection[Any], schema: str) -> dict[str, int]:
         (schema,),
     )
     return dict(rows.fetchall())
-
-
-def _failures(
-    connection: Connection[Any], schema: str, table: str, time_columns: LiteralString, event_id: uuid.UUID
-) -> list[FailureRecord] | None:
-    if not _readable(connection, schema, table):
-        return None
-    query = sql.SQL("""
-        SELECT consumer, id, stream, reason, attempts, error_class, error, first_failed_at, {}
-        FROM {} WHERE event_id = %s ORDER BY id
-    """).format(sql.SQL(time_columns), sql.Identifier(schema, table))
-    with connection.cursor(binary=True) as cursor:
-        return [FailureRecord(*row) for row in cursor.execute(query, (event_id,))]
 
 
 def _consumers(connection: Connection[Any], schema: str, table: str) -> list[str]:

@@ -21,16 +21,15 @@ from outbox.cli.commands import (
 )
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.cli.status_text import table_lines
-from outbox.operations.trace import Trace, newest_events
+from outbox.operations.trace import Newest, Trace, newest_events
 from outbox.operations.trace import trace as trace_event
-from outbox.settings import (
-    RelaySettings,
-)
 from outbox.text.formatting import plain
 
 
 def trace(
-    id: Annotated[uuid.UUID | None, typer.Argument(metavar="[ID]", help="The ID of the recorded event.")] = None,
+    id: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="The ID of the recorded event, or a key that is a UUID.")
+    ] = None,
     topic: Annotated[
         str | None, typer.Option(help="List the newest events of this topic.", autocompletion=completion.topics)
     ] = None,
@@ -57,23 +56,37 @@ def trace(
     """
     if (id is None) == (topic is None and key is None):
         raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
-    settings = relay_settings(schema)
-    if id is None:
-        _list_newest(settings, topic, key, seconds, as_json)
+    if id is not None:
+        _trace_id(id, schema, payload, seconds, as_json)
         return
     with report_elapsed("searching the outbox"):
-        found = trace_event(settings, id, consumer_schema_name(), payload=payload, search_seconds=seconds)
+        found = newest_events(relay_settings(schema), topic, key, search_seconds=seconds)
+    _list_events(found, as_json)
+
+
+def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
+    """Trace an event. If none has this ID, list the events that have its text as their key."""
+    try:
+        event_id = uuid.UUID(text)
+    except ValueError:
+        raise WrongCommandLine(f"{text!r} is not a valid UUID; to search for a key, use --key") from None
+    settings = relay_settings(schema)
+    with report_elapsed("searching the outbox"):
+        found = trace_event(settings, event_id, consumer_schema_name(), payload=payload, search_seconds=seconds)
+        by_key = Newest() if found.known else newest_events(settings, None, text, search_seconds=seconds)
     if as_json:
-        typer.echo(json.dumps(_trace_record(found), indent=2, default=str))
+        record = _trace_record(found) | {"key_events": [asdict(event) for event in by_key.events]}
+        typer.echo(json.dumps(record, indent=2, default=str))
+    elif by_key.events:
+        typer.echo("no event was found with this ID; these events have it as their key:", err=True)
+        _list_events(by_key, as_json)
     else:
         typer.echo("\n".join(map(plain, _trace_lines(found))))
-    if not found.known:
+    if not (found.known or by_key.events):
         raise typer.Exit(3)
 
 
-def _list_newest(settings: RelaySettings, topic: str | None, key: str | None, seconds: float, as_json: bool) -> None:
-    with report_elapsed("searching the outbox"):
-        found = newest_events(settings, topic, key, search_seconds=seconds)
+def _list_events(found: Newest, as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps([asdict(event) for event in found.events], indent=2, default=str))
     elif found.events:
@@ -106,7 +119,7 @@ def _trace_record(found: Trace) -> dict[str, Any]:
     return record
 
 
-_MARKS = {"done": " ", "open": "…", "wrong": "!", "unknown": "?"}
+_MARKS = {"done": " ", "open": "…", "wrong": "!", "unknown": "?", "past": " "}
 
 
 def _trace_lines(found: Trace) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Trace one event through the outbox, batch, stream or queue, groups and consumer tables. Read-only.
+"""Trace an event, or a key's events, through the outbox, stream or queue, groups and consumer tables. Read-only.
 
 The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains its creation time and positions follow
 time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
@@ -9,26 +9,28 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
-from typing import Final
+from datetime import timedelta
+from typing import Final, Protocol, TypeVar
 
 import psycopg
 
 from outbox.envelope import is_queue
-from outbox.errors import TransportError
-from outbox.extension import consumer_extension
-from outbox.operations import opened
-from outbox.operations.trace_report import GroupTrace, Trace
+from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
+from outbox.extension import EventRecords, consumer_extension
+from outbox.operations import Status, opened
+from outbox.operations.states import consumer_states
+from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
+from outbox.operations.trace_report import GroupTrace, Trace, creation_time
 from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
-from outbox.transport.naming import Namespace
-from outbox.transport.reports import GapSummary
 
-__all__ = ["Newest", "Trace", "newest_events", "trace"]
+__all__ = ["KeyTrace", "Newest", "QueryDatabases", "Trace", "newest_events", "trace", "trace_key"]
+
+T = TypeVar("T")
 
 #: Search range around the timestamp of a UUIDv7, which comes from the producer's clock.
 _BEFORE, _AFTER = timedelta(seconds=10), timedelta(seconds=60)
@@ -40,6 +42,12 @@ MAX_LISTED: Final = 20
 _REDIS_SECONDS, _DATABASE_SECONDS = 1.0, 10.0
 
 
+class QueryDatabases(Protocol):
+    """Calls ``function(connection, schema)`` on each consumer database. Returns the results and the error messages."""
+
+    def __call__(self, function: Callable[[Connection, str], T], /) -> tuple[list[T], list[str]]: ...
+
+
 def trace(
     settings: RelaySettings,
     event_id: uuid.UUID,
@@ -47,6 +55,8 @@ def trace(
     *,
     payload: bool = False,
     search_seconds: float = 10.0,
+    databases: QueryDatabases | None = None,
+    cached_status: Callable[[], Status | None] = lambda: None,
 ) -> Trace:
     """Trace one event. Read-only.
 
@@ -54,6 +64,8 @@ def trace(
         consumer_schema: Schema of the consumer tables, if they are in the same database.
         payload: Include `Trace.payload`.
         search_seconds: Time limit for scanning the outbox when the ID's timestamp does not locate the event.
+        databases: The consumer databases to read. By default, only the outbox's.
+        cached_status: Returns a current status if the caller has one. Collecting it counts the dead letters.
 
     Raises:
         SchemaError: The tables are missing or at an incompatible revision.
@@ -61,63 +73,195 @@ def trace(
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
         event, searched = _find(store, connection, event_id, search_seconds)
+        tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
+        [found] = tracer.trace({event_id: event}, searched)
+        if event and payload:
+            with connections.response_timeout(connection, _DATABASE_SECONDS):
+                found = replace(found, payload=store.events.payload(connection, event.position))
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class KeyTrace:
+    """The traces of the newest `MAX_LISTED` events of a key, followed by those of older events that failed.
+
+    Attributes:
+        searched: False if the search of the outbox timed out.
+        database_errors: See `Trace`.
+    """
+
+    traces: list[Trace] = field(default_factory=list)
+    searched: bool = True
+    database_errors: list[str] = field(default_factory=list)
+
+
+def trace_key(
+    settings: RelaySettings,
+    key: str,
+    consumer_schema: str = "public",
+    *,
+    search_seconds: float = 10.0,
+    databases: QueryDatabases | None = None,
+    cached_status: Callable[[], Status | None] = lambda: None,
+) -> KeyTrace:
+    """Trace the events of a key. Failed events are found even if the outbox no longer has them. See `trace`."""
+    with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
+        newest = _newest(store, connection, None, key, search_seconds)
+        tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
+        failed, errors = tracer.failed_events(key)
+        events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
+        events |= {event_id: None for event_id in failed if event_id not in events}
+        if not events:
+            return KeyTrace([], newest.searched, errors)
+        traces = tracer.trace(events, newest.searched and len(newest.events) < MAX_LISTED)
+        return KeyTrace(traces, newest.searched, traces[0].database_errors)
+
+
+@dataclass(frozen=True, slots=True)
+class _Tracer:
+    """Traces several events together, so that each consumer table and the status are read once."""
+
+    settings: RelaySettings
+    store: Store
+    connection: Connection
+    transport: Router
+    consumer_schema: str
+    databases: QueryDatabases | None
+    cached_status: Callable[[], Status | None]
+
+    def failed_events(self, key: str) -> tuple[list[uuid.UUID], list[str]]:
+        """Return the events of a key that consumers have failures for, newest first, and the database errors."""
+        found, errors = self._query_databases(
+            lambda connection, schema: consumer_extension().failed_events(connection, schema, key, MAX_LISTED)
+        )
+        return sorted({event_id for ids in found for event_id in ids}, reverse=True), errors
+
+    def trace(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
+        """Trace events, given their outbox rows. `searched` says whether the search for the missing rows finished."""
+        store, connection = self.store, self.connection
         with connections.response_timeout(connection, _DATABASE_SECONDS):
-            streams = [] if event else [head.stream for head in store.batches.heads(connection)]
-            expired = store.retention.expired_position(connection, streams)
+            traces = self._read_outbox(events, searched)
+            groups, pauses = store.groups.all(connection), store.pauses.all(connection)
+        records, errors = self._query_databases(
+            lambda connection, schema: consumer_extension().event_records(
+                connection, schema, list(events), {group.name for group in groups}
+            )
+        )
+        status = self.cached_status() or self._collect_status()
+        results, redis_error = [], None
+        for found in traces:
+            found = self._add_records(replace(found, database_errors=errors), records)
+            pause = pauses.get(found.stream or "")
+            declared = {group.name: group.acked for group in groups if group.stream == found.stream}
+            found = replace(found, paused=pause.reason if pause else None)
+            found = replace(found, groups=_groups_from_progress(found, declared), redis_error=redis_error)
+            if not redis_error:  # every further request would wait for its timeout
+                try:
+                    found = _add_redis_state(self.transport, found)
+                except StreamUnusable as error:
+                    found = replace(found, redis_error=str(error))
+                except TransportError as error:
+                    redis_error = str(error)
+                    found = replace(found, redis_error=redis_error)
+            results.append(_mark_skipped(found, status))
+        return _add_consumer_states(results, status, records)
+
+    def _collect_status(self) -> Status:
+        status, _ = collect_status(
+            self.store, self.connection, self.transport, self.consumer_schema, _DATABASE_SECONDS, MONITORING_COUNT_LIMIT
+        )
+        return status
+
+    def _query_databases(self, function: Callable[[Connection, str], T | None]) -> tuple[list[T], list[str]]:
+        """Return the results of the databases whose consumer tables are readable, and the errors."""
+        if self.databases:
+            try:
+                results, errors = self.databases(function)
+            except DatabaseUnavailable as error:  # the outbox and Redis still show how far the event got
+                return [], [str(error)]
+        else:
+            with connections.response_timeout(self.connection, _DATABASE_SECONDS):
+                results, errors = [function(self.connection, self.consumer_schema)], []
+        return [result for result in results if result is not None], errors
+
+    def _read_outbox(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
+        store, connection = self.store, self.connection
+        rows, heads = [event for event in events.values() if event], store.batches.heads(connection)
+        streams = [] if len(rows) == len(events) else [head.stream for head in heads]
+        kept_since = store.events.retained_since(connection, store.retention.expired_position(connection, streams))
+        batches = store.events.sealed_in(connection, rows)
+        relays = None if len(batches) == len(rows) else store.status.relay_count(connection)
+        now, delayed = store.events.now(connection), store.delayed.find(connection, list(events))
+        # The newest batch has the current lane count: local settings may differ from the relay's.
+        lanes = {**self.settings.lanes}
+        lanes |= {topic_of(head.stream): head.lanes for head in sorted(heads, key=lambda head: head.seq)}
+        traces = []
+        for event_id, event in events.items():
+            copy = delayed.get(event_id)
             found = Trace(
                 event_id,
-                store.events.now(connection),
+                now,
                 store.schema,
                 event,
-                delayed=store.delayed.find(connection, event_id),
-                searched=searched,
-                payload=store.events.payload(connection, event.position) if event and payload else None,
-                kept_since=store.events.retained_since(connection, expired),
-                dead=consumer_extension().dead_letters(connection, consumer_schema, event_id),
-                waiting=consumer_extension().waiting_events(connection, consumer_schema, event_id),
-                outbox=transport.namespace.outbox,
+                searched=searched or event is not None,
+                kept_since=kept_since,
+                stream=copy.topic if copy else None,
+                delayed=copy,
+                outbox=self.transport.namespace.outbox,
             )
             if event:
-                sealed, batch = store.events.sealed_in(connection, event)
-                relays = None if sealed else store.status.relay_count(connection)
                 found = replace(
-                    found, sealed=sealed, batch=batch, relays=relays, stream=_stream(store, connection, settings, event)
+                    found,
+                    sealed=event.position in batches,
+                    batch=batches.get(event.position),
+                    relays=None if event.position in batches else relays,
+                    stream=stream_of(event.topic, event.key, lanes.get(event.topic, 1)),
                 )
-            elif found.delayed:
-                found = replace(found, stream=found.delayed.topic)
-            elif failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None):
-                stream = transport.namespace.localize(failure.stream)
-                found = replace(found, stream=stream, foreign_stream=None if stream else failure.stream)
-            declared = {
-                group.name: group.acked for group in store.groups.all(connection) if group.stream == found.stream
-            }
-            pause = store.pauses.all(connection).get(found.stream or "")
-            found = replace(
-                found,
-                ledger=consumer_extension().ledger_rows(connection, consumer_schema, event_id, declared),
-                paused=pause.reason if pause else None,
-            )
-            gaps = consumer_extension().gap_summaries(connection, consumer_schema) or {}
-            local = {name for name, *_ in consumer_extension().subscriptions(connection, consumer_schema) or ()}
-        try:
-            found = _add_redis_state(transport, found, declared)
-            reports = transport.reports.read() if transport.reports else {}
-            gaps |= {name: report.gaps for name, report in reports.items() if name not in local}
-        except TransportError as error:
-            found = replace(found, groups=_groups_from_progress(found, declared), redis_error=str(error))
-        return _mark_skipped(found, gaps, transport.namespace)
+            traces.append(found)
+        return traces
+
+    def _add_records(self, found: Trace, records: list[EventRecords]) -> Trace:
+        """Add the rows of the consumer tables. For an event that is not in the outbox, they may name the stream."""
+
+        def rows(tables: Iterable[Mapping[uuid.UUID, list[T]]]) -> list[T] | None:
+            return [row for table in tables for row in table.get(found.id, ())] if records else None
+
+        found = replace(
+            found,
+            ledger=rows(each.ledger for each in records),
+            dead=rows(each.dead for each in records),
+            waiting=rows(each.waiting for each in records),
+            history=rows(each.history for each in records),
+        )
+        if found.stream is None and (failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None)):
+            stream = self.transport.namespace.localize(failure.stream)
+            return replace(found, stream=stream, foreign_stream=None if stream else failure.stream)
+        return found
 
 
-def _mark_skipped(found: Trace, gaps: dict[str, list[GapSummary]], namespace: Namespace) -> Trace:
+def _add_consumer_states(traces: list[Trace], status: Status, records: list[EventRecords]) -> list[Trace]:
+    """Add the states of each event's consumers, and name those whose databases were not read."""
+    states = consumer_states(status)
+    readable = {name for each in records for name in each.consumers}
+    return [
+        replace(
+            found,
+            consumers=[state for state in states if state.name in found.consumer_names],
+            unreadable=[group.name for group in found.groups if group.name not in readable | found.recorded_by],
+        )
+        for found in traces
+    ]
+
+
+def _mark_skipped(found: Trace, status: Status) -> Trace:
     """Correct the state of consumers that first started after the event was trimmed. Their progress includes it."""
     if not found.sealed or found.entry:
         return found
-    stream = namespace.qualify(found.stream or "")
-    groups, applied = {group.name: group for group in found.groups}, {row.consumer for row in found.ledger or ()}
-    for name in gaps.keys() - applied:
-        for gap in gaps[name]:
-            if gap.stream == stream and gap.through and (not found.batch or found.batch.seq <= gap.through):
-                groups[name] = GroupTrace(name, "skipped", gap=gap)
+    groups = {group.name: group for group in found.groups}
+    for consumer in status.consumers:
+        for gap in () if consumer.name in found.recorded_by else consumer.gaps:
+            if gap.stream == found.stream and gap.through and (not found.batch or found.batch.seq <= gap.through):
+                groups[consumer.name] = GroupTrace(consumer.name, "skipped", gap=gap)
     return replace(found, groups=[groups[name] for name in sorted(groups)])
 
 
@@ -142,17 +286,21 @@ def newest_events(
         SchemaError: The tables are missing or at an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable.
     """
-    found: list[OutboxRow] = []
-    deadline = time.monotonic() + search_seconds
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
-        try:
-            with read_only_transaction(connection, max(search_seconds, 1.0)):
-                for last in _pages_newest_first(store, connection, deadline):
-                    found += store.events.newest(connection, topic, key, last - _PAGE, last, MAX_LISTED - len(found))
-                    if len(found) == MAX_LISTED:
-                        break
-        except _TIMEOUT_ERRORS:
-            return Newest(found, searched=False)
+        return _newest(store, connection, topic, key, search_seconds)
+
+
+def _newest(store: Store, connection: Connection, topic: str | None, key: str | None, seconds: float) -> Newest:
+    found: list[OutboxRow] = []
+    deadline = time.monotonic() + seconds
+    try:
+        with read_only_transaction(connection, max(seconds, 1.0)):
+            for last in _pages_newest_first(store, connection, deadline):
+                found += store.events.newest(connection, topic, key, last - _PAGE, last, MAX_LISTED - len(found))
+                if len(found) == MAX_LISTED:
+                    break
+    except _TIMEOUT_ERRORS:
+        return Newest(found, searched=False)
     return Newest(found)
 
 
@@ -161,8 +309,7 @@ def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: fl
     deadline = time.monotonic() + seconds
     try:
         with read_only_transaction(connection, max(seconds, 1.0)):
-            if event_id.version == 7:
-                created = datetime.fromtimestamp((event_id.int >> 80) / 1000, UTC)
+            if created := creation_time(event_id):
                 first = store.events.position_at(connection, created - _BEFORE)
                 if row := store.events.find(
                     connection, event_id, first - 1, store.events.position_at(connection, created + _AFTER)
@@ -180,28 +327,20 @@ _TIMEOUT_ERRORS: Final = (TimeoutError, psycopg.errors.QueryCanceled)
 
 
 def _pages_newest_first(store: Store, connection: Connection, deadline: float) -> Iterator[int]:
-    """Yield the last position of each outbox page, newest first.
+    """Yield the last position of each outbox page, newest first. The first page is exempt from the deadline.
 
     Raises:
         TimeoutError: The deadline passed with pages remaining.
     """
-    lowest, last = store.events.positions(connection)
-    while last >= lowest and last > 0:
-        if time.monotonic() > deadline:
+    lowest, highest = store.events.positions(connection)
+    for last in range(highest, max(lowest, 1) - 1, -_PAGE):
+        if last < highest and time.monotonic() > deadline:
             raise TimeoutError
         yield last
-        last -= _PAGE
 
 
-def _stream(store: Store, connection: Connection, settings: RelaySettings, event: OutboxRow) -> str:
-    """Return the event's stream, using the newest batch's lane count: local settings may differ from the relay's."""
-    heads = [head for head in store.batches.heads(connection) if topic_of(head.stream) == event.topic]
-    newest = max(heads, key=lambda head: head.seq, default=None)
-    return stream_of(event.topic, event.key, newest.lanes if newest else settings.lanes.get(event.topic, 1))
-
-
-def _add_redis_state(transport: Router, found: Trace, declared: dict[str, int]) -> Trace:
-    """Add the event's state in Redis to the trace.
+def _add_redis_state(transport: Router, found: Trace) -> Trace:
+    """Add the event's state in Redis. If it has a stream entry, that replaces the groups' stored progress.
 
     Raises:
         TransportError: Redis is unavailable or the stream cannot be used.
@@ -218,12 +357,12 @@ def _add_redis_state(transport: Router, found: Trace, declared: dict[str, int]) 
     found = replace(found, published_batch=marker.seq if isinstance(marker, Marker) else None)
     if is_queue(stream):
         job = transport.lists.job(queue_of(stream), found.id)
-        return replace(found, job=job and _without_payload(job), groups=_groups_from_progress(found, declared))
+        return replace(found, job=job and _without_payload(job))
     if found.batch is None or marker is None:
-        return replace(found, groups=_groups_from_progress(found, declared))
+        return found
     entry, _ = transport.streams.find(stream, found.id, found.batch.seq, found.batch.sealed_at)
     if entry is None:
-        return replace(found, groups=_groups_from_progress(found, declared))
+        return found
     groups = [
         GroupTrace(
             one.group,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Literal
 
 from outbox.envelope import is_queue
-from outbox.extension import FailureRecord, LedgerRow
+from outbox.extension import FailureRecord, LedgerRow, PastFailure
+from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
@@ -20,14 +21,10 @@ from outbox.transport.reports import GapSummary
 #: Longer delays are reported as problems.
 _OVERDUE_SECONDS = 5.0
 
-State = Literal["done", "open", "wrong", "unknown"]
+State = Literal["done", "open", "wrong", "unknown", "past"]
 
-#: What a parked event waits for, by its reason.
-_AWAITED = {
-    "no_handler": "a handler for its type",
-    "gap": "earlier versions",
-    "key_blocked": "earlier events of its key",
-}
+#: Consumer states in which an event makes no progress without intervention.
+_STUCK = ("paused", "absent", "failing")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +35,12 @@ class TraceStep:
         at: Time of the step, or None if it is unknown or has not happened.
         place: ``outbox``, ``relay``, ``stream``, ``queue`` or ``consumer``.
         text: Description, which may contain untrusted names.
-        state: ``done``, ``open`` (still expected), ``wrong`` (needs intervention) or ``unknown``.
-        do: Suggested action or next step, if any.
+        state: ``done``, ``open`` (still expected), ``wrong`` (needs intervention), ``unknown`` or ``past`` (a failure
+            whose dead letter is gone).
+        do: Suggested action or next step, if any. Commands that show the step's subject start with ``see:``.
+        consumer: The consumer that the step concerns.
+        dead_letter: The number of that consumer's dead letter.
+        blocked_by: The earlier event behind which this one is parked.
     """
 
     at: datetime | None
@@ -47,6 +48,9 @@ class TraceStep:
     text: str
     state: State = "done"
     do: str = ""
+    consumer: str | None = None
+    dead_letter: int | None = None
+    blocked_by: uuid.UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +81,7 @@ class Trace:
         schema: The outbox schema.
         event: The outbox row, or None if not found.
         payload: Set only on request.
-        searched: False if the search timed out before covering the whole outbox.
+        searched: False if the search ended before covering the whole outbox.
         kept_since: The time before which retention may have removed events.
         sealed: Whether the event belongs to a batch.
         batch: That batch, unless retention has deleted it.
@@ -88,11 +92,14 @@ class Trace:
         entry: The stream entry ID, or None if not found.
         groups: The stream's consumer groups.
         job: For a queue, the job's state in Redis, without its fields or result.
-        ledger, dead, waiting: Rows of the consumer tables. None if those are in another database or schema.
+        ledger, dead, waiting, history: Rows of the consumer tables. None if no database has readable ones.
         redis_error: The error from a failed Redis request.
         delayed: The copy of a long-delayed job.
         outbox: The name of the outbox that was searched, if it has one.
         foreign_stream: The qualified stream from which a consumer received the event, if it is another outbox's.
+        consumers: The current states of the event's consumers.
+        unreadable: The groups whose consumer tables are in none of the databases that were read.
+        database_errors: The reasons why consumer databases were not read.
     """
 
     id: uuid.UUID
@@ -118,16 +125,43 @@ class Trace:
     delayed: DelayedCopy | None = None
     outbox: str | None = None
     foreign_stream: str | None = None
+    history: list[PastFailure] | None = None
+    consumers: list[ConsumerState] = field(default_factory=list)
+    unreadable: list[str] = field(default_factory=list)
+    database_errors: list[str] = field(default_factory=list)
+
+    @property
+    def recorded_by(self) -> set[str]:
+        """The consumers whose tables have a row for the event."""
+        return {row.consumer for rows in (self.ledger, self.dead, self.waiting, self.history) for row in rows or ()}
+
+    @property
+    def consumer_names(self) -> set[str]:
+        """The consumers that have received the event, or that read its stream or queue."""
+        return self.recorded_by | {group.name for group in self.groups}
 
     @property
     def known(self) -> bool:
         """Whether any record of the event was found."""
-        return bool(self.event or self.delayed or self.job or self.ledger or self.dead or self.waiting)
+        return bool(self.event or self.delayed or self.job or self.recorded_by)
 
     @property
     def steps(self) -> list[TraceStep]:
         """The steps in order, ending with any pending steps or problems."""
         return [*_recorded(self), *_published(self), *_consumed(self)]
+
+    @property
+    def outcomes(self) -> list[TraceStep]:
+        """The steps by consumer, preceded by those that explain why the event is not in the outbox or not published."""
+        before = [step for step in (*_recorded(self), *_published(self)) if step.state != "done" or not self.event]
+        return [*before, *sorted(_consumed(self), key=lambda step: step.consumer or "")] or self.steps[-1:]
+
+
+def creation_time(event_id: uuid.UUID) -> datetime | None:
+    """Return the timestamp of a UUIDv7. None for other IDs, including hashes that only resemble one."""
+    seconds = (event_id.int >> 80) / 1000
+    is_plausible = event_id.version == 7 and seconds < datetime(9999, 1, 1, tzinfo=UTC).timestamp()
+    return datetime.fromtimestamp(seconds, UTC) if is_plausible else None
 
 
 def _recorded(found: Trace) -> Iterator[TraceStep]:
@@ -150,15 +184,10 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(found.job.added_at, "queue", "added without a transaction, bypassing the outbox")
         return
     if not found.searched:
-        yield TraceStep(
-            None,
-            "outbox",
-            f"not found in {where} before the search timed out",
-            "unknown",
-            "increase --seconds to search older events",
-        )
+        do = "see: outbox trace with a larger --seconds"
+        yield TraceStep(None, "outbox", f"older than the events searched in {where}, or not in it", "unknown", do)
         return
-    created = datetime.fromtimestamp((found.id.int >> 80) / 1000, UTC) if found.id.version == 7 else None
+    created = creation_time(found.id)
     kept = f"{found.kept_since.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z" if found.kept_since else None
     is_expired = created and found.kept_since and created < found.kept_since
     if found.outbox and found.known and not is_expired:
@@ -173,16 +202,15 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
             "done" if found.known else "unknown",
         )
         return
-    older = (
-        "" if created and kept else f", or the event is older than the oldest retained event ({kept})" if kept else ""
-    )
+    # The outbox keeps nothing of an uncommitted transaction, so no cause can be confirmed.
+    older = f", it may predate the oldest retained event ({kept})" if kept and not created else ""
     yield TraceStep(
         None,
         "outbox",
         f"not in {where}",
-        "wrong",
-        f"the transaction was rolled back or has not committed yet{older}; also check the schema (--schema) and "
-        "database (DATABASE_URL)",
+        "unknown",
+        f"its transaction may not have committed{older}, or the ID, schema (--schema) or database (DATABASE_URL) may "
+        "be wrong",
     )
 
 
@@ -258,7 +286,7 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
     published = (
         found.published_batch is not None and found.batch is not None and found.published_batch >= found.batch.seq
     )
-    if published and not found.groups and not found.ledger:
+    if published and not found.consumer_names:
         yield TraceStep(
             None,
             "consumer",
@@ -266,39 +294,83 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
             "open",
             "start one with `consumer run`; it will receive the events still in Redis",
         )
-    outcomes = {row.consumer: row for row in found.ledger or ()}
-    for row in sorted(outcomes.values(), key=lambda row: row.processed_at):
-        if row.outcome not in ("waiting", "dead"):
-            yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {row.consumer}")
+    for past in found.history or ():
+        failure = _describe_failure(past.attempts, past.error or past.error_class)
+        text = f"dead-lettered by {past.consumer} ({past.reason}){failure}"
+        yield TraceStep(past.failed_at, "consumer", text, "past", consumer=past.consumer)
+        yield TraceStep(past.acted_at, "consumer", f"{past.action} for {past.consumer}", "past", consumer=past.consumer)
+    for row in sorted(found.ledger or (), key=lambda row: row.processed_at):
+        yield from _ledger_steps(found, row)
     for group in found.groups:
+        is_recorded = group.name in found.recorded_by
         # A job's own state is more precise than its queue's progress.
-        if (group.name not in outcomes and not (found.job or found.delayed)) or group.state == "pending":
-            yield _delivery_step(found, group, group.name in outcomes)
-    for failure in found.waiting or ():
-        why = _AWAITED.get(failure.reason, "a retry")
-        error = f": {failure.error}" if failure.error else ""
-        due = failure.next_attempt_at and f"next attempt at {failure.next_attempt_at.astimezone(UTC):%H:%M:%S}Z"
+        if not (is_recorded or found.job or found.delayed) or group.state == "pending":
+            yield replace(_delivery_step(found, group, is_recorded), consumer=group.name)
+    for waiting in found.waiting or ():
+        yield _waiting_step(found, waiting)
+    for dead in found.dead or ():
         yield TraceStep(
-            failure.last_failed_at,
+            dead.last_failed_at,
             "consumer",
-            f"waiting for {why} in consumer {failure.consumer}, {_attempts(failure)}{error}",
-            "open",
-            f"{due or 'no attempt is scheduled'}; see: consumer waiting {failure.consumer} --id {found.id}",
-        )
-    for failure in found.dead or ():
-        yield TraceStep(
-            failure.last_failed_at,
-            "consumer",
-            f"dead-lettered by {failure.consumer} as number {failure.number} ({failure.reason}), "
-            f"{_attempts(failure)}: {failure.error}",
+            f"dead-lettered by {dead.consumer} as number {dead.number} ({dead.reason})"
+            f"{_describe_failure(dead.attempts, dead.error)}",
             "wrong",
-            f"see: consumer dead show {failure.consumer} {failure.number}; then: consumer dead requeue "
-            f"{failure.consumer} --id {failure.number}",
+            f"see: consumer dead show {dead.consumer} {dead.number}; then: consumer dead requeue "
+            f"{dead.consumer} --id {dead.number}",
+            dead.consumer,
+            dead.number,
         )
 
 
-def _attempts(failure: FailureRecord) -> str:
-    return "1 attempt" if failure.attempts == 1 else f"{failure.attempts} attempts"
+def _describe_failure(attempts: int, error: str | None) -> str:
+    return (f", {format_count(attempts, 'attempt')}" if attempts else "") + (f": {error}" if error else "")
+
+
+def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
+    """Describe a ledger row, unless a waiting event, a dead letter or a discard explains it."""
+    name = row.consumer
+    if row.outcome == "dead":
+        is_discarded = any(past.consumer == name and past.action == "discarded" for past in found.history or ())
+        if not is_discarded and not any(dead.consumer == name for dead in found.dead or ()):
+            text = f"dead-lettered by {name}; the dead letter has been discarded or has expired"
+            yield TraceStep(row.processed_at, "consumer", text, "past", consumer=name)
+    elif row.outcome == "stale":
+        text = f"skipped as stale by {name}, which had applied this version or a later one"
+        yield TraceStep(row.processed_at, "consumer", text, consumer=name)
+    elif row.outcome != "waiting":
+        yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {name}", consumer=name)
+
+
+def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
+    name = failure.consumer
+    if failure.reason == "no_handler":
+        text = f"parked by {name} until it has a handler for the event's type"
+    elif failure.reason == "gap":
+        missing = "earlier versions" if failure.awaited_version is None else f"version {failure.awaited_version}"
+        text = f"parked by {name}, waiting for {missing}"
+    elif failure.reason == "key_blocked":
+        text = f"parked by {name} behind " + (f"event {failure.blocked_by}" if failure.blocked_by else "its key")
+    else:
+        text = f"waiting for a retry by {name}{_describe_failure(failure.attempts, failure.error)}"
+        if failure.next_attempt_at:
+            text += f"; next attempt at {failure.next_attempt_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
+    if (consumer := _state_of(found, name)) and consumer.state in ("paused", "absent"):
+        text += f"; the consumer is {consumer.state}"
+    do = f"see: consumer waiting {name} --id {found.id}"
+    return TraceStep(failure.last_failed_at, "consumer", text, "open", do, name, blocked_by=failure.blocked_by)
+
+
+def _state_of(found: Trace, name: str) -> ConsumerState | None:
+    return next((consumer for consumer in found.consumers if consumer.name == name), None)
+
+
+def _awaiting_consumer(found: Trace, name: str, text: str) -> TraceStep:
+    """Describe an event that waits for a consumer, with the consumer's state as the reason."""
+    consumer = _state_of(found, name)
+    if consumer is None:
+        return TraceStep(None, "consumer", text, "unknown" if found.redis_error else "open", consumer=name)
+    state: State = "wrong" if consumer.state in _STUCK else "open"
+    return TraceStep(None, "consumer", f"{text}, which is {consumer.state}", state, consumer.detail, name)
 
 
 def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
@@ -319,28 +391,22 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     if gap := group.gap:
         state: State = "open" if gap.condition == "backfilling" else "wrong"
         return TraceStep(None, "consumer", f"not delivered to {name}: {gap.problem}", state, gap.remedy)
-    if group.state == "undelivered":
+    if found.event is None:  # without its batch, the group's progress says nothing
+        return TraceStep(None, "consumer", f"no outcome was found for {name}", "unknown")
+    if group.state == "undelivered" or not found.sealed:
+        return _awaiting_consumer(found, name, f"not yet delivered to {name}")
+    if group.state != "acknowledged":
+        return _awaiting_consumer(found, name, f"no acknowledgement is recorded from {name}")
+    if name in found.unreadable:
         return TraceStep(
             None,
             "consumer",
-            f"not yet delivered to {name}",
-            "open",
-            "check that the consumer is running, and its backlog in `outbox status`",
+            f"acknowledged by {name}; the outcome is unknown, because its database is not available here",
+            "unknown",
+            f"see: consumer dead list {name} --id {found.id}, and consumer waiting, with the consumer's settings",
         )
-    if group.state == "acknowledged":
-        where = "the consumer tables are in another database or schema (CONSUMER_SCHEMA)"
-        if found.ledger is not None:
-            where = f"no ledger row was found: {where}, the row has expired, or the event predates the consumer"
-        return TraceStep(
-            None,
-            "consumer",
-            f"acknowledged by {name}: applied, dead-lettered or scheduled for retry",
-            "done" if found.ledger is None else "unknown",
-            f"{where}. With the consumer's settings, run: consumer dead list {name} --id {found.id}",
-        )
-    return TraceStep(
-        None, "consumer", f"no acknowledgement from {name} is recorded", "unknown" if found.redis_error else "open"
-    )
+    do = "the row has expired, or the event predates the consumer"
+    return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
 
 
 def _job(found: Trace) -> Iterator[TraceStep]:
@@ -358,3 +424,7 @@ def _job(found: Trace) -> Iterator[TraceStep]:
     yield TraceStep(
         job.since, "queue", text, state, "" if state == "done" else f"see: consumer jobs show {job.queue} {found.id}"
     )
+    for group in found.groups:
+        consumer = _state_of(found, group.name)
+        if job.status == "ready" and consumer and consumer.state != "running":
+            yield _awaiting_consumer(found, group.name, f"not yet delivered to {group.name}")

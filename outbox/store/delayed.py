@@ -129,12 +129,13 @@ class DelayedQueries:
         )
         return {job_id for (job_id,) in rows}
 
-    def find(self, connection: Connection, job_id: uuid.UUID) -> DelayedCopy | None:
-        """Return a job's copy, or None if it has none or the table is unreadable. One primary key probe per topic."""
+    def find(self, connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, DelayedCopy]:
+        """Return the jobs' copies, or none if the table is unreadable. One primary key probe per job and topic."""
         if not is_readable(connection, self._sql.schema, "outbox_delayed"):
-            return None
-        query = self._sql(
-            "SELECT topic, created_at, due_at FROM {outbox_delayed} WHERE topic = ANY (%s) AND event_id = %s"
-        )
-        row = connection.execute(query, (list(self.topics(connection)), job_id), binary=True).fetchone()
-        return DelayedCopy(*row) if row else None
+            return {}
+        query = self._sql("""
+            SELECT event_id, topic, created_at, due_at FROM {outbox_delayed}
+            WHERE topic = ANY (%s) AND event_id = ANY (%s)
+        """)
+        rows = connection.execute(query, (list(self.topics(connection)), list(ids)), binary=True)
+        return {job_id: DelayedCopy(*row) for job_id, *row in rows}

@@ -58,6 +58,9 @@ _OUTBOX_ROW: LiteralString = """
     SELECT event_id, position, xid::text, topic, type, key, version, octet_length(data),
            CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END, created_at
     FROM {outbox}"""
+#: Whether event ``e`` is in batch ``b`` or an earlier one.
+_IS_SEALED: LiteralString = """(
+    pg_visible_in_snapshot(e.xid, b.prev) OR pg_visible_in_snapshot(e.xid, b.snap) AND b.last >= e.position)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,29 +238,39 @@ class EventQueries:
         row = connection.execute(query, (position,), binary=True).fetchone()
         return row[0] if row else None
 
-    def sealed_in(self, connection: Connection, row: OutboxRow) -> tuple[bool, SealedBatch | None]:
-        """Return whether an event is sealed, and its batch unless retention has deleted it.
+    def sealed_in(self, connection: Connection, rows: Sequence[OutboxRow]) -> dict[int, SealedBatch | None]:
+        """Return, by position, the batch of each sealed event, or None if retention has deleted it.
 
         A sealed row is visible in the snapshots of all later batches, which allows a binary search (about 20 probes of
-        outbox_batch_pkey).
+        outbox_batch_pkey per event, in one statement).
         """
-        query = self._sql("""
-            SELECT pg_visible_in_snapshot(%(xid)s::xid8, prev), pg_visible_in_snapshot(%(xid)s::xid8, snap)
-                   AND last >= %(position)s, seq, events, sealed_at
-            FROM {outbox_batch} WHERE seq = %(seq)s
-        """)
-
-        def probe(seq: int) -> Row | None:
-            parameters = {"xid": row.xid, "position": row.position, "seq": seq}
-            return connection.execute(query, parameters, binary=True).fetchone()
-
-        def includes_event(seq: int) -> bool:
-            found = probe(seq)
-            return found is not None and (found[0] or found[1])
-
         newest = self._batches.newest_valid(connection)
-        if newest is None or not includes_event(newest.seq):
-            return False, None
-        numbers = range(self._batches.oldest_seq(connection) or newest.seq, newest.seq + 1)
-        found = probe(numbers[bisect_left(numbers, True, key=includes_event)])
-        return True, None if found is None or found[0] else SealedBatch(*found[2:])
+        if newest is None:
+            return {}
+        query = self._sql(f"""
+            WITH RECURSIVE search (position, xid, low, high) AS (
+                SELECT e.position, e.xid, %(oldest)s::bigint, b.seq
+                FROM unnest(%(positions)s::bigint[], %(xids)s::text[]::xid8[]) AS e (position, xid)
+                JOIN {{outbox_batch}} b ON b.seq = %(newest)s AND {_IS_SEALED}
+                UNION ALL
+                SELECT e.position, e.xid, CASE WHEN is_sealed THEN low ELSE (low + high) / 2 + 1 END,
+                       CASE WHEN is_sealed THEN (low + high) / 2 ELSE high END
+                FROM search e LEFT JOIN LATERAL (
+                    SELECT {_IS_SEALED} AS is_sealed FROM {{outbox_batch}} b WHERE b.seq = (low + high) / 2 LIMIT 1
+                ) AS probe ON true
+                WHERE low < high
+            )
+            SELECT e.position, b.seq, b.events, b.sealed_at FROM search e LEFT JOIN LATERAL (
+                SELECT * FROM {{outbox_batch}}
+                WHERE seq = high AND NOT pg_visible_in_snapshot(e.xid, prev) AND after < e.position LIMIT 1
+            ) AS b ON true
+            WHERE low >= high
+        """)  # noqa: S608 - only a constant is interpolated
+        parameters = {
+            "positions": [row.position for row in rows],
+            "xids": [row.xid for row in rows],
+            "oldest": self._batches.oldest_seq(connection) or newest.seq,
+            "newest": newest.seq,
+        }
+        found = connection.execute(query, parameters, binary=True)
+        return {position: None if seq is None else SealedBatch(seq, *rest) for position, seq, *rest in found}

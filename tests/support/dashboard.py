@@ -18,7 +18,7 @@ from consumer.ledger import Operations
 from outbox.doctor import Finding
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
 from outbox.operations.rates import StatusSnapshot
-from outbox.operations.trace import Newest, Trace
+from outbox.operations.trace import KeyTrace, Trace
 from outbox.settings import DashboardSettings
 from outbox.store import OutboxRow
 from tests.support.probing import refusing_port
@@ -41,13 +41,13 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     return StatusSnapshot(time.monotonic(), Overview(status, [], FailureCounts({}, {}, {}), {}, 0.0), None)
 
 
-def empty_trace(id: uuid.UUID, payload: bool) -> Trace:
+def empty_trace(id: uuid.UUID, **_options: Any) -> Trace:
     return Trace(id, datetime.now(UTC), "public")
 
 
-def events_by_key(key: str) -> Newest:
+def events_by_key(key: str, **_options: Any) -> KeyTrace:
     row = OutboxRow(uuid.UUID(int=7), 1, "1", "orders", UNSAFE_TEXT, key, 1, 2, None, datetime.now(UTC))
-    return Newest([row] if key == "9" else [])
+    return KeyTrace([Trace(row.id, row.recorded_at, "public", row)] if key == "9" else [])
 
 
 def client(database_url: str | None = None, redis_url: str | None = None, **options: Any) -> FlaskClient:

@@ -17,7 +17,7 @@ from outbox.doctor import Finding
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus, Status, StreamStatus
 from outbox.operations.rates import Rates, StatusSnapshot
-from outbox.operations.trace import Newest, Trace
+from outbox.operations.trace import KeyTrace, Trace
 from outbox.store import OutboxRow, SealedBatch
 from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus, FailureSummary
@@ -116,7 +116,7 @@ def findings() -> list[Finding]:
     ]
 
 
-def trace(_id: uuid.UUID, payload: bool) -> Trace:
+def trace(_id: uuid.UUID, payload: bool, **_options: object) -> Trace:
     def at(milliseconds: int) -> datetime:
         return NOON + timedelta(milliseconds=milliseconds)
 
@@ -170,7 +170,7 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     return StatusSnapshot(time.monotonic(), overview, rates)
 
 
-SOURCES = Sources(snapshot, queues, findings, trace, lambda _: Newest())
+SOURCES = Sources(snapshot, queues, findings, trace, lambda _key, **_options: KeyTrace())
 
 
 def history() -> History:

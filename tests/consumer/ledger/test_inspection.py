@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from consumer.ledger import Ledger
-from consumer.ledger.inspection import ledger_rows
+from consumer.ledger.event_records import event_records
 from outbox.envelope import uuid7
 
 
@@ -21,15 +21,15 @@ def test_ledger_rows_cover_registered_and_named_consumers(connection) -> None:
     for consumer in ("known", "named", "neither"):
         connection.execute(ledger, (consumer, event_id))
     Ledger("known").retention.register(connection, 3600, {"wallet": (None, 0)})
-    rows = ledger_rows(connection, "public", event_id, ["named"])
-    assert rows is not None
-    assert [row.consumer for row in rows] == ["known", "named"]
+    records = event_records(connection, "public", [event_id], ["named"])
+    assert records is not None
+    assert [row.consumer for row in records.ledger[event_id]] == ["known", "named"]
 
 
 def test_unreadable_ledger_returns_none(connection) -> None:
     role = f"r{uuid7().hex}"
     connection.execute(f"CREATE ROLE {role}; GRANT SELECT ON public.consumer_retention TO {role}; SET ROLE {role}")
     try:
-        assert ledger_rows(connection, "public", uuid7(), ["wallet"]) is None
+        assert event_records(connection, "public", [uuid7()], ["wallet"]) is None
     finally:
         connection.execute(f"RESET ROLE; DROP OWNED BY {role}; DROP ROLE {role}")

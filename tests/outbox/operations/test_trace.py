@@ -14,7 +14,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event
 from outbox.cli import app, completion
-from outbox.operations.trace import Trace, newest_events, trace
+from outbox.operations.trace import Trace, newest_events, trace, trace_key
 from outbox.transport import ListTransport
 from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -123,7 +123,35 @@ def test_unknown_event_exits_with_code_3(harness: RelayHarness) -> None:
     assert (done.exit_code, done.stderr) == (3, "")
     found = trace_event(harness, str(uuid.uuid4()))
     assert (found.known, found.searched) == (False, True)
-    assert "rolled back" in found.steps[-1].do
+    assert (found.steps[-1].state, "may not have committed" in found.steps[-1].do) == ("unknown", True)
+
+
+def test_command_finds_a_key_that_is_a_uuid(harness: RelayHarness) -> None:
+    key = str(uuid.uuid4()).upper()
+    (event_id,) = harness.write(1, key=key)
+    done = run(harness, key)
+    assert (done.exit_code, event_id in done.stdout, "transaction" in done.stdout) == (0, True, False)
+    record = json.loads(run(harness, key, "--json").stdout)
+    assert (record["known"], [event["id"] for event in record["key_events"]]) == (False, [event_id])
+    assert "--key" in str(run(harness, "123").exception)
+
+
+def test_events_of_a_key_get_their_own_batches(harness: RelayHarness) -> None:
+    harness.write(11, key="9")
+    drain(harness.relay(batch_rows=2))
+    harness.write(1, key="9")
+    harness.db.execute("DELETE FROM public.outbox_batch WHERE seq = 1")
+    traces = trace_key(harness.settings(), "9").traces[::-1]
+    assert [found.batch and found.batch.seq for found in traces] == [None, None, 2, 2, 3, 3, 4, 4, 5, 5, 6, None]
+    assert [found.sealed for found in traces] == [True] * 11 + [False]
+
+
+def test_outcomes_are_read_before_the_consumer_tables_are_migrated(harness: RelayHarness) -> None:
+    (event_id,) = harness.write(1)
+    drain(harness.relay())
+    consume(harness, lambda event, session: None)
+    harness.db.execute("DROP TABLE failure_history")
+    assert trace_event(harness, event_id).steps[-1].text == "applied by wallet"
 
 
 def test_finds_an_id_without_a_timestamp(harness: RelayHarness) -> None:
@@ -201,7 +229,7 @@ def test_command_prints_the_payload_only_on_request(harness: RelayHarness) -> No
     assert json.loads(run(harness, event_id, "--json", "--payload").stdout)["payload"] == '{"secret":1}'
 
 
-def test_events_are_found_by_topic_and_key(harness: RelayHarness) -> None:
+def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     harness.write(25, key="8")
     written = harness.write(25, key="9")
     harness.write(1, key="9", topic="other")
@@ -212,6 +240,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness) -> None:
     assert len(lines) == 20
     assert lines[0].split()[2:6] == ["other", "credited", "key", "9"]
     assert run(harness, "--key", "10").exit_code == 3
+    monkeypatch.setattr("outbox.operations.trace._PAGE", 2)
     assert not newest_events(harness.settings(), None, "9", search_seconds=-1).searched
     for words in ([], [written[0], "--key", "9"]):
         assert "--topic" in str(run(harness, *words).exception)

@@ -1,0 +1,52 @@
+"""The search page: the trace of one event, or the events of a key with their outcomes."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Final
+
+from flask import Flask, abort, render_template, request
+from flask.typing import ResponseReturnValue
+
+from consumer.dashboard.database import ConsumerDatabases
+from consumer.dashboard.sources import Sources, StatusCache
+from outbox.operations import Status
+from outbox.operations.trace import MAX_LISTED, KeyTrace
+
+#: Time limits for scanning the outbox, which has no index on IDs or keys: at first, and on request.
+_QUICK_SECONDS: Final = 0.25
+_LONG_SECONDS: Final = 10.0
+
+
+def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databases: ConsumerDatabases) -> None:
+    """Add ``/event``. Its parameter ``id`` is an event ID or a key, and ``key`` is always a key."""
+
+    def current_status() -> Status | None:
+        result = cache.snapshot.get()
+        return result.value.found.status if result.value and not result.error else None
+
+    @app.get("/event")
+    def event() -> ResponseReturnValue:
+        key = request.args.get("key")
+        query = key or request.args.get("id", "").strip()
+        if "\0" in query:
+            abort(400, "An event ID or key cannot contain a NUL character.")
+        cache.snapshot.get(0)  # refreshes during the search
+        options = {
+            "search_seconds": _LONG_SECONDS if "older" in request.args else _QUICK_SECONDS,
+            "databases": databases.query_all,
+            "cached_status": current_status,
+        }
+        event_id = None if key else _parse_id(query)
+        trace = sources.trace(event_id, payload="payload" in request.args, **options) if event_id else None
+        found = sources.trace_key(query, **options) if query and not (trace and trace.known) else KeyTrace()
+        if trace and not found.traces:
+            return render_template("event.html", trace=trace, query=query, searched=trace.searched and found.searched)
+        return render_template("key.html", query=query, found=found, limit=MAX_LISTED)
+
+
+def _parse_id(text: str) -> uuid.UUID | None:
+    try:
+        return uuid.UUID(text)
+    except ValueError:
+        return None

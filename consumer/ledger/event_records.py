@@ -1,0 +1,96 @@
+"""Read-only queries on given events or on one key, across all consumers in a schema, for `outbox.extension`.
+
+A result of None means that the tables are missing from the schema or unreadable.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Iterable, Sequence
+from typing import LiteralString, TypeVar
+
+from consumer.ledger.inspection import consumer_names
+from consumer.ledger.statements import Connection, execute, qualify
+from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
+from outbox.store import is_readable
+
+T = TypeVar("T")
+
+#: The tables that `event_records` requires. failure_history is optional, so that it works before `consumer migrate`.
+_TABLES = ("processed_messages", "dead_letters", "message_failures", "consumer_key_backlog", "entity_versions")
+
+_LEDGER: LiteralString = """
+    SELECT event_id, consumer, outcome, processed_at FROM {processed_messages}
+    WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY consumer
+"""
+_DEAD: LiteralString = """
+    SELECT event_id, consumer, id, stream, reason, attempts, error_class, error, first_failed_at, created_at,
+           NULL::timestamptz
+    FROM {dead_letters} WHERE event_id = ANY (%(ids)s) ORDER BY id
+"""
+_WAITING: LiteralString = """
+    SELECT event_id, consumer, id, stream, reason, attempts, error_class, error, first_failed_at, last_failed_at,
+           next_attempt_at,
+           (SELECT nullif(b.event_id, f.event_id) FROM {consumer_key_backlog} b
+            WHERE f.reason = 'key_blocked' AND (b.consumer, b.topic, b.key) = (f.consumer, f.topic, f.key)
+            ORDER BY position LIMIT 1),
+           (SELECT v.version + 1 FROM {entity_versions} v
+            WHERE f.reason = 'gap' AND (v.consumer, v.topic, v.type, v.key) = (f.consumer, f.topic, '', f.key)
+                AND v.version < f.version - 1)
+    FROM {message_failures} f WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY id
+"""
+_HISTORY: LiteralString = """
+    SELECT event_id, consumer, reason, attempts, error_class, error, failed_at, action, acted_at
+    FROM {failure_history} WHERE event_id = ANY (%(ids)s) ORDER BY acted_at, id
+"""
+
+
+def event_records(
+    connection: Connection, schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str]
+) -> EventRecords | None:
+    """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes.
+
+    Args:
+        connection: In autocommit mode.
+    """
+    if not all(is_readable(connection, schema, table) for table in _TABLES):
+        return None
+    names = consumer_names(connection, schema)
+    parameters = {"ids": list(ids), "consumers": sorted(names.union(consumers))}
+
+    def by_event(statement: str, record: Callable[..., T]) -> dict[uuid.UUID, list[T]]:
+        found: dict[uuid.UUID, list[T]] = {}
+        for event_id, *row in execute(connection, qualify(schema, statement), parameters, binary=True):
+            found.setdefault(event_id, []).append(record(*row))
+        return found
+
+    with connection.transaction():
+        # An event that moves between the tables must appear in exactly one state.
+        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        return EventRecords(
+            sorted(names),
+            by_event(_LEDGER, LedgerRow),
+            by_event(_DEAD, FailureRecord),
+            by_event(_WAITING, FailureRecord),
+            by_event(_HISTORY, PastFailure) if is_readable(connection, schema, "failure_history") else {},
+        )
+
+
+def failed_events(connection: Connection, schema: str, key: str, limit: int) -> list[uuid.UUID] | None:
+    """Return up to `limit` events of a key that are waiting or were dead-lettered. Uses the indexes on the key's hash.
+
+    Events parked behind another event of the key are left out. Unresolved events take precedence over the history,
+    and then the highest IDs, which for UUIDv7 are the newest.
+    """
+    if not all(is_readable(connection, schema, table) for table in (*_TABLES, "failure_history")):
+        return None
+    has_key = "hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND key = %(key)s"
+    statement = f"""
+        SELECT event_id FROM (
+            SELECT event_id, false FROM {{dead_letters}} WHERE {has_key}
+            UNION ALL SELECT event_id, false FROM {{message_failures}} WHERE {has_key} AND reason <> 'key_blocked'
+            UNION ALL SELECT event_id, true FROM {{failure_history}} WHERE {has_key}
+        ) AS failures (event_id, is_past)
+        WHERE event_id IS NOT NULL GROUP BY event_id ORDER BY bool_and(is_past), event_id DESC LIMIT %(limit)s
+    """  # noqa: S608 - only a constant is interpolated
+    return [event_id for (event_id,) in execute(connection, qualify(schema, statement), {"key": key, "limit": limit})]
