@@ -4,6 +4,7 @@ Invariants:
 
 * A row is changed only while it is locked and has no valid lease. The lease matters because a job's handler may run
   without a transaction, and so without a lock.
+* A leased row is not locked, because `Retries.release` would skip it, and the event would wait for the lease to expire.
 * A changed row loses its expired lease, so the worker that held it can no longer resolve it.
 * Locks are taken in a worker's order: the ``message_failures`` row, then the ledger row.
 * An event keeps its place in ``consumer_key_backlog``, as it does when a worker dead-letters it.
@@ -21,6 +22,7 @@ from consumer.ledger.dead_letters import GIVEN_UP
 from consumer.ledger.selection import IS_BLOCKED
 from consumer.ledger.statements import Connection, ConsumerQueries
 
+_IS_LEASED: LiteralString = "(lease IS NOT NULL AND coalesce(next_attempt_at > clock_timestamp(), false))"
 _ERROR: LiteralString = "coalesce(error, 'an operator gave up this event while it was waiting: ' || reason)"
 
 
@@ -43,16 +45,14 @@ class WaitingActions(ConsumerQueries):
     """The steps of an operator's action on one consumer's waiting events. The caller runs them in one transaction."""
 
     def find(self, connection: Connection, numbers: Sequence[int], lock: bool) -> list[WaitingRow]:
-        """Return the rows that exist. With `lock`, lock them and skip those already locked."""
+        """Return the rows that exist. With `lock`, lock them and skip those that are leased or already locked."""
         statement = f"""
-            SELECT id, lease IS NOT NULL AND coalesce(next_attempt_at > clock_timestamp(), false), {IS_BLOCKED},
-                   dead_letter IS NOT NULL, coalesce((
-                       SELECT outcome <> 'waiting' FROM {{processed_messages}} p
-                       WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false)
-            FROM {{message_failures}} f WHERE consumer = %s AND id = ANY (%s::bigint[]) ORDER BY id
+            SELECT id, {_IS_LEASED}, {IS_BLOCKED}, dead_letter IS NOT NULL, coalesce((
+                SELECT outcome <> 'waiting' FROM {{processed_messages}} p
+                WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false)
+            FROM {{message_failures}} f WHERE consumer = %s AND id = ANY (%s::bigint[])
         """
-        if lock:
-            statement += " FOR UPDATE OF f SKIP LOCKED"
+        statement += f"AND NOT {_IS_LEASED} ORDER BY id FOR UPDATE OF f SKIP LOCKED" if lock else "ORDER BY id"
         return [WaitingRow(*row) for row in self._run(connection, statement, (self.consumer, list(numbers)))]
 
     def make_due(self, connection: Connection, numbers: Sequence[int]) -> None:

@@ -101,15 +101,16 @@ def _examine(
     skip_reason: Callable[[WaitingRow], SkipReason | None],
     dry_run: bool,
 ) -> Results:
-    """Lock the rows, unless it is a dry run, and return the skip reason of each."""
+    """Return the skip reason of each row. Unless it is a dry run, lock those that have none."""
     results: Results = dict.fromkeys(numbers, SkipReason.FINISHED)
     rows = operations.waiting_actions.find(connection, numbers, lock=False)
     if dry_run:  # the command would wait for a running attempt
         return results | {row.number: skip_reason(row._replace(is_leased=False)) for row in rows}
-    results |= {row.number: SkipReason.RUNNING for row in rows}
-    return results | {
-        row.number: skip_reason(row) for row in operations.waiting_actions.find(connection, numbers, lock=True)
-    }
+    results |= {row.number: skip_reason(row) for row in rows}
+    candidates = _ready(results)
+    results |= dict.fromkeys(candidates, SkipReason.RUNNING)  # unless they can be locked
+    locked = operations.waiting_actions.find(connection, candidates, lock=True)
+    return results | {row.number: skip_reason(row) for row in locked}
 
 
 def _skip_reason(row: WaitingRow) -> SkipReason | None:

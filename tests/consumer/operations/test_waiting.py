@@ -169,6 +169,19 @@ def test_a_leased_event_is_skipped(till: Till, database: Database, command: str)
 
 
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.parametrize(("command", "last_step"), [("retry", "make_due"), ("give-up", "dead_letter")])
+def test_a_worker_can_release_its_lease_during_a_command(
+    till: Till, database: Database, monkeypatch: pytest.MonkeyPatch, command: str, last_step: str
+) -> None:
+    till.receive(entry(payload=BAD))
+    database.let_go()
+    leased = till.lease()
+    monkeypatch.setattr(WaitingActions, last_step, lambda *_: till.processor.gateway.release(leased) or [])
+    till.command(command, "--all")
+    assert database.all("SELECT starts FROM message_failures WHERE lease IS NULL") == [0]
+
+
+@pytest.mark.usefixtures("impatient")
 def test_an_expired_lease_is_taken_unless_its_row_is_locked(till: Till, database: Database) -> None:
     till.receive(entry(payload=BAD))
     database.let_go()
