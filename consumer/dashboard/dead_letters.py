@@ -26,7 +26,7 @@ from outbox.settings import Settings
 #: Dead letters per page.
 _PAGE_SIZE: Final = 100
 #: Time limits for an action and for its preview, after which the page reports partial progress.
-_ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 1.0
+_ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 0.2
 #: Search filters, as in `consumer dead list`.
 _FILTERS: Final = ("reason", "type", "topic", "key", "since", "until", "error", "place")
 _ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up'):action>"

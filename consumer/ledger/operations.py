@@ -161,12 +161,19 @@ class Operations(ConsumerQueries):
         """Group dead letters or waiting events by error class and place, largest group first. Reads every match."""
         rows, parameters = self._rows(selection, waiting=waiting)
         time = (_WAITING if waiting else _DEAD)[2]
+        # The inner grouping lets PLACE run once per distinct ending, instead of once per row.
         statement = f"""
-            SELECT {ERROR}, {PLACE}, count(*), min(error COLLATE "C"), max(failed_at)
-            FROM (SELECT reason, error_class, error, {time} AS failed_at {rows}) selected
-            GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2
+            SELECT {ERROR}, {PLACE}, sum(members)::bigint, min(error), max(failed_at) FROM (
+                SELECT reason, error_class, count(*) AS members, min(error COLLATE "C") AS error,
+                       max(failed_at) AS failed_at
+                FROM (SELECT reason, error_class, error, {time} AS failed_at {rows}) AS selected
+                GROUP BY reason, error_class, split_part(selected.error, ' (', -1)
+            ) AS endings GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2
         """
-        return [ErrorGroup(*row) for row in self._run(connection, statement, parameters, binary=True)]
+        with connection.transaction():
+            # The planner expects one group per distinct message, and would sort the messages on disk.
+            connection.execute("SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)")
+            return [ErrorGroup(*row) for row in self._run(connection, statement, parameters, binary=True)]
 
     def blocked_keys(self, connection: Connection, limit: int) -> list[BlockedKey]:
         """Return up to `limit` keys that have parked events, those with the most first.
@@ -219,7 +226,7 @@ class Operations(ConsumerQueries):
         )
         statement = f"""
             {select} AND event_id = ANY (%(events)s::uuid[]) UNION ALL
-            {select} AND cardinality(%(keys)s::text[]) > 0
+            {select} AND key = ANY (%(keys)s::text[])
                 AND (key, version) IN (SELECT * FROM unnest(%(keys)s::text[], %(versions)s::bigint[]))
         """
         parameters = {

@@ -19,7 +19,8 @@ NO_PLACE: Final = "-"
 #: A row's error class or, if no handler raised an exception, its reason.
 ERROR: LiteralString = "coalesce(error_class, reason)"
 #: The code location, which workers append to the error in parentheses. A capturing pattern is several times slower.
-PLACE: LiteralString = """CASE WHEN error_class IS NOT NULL AND split_part(error, ' (', -1) ~ ':[0-9]+ in [^ ]+[)]$'
+PLACE: LiteralString = """CASE
+    WHEN error_class IS NOT NULL AND split_part(error, ' (', -1) ~ '^[^:]+:[0-9]+ in [^ ]+[)]$'
     THEN left(split_part(error, ' (', -1), -1) ELSE '-' END"""
 #: Whether a waiting event is parked behind an earlier event or a missing version of its key.
 IS_BLOCKED: LiteralString = "reason IN ('key_blocked', 'gap')"
