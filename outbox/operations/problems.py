@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
@@ -26,13 +26,6 @@ from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
 from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_KEYS, ConsumerStatus, GapSummary
-
-
-@dataclass(frozen=True, slots=True)
-class ConsumerFinding(Finding):
-    """A problem that concerns one consumer."""
-
-    consumer: str = ""
 
 
 def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
@@ -130,10 +123,6 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str)
     )
 
 
-def _about(consumer: str, finding: Finding) -> ConsumerFinding:
-    return ConsumerFinding(finding.code, finding.level, finding.what, finding.do, consumer)
-
-
 def _droppable(found: Overview, thresholds: Thresholds) -> set[str]:
     """Return the consumers that may be decommissioned. Dropping the group of any other would lose its events."""
     return {each.name for each in consumer_states(found.status, thresholds) if each.state == "absent"}
@@ -171,7 +160,7 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
-        yield from (_about(consumer.name, finding) for finding in consumer_problems(consumer, thresholds))
+        yield from consumer_problems(consumer, thresholds)
 
 
 def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
@@ -236,8 +225,7 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for delay in delays(found.status, thresholds):
         name = delay.backlog.consumer
         if not _is_outdated(found, delay.backlog.stream, name):
-            finding = _delay_problem(found, delay, _drop_advice(name, droppable))
-            yield _about(name, finding) if name else finding
+            yield _delay_problem(found, delay, _drop_advice(name, droppable))
 
 
 def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:

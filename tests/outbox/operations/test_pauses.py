@@ -34,7 +34,7 @@ def acknowledge(harness: RelayHarness, count: int) -> None:
 
 
 def unacknowledged(harness: RelayHarness) -> int:
-    """Count published but unacknowledged events, from persisted progress."""
+    """Count published but unacknowledged events."""
     found = first_stream(harness)
     return found.groups[0].unacknowledged - (found.unpublished or 0)
 
