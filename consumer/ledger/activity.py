@@ -19,8 +19,8 @@ from consumer.ledger.statements import Connection, ConsumerQueries
 PERIOD: Final = timedelta(minutes=30)
 PERIODS: Final = 48
 
-#: The most ledger pages that one count reads. They hold about a million rows.
-_SAMPLE_PAGES = 10_000
+#: The most ledger pages that one count reads. They hold about 300,000 rows.
+_SAMPLE_PAGES = 3_000
 #: A consumer with fewer ledger rows is counted through the primary key, because a sample would miss most of them.
 _FEW_ROWS = 50_000
 
