@@ -170,7 +170,7 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     return StatusSnapshot(time.monotonic(), overview, rates)
 
 
-SOURCES = Sources(snapshot, queues, findings, trace, lambda _key, **_options: KeyTrace())
+SOURCES = Sources(snapshot, queues, findings, trace, lambda _key, **_options: KeyTrace([trace(EVENT, False)]))
 
 
 def history() -> History:

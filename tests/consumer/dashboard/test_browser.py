@@ -33,6 +33,7 @@ PAGES = (
     "/jobs/",
     "/doctor",
     f"/event?id={example.EVENT}",
+    "/event?key=w1207",
 )
 
 
