@@ -7,7 +7,7 @@ from typing import Any
 from flask import Flask
 from werkzeug.routing import UnicodeConverter
 
-from consumer.dashboard import dead_letters, jobs, pauses
+from consumer.dashboard import consumers, dead_letters, jobs
 from consumer.dashboard.cache import History
 from consumer.dashboard.database import ConsumerDatabases, with_connect_timeout
 from consumer.dashboard.errors import register_error_pages
@@ -70,7 +70,7 @@ def add_pages(
     register_status_pages(app, cache)
     register_event_page(app, sources, cache, databases)
     app.register_blueprint(dead_letters.create_blueprint(databases))
-    app.register_blueprint(pauses.create_blueprint(databases, cache.snapshot))
+    app.register_blueprint(consumers.create_blueprint(databases, cache.snapshot))
     app.register_blueprint(jobs.create_blueprint(databases, cache.queues.get))
 
     @app.context_processor

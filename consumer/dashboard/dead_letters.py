@@ -87,7 +87,7 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
     def consumers() -> ResponseReturnValue:
         results, errors = databases.query_all(_totals)
         totals = {name: rows for result in results for name, rows in result.items()}
-        return render_template("consumers.html", totals=dict(sorted(totals.items())), errors=errors)
+        return render_template("dead_letter_totals.html", totals=dict(sorted(totals.items())), errors=errors)
 
     @blueprint.get("/<name>/")
     def list_dead_letters(name: str) -> ResponseReturnValue:

@@ -183,7 +183,7 @@ def _failures_stage(overview: Overview) -> Stage:
     return Stage("failures", waiting + dead, "warning", f"{waiting:,} waiting, {dead:,} dead")
 
 
-_CONSUMERS: Final = ("pauses.overview", "Consumers")
+_CONSUMERS: Final = ("consumers.overview", "Consumers")
 #: The detail page per finding code. None if the overview has the details. Other findings link to the doctor page.
 DETAIL_PAGES: Final = {
     "backlog-old": ("topics", "Topics"),

@@ -45,7 +45,7 @@ class Details:
 
 def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
     """Create the blueprint for ``/consumers``."""
-    blueprint = Blueprint("pauses", __name__, url_prefix="/consumers")
+    blueprint = Blueprint("consumers", __name__, url_prefix="/consumers")
     activity: dict[str, CachedQuery[DailyCounts]] = {}
 
     @blueprint.get("/")
@@ -55,7 +55,12 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         status = snapshot.get()
         states = summary.states(status.value)
         return render_template(
-            "pauses.html", names=sorted({*pauses, *states}), states=states, pauses=pauses, status=status, errors=errors
+            "consumers.html",
+            names=sorted({*pauses, *states}),
+            states=states,
+            pauses=pauses,
+            status=status,
+            errors=errors,
         )
 
     @blueprint.get("/<name>/")

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from consumer import Consumer, Order, Retry
-from consumer.dashboard import pauses
+from consumer.dashboard import consumers
 from consumer.dashboard.charts import bar_chart
 from consumer.ledger.pauses import list_pauses
 from outbox import Event, record
@@ -44,7 +44,7 @@ def test_refused_requests_change_nothing(database_url: str, dead_letters: psycop
 @pytest.fixture
 def blocked_keys(database_url, outbox_run, monkeypatch):
     """Consumer `wallet` has applied one event. One key waits behind a retry, and one for a missing version."""
-    monkeypatch.setattr(pauses, "_CHART_WAIT_SECONDS", 60)
+    monkeypatch.setattr(consumers, "_CHART_WAIT_SECONDS", 60)
     wallet = Consumer("wallet", topics=["payments", "limits"], retry=Retry(first_seconds=600))
 
     @wallet.on("paid", order=Order.KEY)
