@@ -171,9 +171,9 @@ if "DASHBOARD_SCREENSHOTS" in os.environ:  # takes screenshots and asserts nothi
         folder = Path(os.environ["DASHBOARD_SCREENSHOTS"])
         for name, path, options in (
             ("overview", "/", {}),
-            ("consumer", "/consumers/wallet/", {"viewport": {"width": 1120, "height": 1100}}),
+            ("consumer", "/consumers/wallet/", {"viewport": {"width": 1120, "height": 1230}}),
             ("letters", "/dead/wallet/", {}),
-            ("event", f"/event?id={example.EVENT}", {"viewport": PHONE, "color_scheme": "dark"}),
+            ("event", "/event?key=w1207", {"viewport": PHONE, "color_scheme": "dark"}),
         ):
             with open_page(browser, example_url, **options) as page:
                 page.goto(example_url + path)
