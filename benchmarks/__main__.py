@@ -25,7 +25,7 @@ DEFAULT_SUITES = (
     "key_order", "key_backlog", "shards",
 )  # fmt: skip
 #: Modules of this package. Each has a `run(bench)` function that measures one round.
-SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth")
+SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth", "dashboard")
 
 
 def main() -> int:

@@ -8,7 +8,20 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks import consumer, growth, guard, jobs, joined, latency, outboxes, relay, report, shards, writer
+from benchmarks import (
+    consumer,
+    dashboard,
+    growth,
+    guard,
+    jobs,
+    joined,
+    latency,
+    outboxes,
+    relay,
+    report,
+    shards,
+    writer,
+)
 from benchmarks.measure import Bench
 from benchmarks.peers import environments
 from tests.support.paths import ROOT
@@ -115,6 +128,13 @@ def test_shards_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     shards.run(bench)
     assert_labels_match_recorded_results(bench, "shards")
     assert [each.events for each in bench.measurements if "idle" not in each.label] == [50] * 8
+
+
+def test_every_dashboard_page_is_measured(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dashboard, "_REQUESTS", 1)
+    dashboard.run(bench)
+    assert_labels_match_recorded_results(bench, "dashboard")
+    assert all(measurement.details["slowest_ms"] > 0 for measurement in bench.measurements)
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:
