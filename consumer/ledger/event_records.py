@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import LiteralString, TypeVar
 
 from consumer.ledger.inspection import consumer_names
+from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
 from outbox.store import is_readable
@@ -64,9 +65,8 @@ def event_records(
             found.setdefault(event_id, []).append(record(*row))
         return found
 
-    with connection.transaction():
-        # An event that moves between the tables must appear in exactly one state.
-        connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+    # An event that moves between the tables must appear in exactly one state.
+    with read_only_snapshot(connection):
         return EventRecords(
             sorted(names),
             by_event(_LEDGER, LedgerRow),

@@ -7,7 +7,7 @@ worker can see the consumer resumed with the old deadlines.
 from __future__ import annotations
 
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
-from outbox.transport.reports import Pause as Pause
+from outbox.transport.reports import Pause
 
 
 def list_pauses(connection: Connection, schema: str, consumer: str | None = None) -> dict[str, Pause]:

@@ -6,11 +6,12 @@ import logging
 
 import psycopg
 
-from consumer.ledger.pauses import Pause, Pauses
+from consumer.ledger.pauses import Pauses
 from consumer.worker.context import WorkerContext
 from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
+from outbox.transport.reports import Pause
 
 _log = logging.getLogger("consumer.worker")
 
