@@ -54,7 +54,7 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
     yield from map(state_line, states)
-    queues = {QUEUE_PREFIX + queue.queue: queue for queue in overview.queues or ()}
+    queues = {QUEUE_PREFIX + queue.queue: queue for queue in found.queues or ()}
     for stream in found.streams:
         yield ""
         yield from _stream_lines(stream, found.redis_error)

@@ -205,7 +205,7 @@ def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height:
     groups: dict[tuple[str, str | None], GroupStatus] = {
         (each.stream, group.name): group for each in found.status.streams for group in each.groups
     }
-    for queue in sorted(found.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
+    for queue in sorted(found.status.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
         stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))
         group = groups.get((stream, queue.group))

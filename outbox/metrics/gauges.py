@@ -156,7 +156,7 @@ def _relay_gauges(overview: operations.Overview) -> GaugeValues:
                 add("outbox_group_pending_events", labels, group.pending)
                 if not is_queue(topic):  # queues record when claims expire, not when they began
                     set_max("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
-    for queue in overview.queues or ():
+    for queue in overview.status.queues or ():
         counts = dict(queue.counts) | {"orphaned": queue.orphaned}
         counts["running"] = max(0, counts.get("running", 0) - queue.orphaned)
         for job_status in ("ready", "delayed", "running", "orphaned"):

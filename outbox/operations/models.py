@@ -187,7 +187,6 @@ class Overview:
 
     Attributes:
         status: The status. Only `detailed_overview` includes replay streams.
-        queues: The same as `Status.queues`.
         failures: Counts of dead letters and waiting events.
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
@@ -195,7 +194,6 @@ class Overview:
     """
 
     status: Status
-    queues: list[QueueState] | None
     failures: FailureCounts
     table_bytes: Mapping[str, int]
     oldest_transaction_seconds: float

@@ -89,7 +89,7 @@ def overview(
             sealed = {
                 stream: events for (stream, _, _), (events, _) in store.batches.range_totals(connection, parts).items()
             }
-        return Overview(found, found.queues, failures, sizes, oldest, sealed)
+        return Overview(found, failures, sizes, oldest, sealed)
 
 
 def detailed_overview(
@@ -109,7 +109,7 @@ def detailed_overview(
         with connections.response_timeout(connection, seconds):
             failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
             oldest = _oldest_transaction_seconds(connection)
-        return Overview(with_replay_streams(found, transport, known), found.queues, failures, {}, oldest)
+        return Overview(with_replay_streams(found, transport, known), failures, {}, oldest)
 
 
 def stored_consumer_states(

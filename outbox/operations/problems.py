@@ -262,7 +262,7 @@ def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
                     f"group {group.name} of stream {stream.stream} is missing from Redis",
                     f"A running worker recreates the group.{_drop_advice(group.name, droppable)}",
                 )
-    for queue in found.queues or ():
+    for queue in found.status.queues or ():
         if queue.orphaned:
             yield warning(
                 "jobs-orphaned",

@@ -85,7 +85,7 @@ def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
     counts = {"ready": 2, "running": 1, "delayed": 0}
     queue = QueueState("mail", counts, orphaned=0, oldest_ready_seconds=0.1, next_due=None, group="mailer")
     failures = FailureCounts(readers=[], dead={("customers", "wallet"): 4}, waiting={})
-    overview = Overview(replace(status, queues=[queue]), [queue], failures, {}, oldest_transaction_seconds=0)
+    overview = Overview(replace(status, queues=[queue]), failures, {}, oldest_transaction_seconds=0)
     applied = {("customers", "wallet"): 1179.0, ("payments", "wallet"): 1179.0, ("queue/mail", "mailer"): 186.0}
     screen = top.Screen("public")
     at = time.monotonic()

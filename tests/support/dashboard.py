@@ -38,7 +38,7 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     group = GroupStatus(UNSAFE_TEXT, 3, 75.0, 3, 0, None, 4, 75.0, 2.0, True, 1, 0, None)
     stream = StreamStatus("payments", 5, 5, 0, None, 12, 0, None, None, None, [group])
     status = Status(1, 1, 5, 0.2, None, {"payments": (7, 0.1)}, [stream], [])
-    return StatusSnapshot(time.monotonic(), Overview(status, [], FailureCounts({}, {}, {}), {}, 0.0), None)
+    return StatusSnapshot(time.monotonic(), Overview(status, FailureCounts({}, {}, {}), {}, 0.0), None)
 
 
 def empty_trace(id: uuid.UUID, **_options: Any) -> Trace:

@@ -166,7 +166,7 @@ def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     ]
     failures = FailureCounts({}, {("payments", "wallet"): 14}, {("payments", "wallet"): 52})
     rates = Rates(412, 409, {("payments", "wallet"): 371, ("payments", "reports"): 190, ("customers", "wallet"): 38})
-    overview = Overview(replace(status(), queues=waiting), waiting, failures, {}, 0.2)
+    overview = Overview(replace(status(), queues=waiting), failures, {}, 0.2)
     return StatusSnapshot(time.monotonic(), overview, rates)
 
 

@@ -260,7 +260,7 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     age_batches(harness)
     assert current(harness, max_age_seconds=0.001) == []
     found = detailed_overview(harness.settings())
-    (queue,) = found.queues or ()
+    (queue,) = found.status.queues or ()
     due = replace(queue, next_due=datetime.now(UTC) - timedelta(minutes=5))
     overdue = replace(found, status=replace(found.status, queues=[due]))
     assert levels(problems(overdue)) == {"consumer-absent": "error"}
