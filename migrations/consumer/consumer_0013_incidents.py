@@ -1,4 +1,4 @@
-"""Add the history of requeued and discarded dead letters, and index failures by key."""
+"""Add the failure history, indexes on failures by key, and columns for ``consumer give-up`` and ``consumer pause``."""
 
 from alembic import op
 
@@ -33,9 +33,14 @@ def upgrade(schema: str) -> None:
     for table, predicate in KEY_INDEXES:
         op.execute(f"CREATE INDEX {table}_key ON {schema}.{table} (hashtextextended(key, 0)) {predicate}")
     op.execute(COPY_GRANTS.replace("{quoted}", schema.replace("'", "''")))
+    # Last, because these locks also block reads, and are held until the commit.
+    op.execute(f"ALTER TABLE {schema}.consumer_retention ADD COLUMN has_on_dead boolean")
+    op.execute(f"ALTER TABLE {schema}.consumer_pauses ADD COLUMN paused_by text, ADD COLUMN reason text")
 
 
 def downgrade(schema: str) -> None:
+    op.execute(f"ALTER TABLE {schema}.consumer_pauses DROP COLUMN paused_by, DROP COLUMN reason")
+    op.execute(f"ALTER TABLE {schema}.consumer_retention DROP COLUMN has_on_dead")
     op.execute(f"DROP INDEX {schema}.message_failures_key, {schema}.dead_letters_key")
     op.execute(f"DROP TABLE {schema}.failure_history")
 
