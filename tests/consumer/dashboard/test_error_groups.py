@@ -9,14 +9,12 @@ from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from flask import render_template_string
 from flask.testing import FlaskClient
 
 from consumer.dashboard import dead_letters as pages
-from consumer.ledger import Operations, Selection
 from consumer.operations import dead_letters
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
-from tests.support.dead_letter_commands import NAME, DeadLetterCommands
+from tests.support.dead_letter_commands import DeadLetterCommands
 
 ERRORS = [
     ("KeyError", "KeyError: 'currency' (till.py:14 in sell)"),
@@ -88,13 +86,10 @@ def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows
 
 
 def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: DeadLetterCommands) -> None:
-    groups = Operations(NAME).error_groups(rows.db, Selection(), waiting=True)
-    template = '{% from "groups.html" import error_groups with context %}{{ error_groups("wallet", groups, true) }}'
-    with browser:
-        browser.get("/dead/wallet/")
-        page = render_template_string(template, groups=groups)
-    assert (len(groups), len(forms(page))) == (4, 3), "parked events have no actions"
-    action, fields = forms(page)[0]
+    page = browser.get("/consumers/wallet/").text
+    retries = [(action, fields) for action, fields in forms(page) if action.endswith("/retry")]
+    assert len(retries) == 3, "the parked event is in no group"
+    action, fields = retries[0]
     assert "2 due now" in browser.post(action, data=fields).text
     assert rows.all("SELECT id FROM message_failures WHERE next_attempt_at <= now() ORDER BY id") == [(1,), (2,)]
     confirmation = browser.get(link(page, "Give up: KeyError at till.py:20 in refund")).text
