@@ -82,7 +82,7 @@ def status(
     states = consumer_states(found.status, Thresholds(max_age, max_failing))
     if as_json:
         derived = {"states": [asdict(each) for each in states], "problems": [asdict(each) for each in current]}
-        typer.echo(json.dumps(asdict(found.status) | derived, indent=2, default=datetime.isoformat))
+        typer.echo(json.dumps(asdict(found.status) | derived, indent=2))
     else:
         typer.echo(
             "\n".join(

@@ -8,10 +8,10 @@ from typing import get_args
 from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import QUEUE_PREFIX, Priority
+from outbox.operations.models import QueueBacklog
 from outbox.operations.states import ConsumerState
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
-from outbox.transport import QueueState
 
 
 def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
@@ -96,7 +96,7 @@ def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> I
         yield "  no consumer has read this stream"
 
 
-def _queue_lines(queue: QueueState, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:
+def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:
     """Describe jobs by state. A count of unacknowledged events would include jobs that finished after a delayed one."""
     counts, orphaned = queue.counts, f" ({queue.orphaned:,} orphaned)" if queue.orphaned else ""
     yield (

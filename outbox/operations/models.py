@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
-from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -125,6 +124,22 @@ class ReplayStreamStatus:
 
 
 @dataclass(frozen=True, slots=True)
+class QueueBacklog:
+    """A queue's unfinished jobs, from an `outbox.transport.QueueState`. Like all of `Status`, it has only JSON types.
+
+    Attributes:
+        overdue_seconds: Time since the first delayed job became due, or 0.
+    """
+
+    queue: str
+    group: str | None
+    counts: dict[str, int]
+    orphaned: int
+    oldest_ready_seconds: float | None
+    overdue_seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The status of the outbox and its streams.
 
@@ -141,7 +156,7 @@ class Status:
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
         outbox: The outbox's name, if it has one.
         outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
-        queues: Queue states, or None if Redis is unavailable.
+        queues: The unfinished jobs of each queue, or None if Redis is unavailable.
     """
 
     relays: int | None
@@ -159,7 +174,7 @@ class Status:
     retention_seconds: int | None = None
     outbox: str | None = None
     outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
-    queues: list[QueueState] | None = None
+    queues: list[QueueBacklog] | None = None
 
     @property
     def unpublished(self) -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
@@ -114,9 +113,9 @@ def _queue_backlogs(status: Status) -> Iterator[Backlog]:
         stream = QUEUE_PREFIX + queue.queue
         idle = groups[stream].idle_seconds if stream in groups else None
         # Only workers move due jobs to the ready lists, and requeue orphaned ones. Other delayed jobs are no backlog.
-        overdue = (datetime.now(UTC) - queue.next_due).total_seconds() if queue.next_due else 0.0
-        count = queue.counts["ready"] + queue.counts["running"] + (overdue > 0)
-        seconds = max(queue.oldest_ready_seconds or 0.0, overdue, (idle or 0.0) if queue.orphaned else 0.0)
+        count = queue.counts["ready"] + queue.counts["running"] + (queue.overdue_seconds > 0)
+        orphaned_seconds = (idle or 0.0) if queue.orphaned else 0.0
+        seconds = max(queue.oldest_ready_seconds or 0.0, queue.overdue_seconds, orphaned_seconds)
         if queue.counts["running"] > queue.orphaned:  # a long job keeps its worker from polling
             idle = 0.0
         yield Backlog(queue.group or "", stream, count, seconds, count > 0, idle, idle)

@@ -22,13 +22,13 @@ from outbox.operations.consumer_status import (
     reported_counts,
     stored_consumers,
 )
-from outbox.operations.models import GroupStatus, ReplayStreamStatus, Status, StreamStatus
+from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
 from outbox.relay.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
-from outbox.transport import GroupState, Marker, QueueState, Router, StreamState, queue_of, replay_stream, topic_of
+from outbox.transport import GroupState, Marker, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 
 T = TypeVar("T")
@@ -153,11 +153,19 @@ def collect_status(
     ), stored
 
 
-def _queues(transport: Router, heads: Iterable[StreamHead]) -> list[QueueState] | None:
+def _queues(transport: Router, heads: Iterable[StreamHead]) -> list[QueueBacklog] | None:
     try:
-        return transport.lists.queues([queue_of(head.stream) for head in heads if is_queue(head.stream)], ended=False)
+        states = transport.lists.queues([queue_of(head.stream) for head in heads if is_queue(head.stream)], ended=False)
     except TransportError:
         return None
+    found = []
+    for state in states:
+        overdue = max(0.0, time.time() - state.next_due.timestamp()) if state.next_due else 0.0
+        counts = dict(state.counts)
+        found.append(
+            QueueBacklog(state.queue, state.group, counts, state.orphaned, state.oldest_ready_seconds, overdue)
+        )
+    return found
 
 
 def count_failures(

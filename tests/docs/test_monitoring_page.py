@@ -19,9 +19,9 @@ from outbox.cli import app
 from outbox.cli import top_screen as top
 from outbox.cli.status_text import check_lines
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
+from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import consumer_problems
 from outbox.operations.rates import Rates, StatusSnapshot
-from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus, FailureSummary
 from tests.support import cached_cli
 from tests.support.relay_harness import RelayHarness, drain
@@ -83,7 +83,7 @@ def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
         consumers=[ConsumerStatus("wallet", ["customers"], [FailureSummary("customers", "dead", "Reject", 4, 540.0)])],
     )
     counts = {"ready": 2, "running": 1, "delayed": 0}
-    queue = QueueState("mail", counts, orphaned=0, oldest_ready_seconds=0.1, next_due=None, group="mailer")
+    queue = QueueBacklog("mail", "mailer", counts, orphaned=0, oldest_ready_seconds=0.1, overdue_seconds=0)
     failures = FailureCounts(readers=[], dead={("customers", "wallet"): 4}, waiting={})
     overview = Overview(replace(status, queues=[queue]), failures, {}, oldest_transaction_seconds=0)
     applied = {("customers", "wallet"): 1179.0, ("payments", "wallet"): 1179.0, ("queue/mail", "mailer"): 186.0}

@@ -16,10 +16,10 @@ from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
 from outbox.extension import FailureRecord, LedgerRow
 from outbox.operations import FailureCounts, GroupStatus, Overview, QueueStatus, Status, StreamStatus
+from outbox.operations.models import QueueBacklog
 from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import KeyTrace, Trace
 from outbox.store import OutboxRow, SealedBatch
-from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus, FailureSummary
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
@@ -153,14 +153,13 @@ def trace(_id: uuid.UUID, payload: bool, **_options: object) -> Trace:
 
 def snapshot(_previous: StatusSnapshot | None) -> StatusSnapshot:
     waiting = [
-        QueueState(
+        QueueBacklog(
             queue.queue,
+            queue.consumer,
             {"ready": sum(queue.ready.values()), "running": queue.running, "delayed": queue.delayed},
             0,
             queue.oldest_ready_seconds,
-            queue.next_due,
-            queue.consumer,
-            queue.ready,
+            0.0,
         )
         for queue in queues()
     ]

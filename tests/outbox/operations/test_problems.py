@@ -6,9 +6,10 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -259,11 +260,9 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     drain(harness.relay())
     age_batches(harness)
     assert current(harness, max_age_seconds=0.001) == []
-    found = detailed_overview(harness.settings())
-    (queue,) = found.status.queues or ()
-    due = replace(queue, next_due=datetime.now(UTC) - timedelta(minutes=5))
-    overdue = replace(found, status=replace(found.status, queues=[due]))
-    assert levels(problems(overdue)) == {"consumer-absent": "error"}
+    with mock.patch("outbox.operations.stream_status.time") as clock:
+        clock.time.return_value = (datetime.now(UTC) + timedelta(minutes=65)).timestamp()
+        assert levels(current(harness)) == {"consumer-absent": "error"}
     start_worker(wallet(queues=["mail"]))
     assert current(harness, max_age_seconds=0.001) == []
 
@@ -407,3 +406,11 @@ def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, 
     assert "1 event awaiting a relay" in run(harness, "status").stdout
     drain(harness.relay())
     assert re.search("wallet: .*unacknowledged jobs", run(harness, "status").stdout)
+
+
+def test_status_with_a_delayed_job_has_only_json_types(harness: RelayHarness) -> None:
+    """Callers serialize it with `json.dumps` and no `default`."""
+    record_jobs(harness, 1, run_at=timedelta(hours=1))
+    drain(harness.relay())
+    found = json.loads(json.dumps(asdict(status(harness.settings()))))
+    assert [(each["counts"]["delayed"], each["overdue_seconds"]) for each in found["queues"]] == [(1, 0)]
