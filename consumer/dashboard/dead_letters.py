@@ -19,7 +19,7 @@ from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choo
 from consumer.operations.filters import parse_selection
 from consumer.operations.jobs import open_queues
 from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
-from consumer.operations.waiting import give_up, retry, without_blocked
+from consumer.operations.waiting import give_up, retry, skip_gap, without_blocked
 from outbox.postgres.connections import response_timeout
 from outbox.settings import Settings
 
@@ -29,7 +29,7 @@ _PAGE_SIZE: Final = 100
 _ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 0.2
 #: Search filters, as in `consumer dead list`.
 _FILTERS: Final = ("reason", "type", "topic", "key", "since", "until", "error", "place")
-_ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up'):action>"
+_ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up', 'skip-gap'):action>"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +74,14 @@ _ACTIONS: Final = {
         "Give up",
         "given up",
         "The events become dead letters. In an ordered handler, each blocks its key until you requeue or discard it.",
+        waiting=True,
+    ),
+    "skip-gap": Action(
+        "skip-gap",
+        "Release",
+        "released",
+        "The event is applied without the missing versions of its key, and the later versions follow. "
+        "A skipped version is never applied, even if it arrives.",
         waiting=True,
     ),
 }
@@ -178,6 +186,8 @@ def _apply(
     if action == "give-up":
         with open_queues(settings) as queues:
             return _run_steps(give_up(connection, operations, selected, queues=queues), _ACTION_SECONDS)
+    if action == "skip-gap":
+        return _run_steps(skip_gap(connection, operations, selected), _ACTION_SECONDS)
     run = requeue if action == "requeue" else discard if action == "discard" else retry
     return _run_steps(run(connection, operations, selected), _ACTION_SECONDS)
 

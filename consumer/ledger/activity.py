@@ -45,7 +45,7 @@ class DailyCounts:
     """Event counts for `PERIODS` consecutive periods from `start`. The last period is the current one.
 
     Attributes:
-        failed: Events that were dead-lettered, even if since requeued or discarded, or that are still retrying.
+        failed: Dead letters, even if since requeued or discarded, and events that are still retrying.
         is_estimate: Whether `applied` comes from a sample.
     """
 

@@ -184,9 +184,9 @@ class Operations(ConsumerQueries):
             connection: In autocommit mode.
         """
         keys = f"""
-            SELECT topic, key, behind, head.event_id, missing.version FROM (
-                SELECT topic, key, reason, count(*) AS behind, min(version) AS lowest FROM (
-                    SELECT topic, key, reason, version FROM {{message_failures}}
+            SELECT topic, key, behind, lowest[2], head.event_id, missing.version FROM (
+                SELECT topic, key, reason, count(*) AS behind, min(ARRAY[version, id]) AS lowest FROM (
+                    SELECT id, topic, key, reason, version FROM {{message_failures}}
                     WHERE consumer = %(consumer)s AND {IS_BLOCKED} LIMIT %(rows)s
                 ) AS events GROUP BY topic, key, reason ORDER BY 4 DESC, 1, 2
             ) AS parked LEFT JOIN LATERAL (
@@ -198,7 +198,7 @@ class Operations(ConsumerQueries):
                 SELECT coalesce(max(version), 0) + 1 AS version FROM {{entity_versions}} v
                 WHERE consumer = %(consumer)s AND v.topic = parked.topic AND type = '' AND v.key = parked.key
             ) AS missing ON parked.reason = 'gap'
-            WHERE missing.version < lowest
+            WHERE missing.version < lowest[1]
                 OR (SELECT reason <> 'key_blocked' FROM {{message_failures}}
                     WHERE consumer = %(consumer)s AND event_id = head.event_id)
                 OR (SELECT true FROM {{dead_letters}}
@@ -210,10 +210,11 @@ class Operations(ConsumerQueries):
             found = self._run(connection, keys, parameters).fetchall()
             waiting, dead = (self._blockers(connection, found, waiting=each) for each in (True, False))
         blocked = []
-        for topic, key, behind, event_id, version in found:
+        for topic, key, behind, lowest, event_id, version in found:
             name = event_id or (topic, key, version)
             state: Any = "waiting" if name in waiting else "dead" if name in dead else "missing"
-            blocked.append(BlockedKey(topic, key, behind, version, state, waiting.get(name) or dead.get(name)))
+            blocker = waiting.get(name) or dead.get(name)
+            blocked.append(BlockedKey(topic, key, behind, version, state, blocker, lowest))
         return blocked
 
     def _blockers(

@@ -137,8 +137,9 @@ class BlockedKey:
     Attributes:
         behind: The number of parked events.
         version: Under `Order.NEXT`, the version that they wait for. None under `Order.KEY`.
-        state: Of the blocker: ``waiting``, ``dead`` or, for a version that has not arrived, ``missing``.
+        state: Of the blocker: ``waiting``, ``dead`` or, if it has not arrived or was discarded, ``missing``.
         blocker: The event that they wait for; None if it is missing.
+        lowest: The number of the parked event with the lowest version.
     """
 
     topic: str
@@ -147,6 +148,7 @@ class BlockedKey:
     version: int | None
     state: Literal["waiting", "dead", "missing"]
     blocker: FailedMessage | None
+    lowest: int
 
 
 def where_clause(

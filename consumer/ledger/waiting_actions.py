@@ -63,6 +63,17 @@ class WaitingActions(ConsumerQueries):
         """
         self._run(connection, statement, (list(numbers),))
 
+    def skip_gap(self, connection: Connection, numbers: Sequence[int]) -> set[int]:
+        """Let locked rows run without their missing versions. Omits those that a waiting lower version precedes."""
+        statement = """
+            UPDATE {message_failures} f SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
+            WHERE id = ANY (%s::bigint[]) AND reason = 'gap' AND NOT EXISTS (
+                SELECT FROM {message_failures} w
+                WHERE w.consumer = f.consumer AND w.topic = f.topic AND w.key = f.key AND w.version < f.version)
+            RETURNING id
+        """
+        return {number for (number,) in self._run(connection, statement, (list(numbers),))}
+
     def may_have_callback(self, connection: Connection) -> bool:
         """Whether the consumer has an `on_dead` callback, or runs a release that does not record this."""
         statement = """

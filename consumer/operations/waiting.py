@@ -54,6 +54,18 @@ def retry(
     return run_pages(connection, operations, chosen, step, stopping)
 
 
+def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDeadLetters) -> Iterator[Progress]:
+    """Run events that wait for missing versions now, without those versions. Otherwise like `retry`."""
+
+    def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
+        results = _examine(connection, operations, numbers, _skip_reason, dry_run=False)
+        ready = _ready(results)
+        released = operations.waiting_actions.skip_gap(connection, ready)
+        return results | dict.fromkeys(set(ready) - released, SkipReason.BLOCKED)
+
+    return run_pages(connection, operations, chosen, step, None)
+
+
 def give_up(
     connection: Connection,
     operations: Operations,

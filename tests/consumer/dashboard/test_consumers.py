@@ -65,7 +65,7 @@ def test_page_shows_what_blocks_each_key_as_text(database_url, read_only):
     page = log_in(client(database_url, dashboard_read_only=read_only)).get("/consumers/wallet/").text
     assert ("&lt;i&gt;" in page, "&lt;script&gt;" in page) == (True, True)
     assert not re.search("<i>|<script>|\u202e|\x1b", page)
-    assert "version 1, which has not arrived" in page
+    assert "version 1, which has not arrived or was discarded" in page
     assert re.findall(r'aria-label="(\w+: \d+) in the last', page) == ["Applied: 1", "Failed: 1"]
     assert ("/dead/wallet/retry" in page, "/consumers/pause" in page) == (not read_only, not read_only)
 
@@ -85,3 +85,26 @@ def test_chart_has_a_round_axis_and_shows_a_single_event(peak, top):
     assert (chart.top, chart.bars[0].height) == (top, 0)
     assert chart.bars[2].height == 100 * peak / top
     assert (chart.bars[1].height >= 1) == (peak > 0)
+
+
+def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url, outbox_run):
+    wallet, applied = Consumer("wallet", topics=["limits"]), []
+    wallet.on("raised", order=Order.NEXT)(lambda event, session: applied.append((event.key, event.version)))
+
+    def publish(*versions):
+        with psycopg.connect(database_url) as connection:
+            record(
+                connection, *(Event(topic="limits", type="raised", key=k, version=v, payload={}) for k, v in versions)
+            )
+        outbox_run(wallet)
+
+    publish(("a", 1), ("a", 4), ("a", 3), ("b", 2))
+    browser = log_in(client(database_url))
+    link = re.search(r'href="([^"]+)" aria-label="Skip: key a"', browser.get("/consumers/wallet/").text)[1]
+    form = csrf_field(confirmation := browser.get(link))
+    assert "Release 1 waiting event" in confirmation.text
+    assert "0 released" in browser.post("/dead/wallet/skip-gap", data=form | {"id": "1"}).text  # version 4
+    assert "1 released" in browser.post(link, data=form).text
+    outbox_run(wallet)
+    publish(("a", 2))
+    assert applied == [("a", 1), ("a", 3), ("a", 4)]
