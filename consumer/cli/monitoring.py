@@ -60,12 +60,13 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     with open_operations(name, schema) as (connection, operations):
         found = operations.totals(connection)
         explain_empty(connection, operations, len(found))
-        consumer = stored_consumers(connection, operations.schema).get(name) or ConsumerStatus(name, [])
+        stored = stored_consumers(connection, operations.schema)
+        consumer = stored.get(name) or ConsumerStatus(name, [])
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
         paused = 0 < limit <= Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
-    states = _states({name: consumer}, operations.schema)
+    states = _states({name: consumer}, operations.schema) if name in stored else {}
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
@@ -91,7 +92,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
         typer.echo(line + f"{format_duration(oldest)} ago" + (f", overdue by {format_duration(due)}" if due else ""))
     if not found:
-        typer.echo(f"consumer {name} has no waiting events or dead letters")
+        elsewhere = "" if name in stored else " in this database; if it has its own, set DATABASE_URL to that"
+        typer.echo(f"consumer {name} has no waiting events or dead letters{elsewhere}")
 
 
 def _list_consumers(as_json: bool, schema: str | None) -> None:

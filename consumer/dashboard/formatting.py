@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from flask import Flask
 from markupsafe import Markup, escape
 
+from consumer.operations.views import describe_attempts
 from outbox.text.formatting import format_duration, plain
 
 
@@ -17,6 +18,7 @@ def configure_templates(app: Flask) -> None:
     app.jinja_env.trim_blocks = app.jinja_env.lstrip_blocks = True
     app.jinja_env.finalize = _sanitize
     app.jinja_env.filters.update(
+        attempts=describe_attempts,
         commands=_commands,
         count=_count,
         duration=_duration,

@@ -44,6 +44,11 @@ SKIP_EXPLANATIONS = {
 # --- dead letters and waiting events ----------------------------------------------------------------------------------
 
 
+def describe_attempts(attempts: int) -> str:
+    """Transient failures do not count, so an event can fail many times and have none."""
+    return format_count(attempts, "attempt") if attempts else "no counted attempts"
+
+
 def format_time(instant: datetime) -> str:
     """Format a time in UTC, to the second."""
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
@@ -62,7 +67,7 @@ def failure_line(item: FailedMessage) -> str:
         f"key {plain(item.key)}",
         f"version {'-' if item.version is None else item.version}",
         str(item.event_id or "-"),
-        format_count(item.attempts, "attempt"),
+        describe_attempts(item.attempts),
         _error_summary(item),
         f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
         *_outbox_column(outbox_of(item.stream)),
@@ -154,7 +159,7 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     version = "-" if letter.version is None else letter.version
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
-    yield f"  reason    {plain(letter.reason)}, {format_count(letter.attempts, 'attempt')}"
+    yield f"  reason    {plain(letter.reason)}, {describe_attempts(letter.attempts)}"
     yield from _error_lines(letter)
     yield f"  class     {plain(letter.error_class)}"
     yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
@@ -239,7 +244,7 @@ def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
         f"key {plain(failure.key)}",
         f"since {_optional_time(failure.last_failed_at)}",
         plain(failure.reason),
-        format_count(failure.attempts, "attempt"),
+        describe_attempts(failure.attempts),
         plain(failure.error_class),
         f"dead letter {failure.number}"
         if status == "failed"
@@ -335,14 +340,14 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         yield f"  ledger    consumer {consumer}: {item.outcomes.get(consumer, 'not processed')}"
     for _, failure, _ in item.waiting:
         next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
-        attempts = format_count(failure.attempts, "attempt")
+        attempts = describe_attempts(failure.attempts)
         yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {next_attempt}"
         yield from _error_lines(failure)
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)
         yield (
             f"  dead      letter {failure.number}, {plain(failure.reason)}, "
-            f"{format_count(failure.attempts, 'attempt')}, dead-lettered {failed_at}"
+            f"{describe_attempts(failure.attempts)}, dead-lettered {failed_at}"
         )
         yield from _error_lines(failure)
     pairs = _pairs(item)

@@ -25,9 +25,8 @@ def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
 def check_lines(problems: Sequence[Finding], states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the result of ``status --check``. The first line is the verdict or the most important error."""
     if all(problem.level != "error" for problem in problems):
-        stopped = [
-            f"consumer {plain(each.name)} is {each.state}" for each in states if each.state in ("paused", "absent")
-        ]
+        halted = [each for each in states if each.state in ("paused", "absent", "failing")]
+        stopped = [f"consumer {plain(each.name)} is {each.state}" for each in halted]
         stopped += [problem.what for problem in problems if problem.code == "relay-missing"]
         verdict = f"no errors, but {' and '.join(stopped)}" if stopped else "events are flowing"
         yield f"ok    {verdict}" + (f" ({format_count(len(problems), 'warning')})" if problems else "")

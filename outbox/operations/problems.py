@@ -48,14 +48,15 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
         )
     if consumer.paused_at:
         yield operator_pause(consumer)
+    failing = "has failed" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
     if failures.are_retries_failing(consumer, thresholds):
-        what = f"consumer {name} is failing with {failures.describe_retries(consumer)}"
+        what = f"consumer {name} {failing} with {failures.describe_retries(consumer)}"
         yield error("consumer-failing", what, show_waiting)
     elif in_state(consumer, "retrying"):
         what = f"consumer {name} failed with {failures.describe_retries(consumer)}"
         yield warning("consumer-retrying", what, show_waiting)
     if failures.are_dead_letters_failing(consumer, thresholds):
-        what = f"consumer {name} is failing with {causes(dead)}: {describe(dead, 'dead letter')}"
+        what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, 'dead letter')}"
         yield error("dead-letters", what, show_dead)
     elif dead:
         yield warning("dead-letters", f"consumer {name} has {describe(dead, 'dead letter')}: {causes(dead)}", show_dead)

@@ -186,12 +186,16 @@ class _Observation:
             return "absent", f"no worker is running; {backlog}"
         if failure := describe_failing(consumer, self.thresholds) or gaps.get("stalled") or gaps.get("expired"):
             return "failing", failure
+        if lag > RESTART_SECONDS and self._has_gone_silent:
+            return "failing", f"its workers have stopped responding; {backlog}"
         if any(delay.cause == "stalled" for delay in self.delays()):
             return "failing", f"a handler is slow or hanging, or its database is not responding; {backlog}"
         if "backfilling" in gaps:
             return "backfilling", gaps["backfilling"]
         is_behind = lag > min(self.thresholds.max_age_seconds, RESTART_SECONDS)
-        return "catching up" if is_behind else "running", backlog
+        failed = [format_count(self.waiting, "waiting event")] * bool(self.waiting)
+        failed += [format_count(self.dead, "dead letter")] * bool(self.dead)
+        return "catching up" if is_behind else "running", "; ".join([backlog, *failed])
 
     def delays(self) -> Iterator[Delay]:
         consumer, max_age = self.consumer, self.thresholds.max_age_seconds
@@ -218,6 +222,12 @@ class _Observation:
         consumer = self.consumer
         has_polled = consumer.workers is None and any(map(self._is_polled, self.backlogs))
         return consumer.is_running or consumer.is_refused or has_polled
+
+    @property
+    def _has_gone_silent(self) -> bool:
+        """Whether every sign of life has ceased, although too recently to conclude that the consumer is absent."""
+        ages = [self.consumer.reported_seconds, *(each.idle_seconds for each in self.backlogs)]
+        return self.consumer.workers is None and all(age is None or age > RESTART_SECONDS for age in ages)
 
     def _is_polled(self, backlog: Backlog) -> bool:
         return backlog.idle_seconds is not None and backlog.idle_seconds <= self.thresholds.max_age_seconds

@@ -7,6 +7,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import psycopg
@@ -18,6 +19,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
+from outbox.cli.status_text import check_lines
 from outbox.errors import SettingsError
 from outbox.operations import detailed_overview, drop_group, status
 from outbox.operations.models import Thresholds
@@ -263,3 +265,41 @@ def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: Site) -> 
     found = site.problems()
     assert f"no longer reads topic {TOPIC}" in found["consumer-absent"]
     assert (site.state().state, "topic-unknown" in found, "drop-group" in str(found)) == ("running", True, False)
+
+
+def test_killed_worker_is_not_catching_up(site: Site) -> None:
+    site.worker()
+    site.publish(3, "30 s")
+    found = status(site.harness.settings())
+    assert consumer_states(found)[0].state == "catching up"
+    (stream,), (consumer,) = found.streams, found.consumers
+    silent = replace(
+        found,
+        streams=[replace(stream, groups=[replace(stream.groups[0], idle_seconds=20.0)])],
+        consumers=[replace(consumer, workers=None, reported_seconds=20.0)],
+    )
+    (state,) = states = consumer_states(silent)
+    assert (state.state, "stopped responding" in state.detail) == ("failing", True)
+    assert list(check_lines([], states)) == ["ok    no errors, but consumer wallet is failing"]
+
+
+def test_stopped_consumer_has_failed_but_is_not_failing(site: Site) -> None:
+    site.publish(12)
+    site.run_until(worker := site.worker(raising(TimeoutError())), "failing")
+    assert "is failing with TimeoutError" in site.problems()["consumer-failing"]
+    worker.close()
+    assert (site.state().state, "has failed with" in site.problems()["consumer-failing"]) == ("absent", True)
+
+
+def test_running_consumer_mentions_its_dead_letters(site: Site) -> None:
+    site.publish(1)
+    worker = site.worker(raising(Reject("no")))
+    eventually(lambda: worker.run_once() is not None and site.state().detail == "No backlog; 1 dead letter.")
+
+
+@own_database
+def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: Site) -> None:
+    site.worker()
+    site.url = site.harness.database_url
+    (line,) = site.consumer("status", "wallet").splitlines()
+    assert "in this database; if it has its own, set DATABASE_URL" in line
