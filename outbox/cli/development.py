@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import psycopg
 import typer
-from sqlalchemy import make_url
 
 from outbox.cli.children import ChildCommand
 from outbox.cli.commands import stop_on_signals
@@ -122,6 +121,8 @@ def _start_servers(
 
 def _database_url(url: str) -> str:
     """Return a URL with which SQLAlchemy uses psycopg 3. Name the driver only if necessary: psql rejects that form."""
+    from sqlalchemy import make_url  # the other commands start without SQLAlchemy
+
     if make_url(url).get_driver_name() == "psycopg":
         return url
     _note(f"DATABASE_URL names a driver, because SQLAlchemy 2.0 defaults to psycopg2. For psql, use {url}")
