@@ -13,7 +13,7 @@ from consumer.ledger.inspection import consumer_names
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
-from outbox.store import is_readable
+from outbox.postgres.schema import is_readable
 
 T = TypeVar("T")
 

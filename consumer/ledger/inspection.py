@@ -14,6 +14,7 @@ from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
+from outbox.postgres.schema import is_readable
 from outbox.transport.reports import (
     LOST_APPLIED,
     RECENT_SECONDS,
@@ -27,7 +28,7 @@ from outbox.transport.reports import (
 
 def count_dead_letters(connection: Connection[Any], schema: str) -> dict[tuple[str, str], int] | None:
     """Count dead letters by stream and consumer. Scans the table."""
-    if not _readable(connection, schema, "dead_letters"):
+    if not is_readable(connection, schema, "dead_letters"):
         return None
     query = sql.SQL("SELECT stream, consumer, count(*) FROM {} GROUP BY stream, consumer")
     rows = connection.execute(query.format(sql.Identifier(schema, "dead_letters")))
@@ -36,7 +37,7 @@ def count_dead_letters(connection: Connection[Any], schema: str) -> dict[tuple[s
 
 def count_waiting_events(connection: Connection[Any], schema: str, limit: int) -> dict[tuple[str, str], int] | None:
     """Count retrying and parked events by stream and consumer, up to `limit` each. Scans message_failures_due."""
-    if not _readable(connection, schema, "message_failures"):
+    if not is_readable(connection, schema, "message_failures"):
         return None
     query = sql.SQL("""
         SELECT stream, name, count(*) FROM unnest(%s::text[]) AS name, LATERAL (
@@ -50,7 +51,7 @@ def count_waiting_events(connection: Connection[Any], schema: str, limit: int) -
 def failure_summaries(connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
     """Return `summarize_failures` for every consumer that has waiting events or dead letters."""
     tables = ("message_failures", "dead_letters")
-    if not all(_readable(connection, schema, table) for table in tables):
+    if not all(is_readable(connection, schema, table) for table in tables):
         return None
     names = {name for table in tables for name in _consumers(connection, schema, table)}
     return {name: summarize_failures(connection, schema, name) for name in sorted(names)}
@@ -58,7 +59,7 @@ def failure_summaries(connection: Connection[Any], schema: str) -> dict[str, lis
 
 def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
     """Return the gaps that an operator should know about, by consumer."""
-    if not _readable(connection, schema, "consumer_gaps"):
+    if not is_readable(connection, schema, "consumer_gaps"):
         return None
     found: dict[str, list[GapSummary]] = {}
     for gap in list_gaps(connection, schema):
@@ -69,7 +70,7 @@ def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[Ga
 
 def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
     """Return the operators' pauses by consumer."""
-    if not _readable(connection, schema, "consumer_pauses"):
+    if not is_readable(connection, schema, "consumer_pauses"):
         return None
     return list_pauses(connection, schema)
 
@@ -108,7 +109,7 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
 def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
     """Return (consumer, topic, ledger retention in seconds) for every subscription."""
     table = sql.Identifier(schema, "consumer_retention")
-    if not _readable(connection, schema, "consumer_retention"):
+    if not is_readable(connection, schema, "consumer_retention"):
         return None
     query = sql.SQL("SELECT consumer, topic, retention_seconds FROM {} ORDER BY consumer, topic").format(table)
     return connection.execute(query).fetchall()
@@ -117,7 +118,7 @@ def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, s
 def consumer_names(connection: Connection[Any], schema: str) -> set[str]:
     """Return the consumers that are registered or paused, or have waiting events or dead letters."""
     tables = ("consumer_retention", "consumer_pauses", "message_failures", "dead_letters")
-    readable = [table for table in tables if _readable(connection, schema, table)]
+    readable = [table for table in tables if is_readable(connection, schema, table)]
     return {name for table in readable for name in _consumers(connection, schema, table)}
 
 
@@ -151,14 +152,3 @@ def _consumers(connection: Connection[Any], schema: str, table: str) -> list[str
         SELECT name FROM found WHERE name IS NOT NULL
     """).format(sql.Identifier(schema, table))
     return [name for (name,) in connection.execute(query)]
-
-
-def _readable(connection: Connection[Any], schema: str, table: str) -> bool:
-    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
-    row = connection.execute(
-        "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
-        "WHERE n.nspname = %s AND c.relname = %s "
-        "AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
-        (schema, table),
-    ).fetchone()
-    return row is not None

@@ -293,3 +293,14 @@ def include_object(item: Any, name: str | None, kind: str, _reflected: bool = Tr
     """
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
     return table is None or not _MANAGED_TABLES.fullmatch(table)
+
+
+def is_readable(connection: psycopg.Connection[Any], schema: str, table: str) -> bool:
+    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
+    row = connection.execute(
+        "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
+        "WHERE n.nspname = %s AND c.relname = %s "
+        "AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
+        (schema, table),
+    ).fetchone()
+    return row is not None

@@ -16,6 +16,7 @@
 from __future__ import annotations
 
 from outbox.postgres.partitions import Partitions
+from outbox.postgres.schema import is_readable
 from outbox.store import moves
 from outbox.store.batches import BatchQueries, StreamHead, StreamPart
 from outbox.store.delayed import DelayedCopy, DelayedQueries
@@ -32,7 +33,6 @@ from outbox.store.server import (
     DatabaseFacts,
     OpenTransaction,
     database_facts,
-    is_readable,
     is_session_pooled,
     may_partition,
     open_transactions,

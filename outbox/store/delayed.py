@@ -12,7 +12,7 @@ from datetime import datetime
 
 from psycopg.types.json import Jsonb
 
-from outbox.store.server import is_readable
+from outbox.postgres.schema import is_readable
 from outbox.store.statements import Connection, Statements
 
 _RELEASE = """

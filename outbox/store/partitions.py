@@ -6,7 +6,7 @@ from psycopg import sql
 
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until
-from outbox.store.server import is_readable
+from outbox.postgres.schema import is_readable
 from outbox.store.statements import Connection, Statements
 
 

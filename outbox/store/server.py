@@ -184,14 +184,3 @@ def may_partition(connection: Connection, schema: str, table: str) -> bool:
         (schema, table, f"{table}_default"),
     ).fetchone()
     return bool(row and row[0])
-
-
-def is_readable(connection: Connection, schema: str, table: str) -> bool:
-    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
-    row = connection.execute(
-        "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
-        "WHERE n.nspname = %s AND c.relname = %s "
-        "AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
-        (schema, table),
-    ).fetchone()
-    return row is not None
