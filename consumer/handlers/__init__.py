@@ -2,6 +2,7 @@
 
 * `registry`: `Consumer`.
 * `table`: its handlers by event type.
+* `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `options`: `Order`, `Retry` and `Execute`.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.

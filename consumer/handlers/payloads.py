@@ -38,7 +38,7 @@ class Payload:
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
-        self._read = _reader(kind)
+        self._reader = value_reader(kind)
 
     def typed(self, event: Envelope) -> Envelope:
         """Return the event with its payload converted to the type.
@@ -59,8 +59,12 @@ class Payload:
         except Exception as error:  # a custom validator, whose message may quote the value
             raise PayloadMismatch("payload", f"failed validation: {type(error).__name__}") from None
 
+    def _read(self, data: bytes) -> Any:
+        return self._reader(data)
 
-def _reader(kind: Any) -> Callable[[bytes], Any]:
+
+def value_reader(kind: Any) -> Callable[[bytes], Any]:
+    """Return a function that decodes JSON as the type, or raises PayloadMismatch."""
     if is_pydantic_type(kind):
         return PydanticReader(kind).read
     try:

@@ -6,19 +6,23 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Literal, TypeVar, overload
 
+from consumer.handlers.arguments import Arguments
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
+from consumer.handlers.tasks import P, R, Task, task_handler
 from consumer.handlers.validation import (
     check_database_type,
     check_hook,
     check_method,
     check_name,
     check_order,
+    check_own_queue,
     check_retry,
     check_sources,
     check_start,
+    check_task_type,
     check_timeout,
     check_transaction,
     check_type,
@@ -38,7 +42,7 @@ _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object] | Calla
 
 
 class Consumer:
-    """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`).
+    """A named set of handlers, for events on topics (`on`) or jobs on queues (`job`, `task`).
 
     Args:
         name: Identifies the Redis consumer group and the ledger rows, so renaming creates a new consumer. Up to 100
@@ -171,6 +175,64 @@ class Consumer:
         return self._register("job", type, retry, timeout_seconds, raw=raw, transaction=transaction)
 
     @overload
+    def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+    @overload
+    def task(
+        self,
+        /,
+        *,
+        type: str | None = None,
+        queue: str | None = None,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+        transaction: bool | None = None,
+    ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
+
+    def task(
+        self,
+        function: Any = None,
+        /,
+        *,
+        type: str | None = None,
+        queue: str | None = None,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+        transaction: bool | None = None,
+    ) -> Any:
+        """Register a function, which may be async, as a job: ``send_receipt.enqueue(session, order_id=7)``.
+
+        The function stays callable. It gains ``enqueue``, ``enqueue_async``, ``job``, which returns the `outbox.Job`
+        without recording it, and ``using(run_at=…, priority=…, id=…)``. Its arguments travel as JSON, and are checked
+        against its annotations both at the call and in the worker. The other arguments are as for `job`.
+
+        Args:
+            type: The job type. Default: the function's name. Set it to keep queued jobs working after a rename.
+            queue: Default: the consumer's first queue.
+            transaction: By default it has one if the consumer has ``database``, so that its writes happen once.
+
+        Raises:
+            SettingsError: As for `job`, the consumer does not read the queue, or JSON cannot represent a required
+                parameter.
+        """
+        check_method(self.name, "task", has_queues=self.has_queues)
+        check_transaction(self.name, transaction)
+        queue = check_own_queue(self.name, queue, self.topics)
+        in_transaction = self.database is not None if transaction is None else transaction
+
+        def register(function: Callable[P, R]) -> Task[P, R]:
+            name = check_task_type(self.name, function, type)
+            try:
+                arguments = Arguments(function)
+                handler = task_handler(function, arguments)
+            except SettingsError as error:
+                raise SettingsError(f"consumer {self.name}: task {name}: {error}") from error.__cause__
+            self._register("job", name, retry, timeout_seconds, transaction=in_transaction, payload=arguments)(handler)
+            return Task(function, queue, name, arguments)
+
+        return register if function is None else register(function)
+
+    @overload
     def on_dead(self, function: _Callback, /) -> _Callback: ...
 
     @overload
@@ -247,6 +309,7 @@ class Consumer:
         order: Order = Order.ANY,
         raw: bool = False,
         transaction: bool | None = True,
+        payload: Arguments | None = None,
     ) -> Callable[[F], F]:
         check_type(self.name, type)
         check_method(self.name, method, has_queues=self.has_queues)
@@ -258,7 +321,7 @@ class Consumer:
         retry = check_retry(self.name, retry) or self.retry
 
         def register(function: F) -> F:
-            handler = Registered(function, order, raw, method == "on_batch", retry, timeout_seconds)
+            handler = Registered(function, order, raw, method == "on_batch", retry, timeout_seconds, payload=payload)
             self._table.add(type, handler, self.session_config, self.wrapper, transaction=transaction)
             return function
 

@@ -23,9 +23,9 @@ if sys.version_info >= (3, 14):
     from annotationlib import Format
 
     #: Python 3.14 evaluates annotations on access, and some may name types imported only for type checking.
-    _signature = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    signature_of = functools.partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
-    _signature = inspect.signature
+    signature_of = inspect.signature
 
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 
@@ -74,7 +74,7 @@ def check_context_function(function: Callable[..., object], parameters: tuple[st
 
 def _accepts(function: Callable[..., object], count: int) -> bool:
     try:
-        signature = _signature(function)
+        signature = signature_of(function)
     except (TypeError, ValueError):  # some builtins have no signature
         return True
     try:
@@ -93,7 +93,7 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
     if not callable(function):
         raise SettingsError("cannot be called")
     try:
-        signature = _signature(function)
+        signature = signature_of(function)
     except (TypeError, ValueError):  # some builtins have no signature
         return None
     expected = "(events) or (events, session)" if batch else "(event) or (event, session)"
@@ -104,7 +104,7 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
     first = next(iter(signature.parameters.values()))
     if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
         return None
-    annotation = _resolve_annotation(function, first)
+    annotation = resolve_annotation(function, first)
     events = annotation
     if typing.get_origin(annotation) in _LISTS:
         if not batch:
@@ -132,7 +132,7 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
 def session_annotation(function: Callable[..., object]) -> Any:
     """Return the annotation of a handler's second parameter, or None if it cannot be resolved at run time."""
     try:
-        return _resolve_annotation(function, list(_signature(function).parameters.values())[1])
+        return resolve_annotation(function, list(signature_of(function).parameters.values())[1])
     except (TypeError, ValueError, IndexError, SettingsError):
         return None
 
@@ -141,7 +141,7 @@ def _is_payload(kind: type) -> bool:
     return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or is_pydantic_type(kind)
 
 
-def _resolve_annotation(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
+def resolve_annotation(function: Callable[..., object], parameter: inspect.Parameter) -> Any:
     """Resolve only this parameter's annotation: others may name types imported only for type checking."""
     holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
     try:

@@ -92,7 +92,7 @@ class HandlerTable:
             if handler.raw and not has_session:
                 raise SettingsError("takes only the event or job, so raw=True has no effect: take a connection too")
             asynchronous = is_asynchronous(function, handler.raw, transactional)
-            payload = payload_of(function, handler.batch, has_session)
+            payload = handler.payload or payload_of(function, handler.batch, has_session)
         except SettingsError as error:
             name = getattr(function, "__qualname__", function)
             raise SettingsError(f"consumer {self._name}: the handler of {type!r}, {name}, {error}") from error.__cause__

@@ -61,12 +61,30 @@ def check_start(start: str | None, *, has_queues: bool) -> None:
 
 
 def check_method(consumer: str, method: str, *, has_queues: bool) -> None:
-    """Require `job` for a consumer of queues, and `on` or `on_batch` for a consumer of topics."""
-    if (method == "job") != has_queues:
+    """Require `job` or `task` for a consumer of queues, and `on` or `on_batch` for a consumer of topics."""
+    if (method not in ("on", "on_batch")) != has_queues:
         raise SettingsError(
             f"consumer {consumer}: {method} is for consumers of {'topics' if has_queues else 'queues'}"
             + ("; use job for queues" if has_queues else "; use on or on_batch for topics")
         )
+
+
+def check_own_queue(consumer: str, queue: str | None, topics: tuple[str, ...]) -> str:
+    """Return one of a consumer's queues, by default the first."""
+    queues = [topic.removeprefix(QUEUE_PREFIX) for topic in topics]
+    if queue is not None and queue not in queues:
+        raise SettingsError(f"consumer {consumer}: queue must be one of {', '.join(queues)}, got {queue!r}")
+    return queue or queues[0]
+
+
+def check_task_type(consumer: str, function: object, type: str | None) -> str:
+    """Return the job type of a task, by default its function's name."""
+    if not callable(function):
+        raise SettingsError(f"consumer {consumer}: task decorates a function; to name its job type, use type=…")
+    name: str = getattr(function, "__name__", "")
+    if type is None and not name.isidentifier():
+        raise SettingsError(f"consumer {consumer}: a task whose function has no name needs type=…")
+    return name if type is None else type
 
 
 def check_order(consumer: str, order: Order) -> None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 import time
 import uuid
+from datetime import timedelta
+from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
 
 import psycopg
-from sqlalchemy.orm import Session
+from sqlalchemy import Integer, Numeric, create_engine
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, sessionmaker
 
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
@@ -43,6 +46,27 @@ def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
     harness.start(mailer, concurrency=2)
     harness.completed(submitted)
     assert sent == [str(submitted[0].id)]
+
+
+def test_task_snippet_enqueues_two_calls_and_runs_the_due_one(database_url: str, outbox_run: Any) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Fee(Base):
+        __tablename__ = "fee"
+        order_id = mapped_column(Integer, primary_key=True)
+        amount = mapped_column(Numeric)
+
+    engine = create_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
+    Base.metadata.create_all(engine)
+    factory = sessionmaker(engine)
+    names = run("task", Consumer=Consumer, Session=factory, Fee=Fee, Decimal=Decimal, timedelta=timedelta)
+    with factory.begin() as session:
+        names["close_order"](session, SimpleNamespace(id=7))
+    assert outbox_run(names["billing"]) == {"applied": 1}
+    with factory() as session:
+        assert [(fee.order_id, fee.amount) for fee in session.query(Fee)] == [(7, Decimal("2.50"))]
+    engine.dispose()
 
 
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:

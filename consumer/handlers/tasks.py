@@ -1,0 +1,98 @@
+"""Tasks: ordinary functions whose calls can be recorded as jobs."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import uuid
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+
+from consumer.handlers.arguments import Arguments
+from consumer.handlers.signatures import is_asynchronous
+from outbox.envelope import Envelope, Job, Priority
+from outbox.writer import record, record_async
+
+if TYPE_CHECKING:
+    from outbox.postgres.drivers import AsyncCaller, SyncCaller
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Task(Generic[P, R]):
+    """A function that `consumer.Consumer.task` has registered. Calling it runs the function directly.
+
+    Attributes:
+        queue, type: Those of its jobs.
+    """
+
+    def __init__(self, function: Callable[P, R], queue: str, type: str, arguments: Arguments) -> None:
+        functools.update_wrapper(self, function)
+        self.queue, self.type = queue, type
+        self._function, self._arguments = function, arguments
+        self._options: dict[str, Any] = {}
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self._function(*args, **kwargs)
+
+    def enqueue(self, session: SyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
+        """Record a call in the transaction of `session`, and return the job's ID. Raises as `job` and `record` do."""
+        job = self.job(*args, **kwargs)
+        record(session, job)
+        return job.id
+
+    async def enqueue_async(self, session: AsyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
+        """`enqueue` for an async session or connection."""
+        job = self.job(*args, **kwargs)
+        await record_async(session, job)
+        return job.id
+
+    def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
+        """Return the job for a call, to record with others or with an `outbox.Writer`.
+
+        Raises:
+            TypeError: The function does not take these arguments.
+            InvalidEvent: An option is invalid, or an argument does not match its annotation or has no exact JSON form.
+        """
+        try:
+            payload = self._arguments.by_name(args, kwargs)
+        except TypeError as error:
+            raise TypeError(f"task {self.type}: {error}") from None
+        job = Job(queue=self.queue, type=self.type, payload=payload, **self._options)
+        self._arguments.check(payload, job.data)
+        return job
+
+    def using(
+        self,
+        *,
+        run_at: datetime | timedelta | None = None,
+        priority: Priority | None = None,
+        id: uuid.UUID | None = None,
+    ) -> Task[P, R]:
+        """Return a copy whose jobs have these options; see `outbox.Job`. Omitted options keep their values."""
+        given = {"run_at": run_at, "priority": priority, "id": id}
+        task = copy.copy(self)
+        task._options = self._options | {name: value for name, value in given.items() if value is not None}
+        return task
+
+
+def task_handler(function: Callable[..., Any], arguments: Arguments) -> Callable[[Envelope], object]:
+    """Return the job handler that calls `function`.
+
+    Raises:
+        SettingsError: The function is a generator.
+    """
+
+    def run(job: Envelope) -> object:
+        return arguments.call(function, job.payload)
+
+    async def run_async(job: Envelope) -> object:
+        return await arguments.call(function, job.payload)
+
+    handler = run_async if is_asynchronous(function, raw=False, transactional=False) else run
+    # Logs and errors name the function. `functools.wraps` would also give the handler its signature.
+    for name in ("__module__", "__name__", "__qualname__"):
+        setattr(handler, name, getattr(function, name, getattr(handler, name)))
+    return handler
