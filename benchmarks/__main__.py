@@ -22,7 +22,7 @@ from benchmarks.report import describe_environment, serialize, summary, table, t
 #: Suites that finish within minutes. Only waiting_jobs installs other libraries.
 DEFAULT_SUITES = (
     "limits", "relay", "consumer", "joined", "writer", "latency", "poison", "waiting_jobs", "waiting_handlers",
-    "key_order", "key_backlog", "shards",
+    "key_order", "key_backlog", "shards", "tasks",
 )  # fmt: skip
 #: Modules of this package. Each has a `run(bench)` function that measures one round.
 SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth", "dashboard")

@@ -20,6 +20,7 @@ from benchmarks import (
     relay,
     report,
     shards,
+    tasks,
     writer,
 )
 from benchmarks.measure import Bench
@@ -135,6 +136,13 @@ def test_every_dashboard_page_is_measured(bench: Bench, monkeypatch: pytest.Monk
     dashboard.run(bench)
     assert_labels_match_recorded_results(bench, "dashboard")
     assert all(measurement.details["slowest_ms"] > 0 for measurement in bench.measurements)
+
+
+def test_tasks_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tasks, "tune_gc", lambda: None)
+    monkeypatch.setattr(tasks, "_SLICES", 1)
+    tasks.run(bench)
+    assert_labels_match_recorded_results(bench, "tasks")
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:
