@@ -11,6 +11,7 @@ from consumer.ledger.inspection import (
     failure_summaries,
     gap_summaries,
     pauses,
+    schedules,
     subscriptions,
     table_sizes,
 )
@@ -25,6 +26,7 @@ __all__ = [
     "gap_summaries",
     "load_dashboard",
     "pauses",
+    "schedules",
     "subscriptions",
     "table_sizes",
 ]

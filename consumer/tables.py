@@ -183,8 +183,8 @@ def metadata(schema: str = "public") -> MetaData:
             "reason",
             Text,
             nullable=False,
-            doc="`failed`, `no_handler`, `gap` (a version before it is missing) or `key_blocked` (an earlier event of "
-            "its key is unfinished)",
+            doc="`failed`, `no_handler`, `gap` (a version before it is missing), `key_blocked` (an earlier event of "
+            "its key is unfinished) or `scheduled` (a periodic job that has not failed)",
         ),
         Column(
             "attempts",
@@ -386,5 +386,18 @@ def metadata(schema: str = "public") -> MetaData:
         ),
         PrimaryKeyConstraint("consumer", "topic", "outbox"),
         info={"doc": "The outboxes that each consumer has found. Ledger retention covers all but the retired ones."},
+    )
+    Table(
+        "consumer_schedules",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("type", Text, nullable=False, doc="the job type"),
+        Column("definition", Text, nullable=False, doc="the cron expression and time zone, or the interval"),
+        Column("checked_until", time, nullable=False, doc="ticks up to this time have become jobs or were skipped"),
+        Column("next_tick", time, nullable=False, doc="the first tick after `checked_until`"),
+        Column("last_tick", time, doc="the latest tick that became a job"),
+        Column("last_job_id", Uuid, doc="the ID of that job"),
+        PrimaryKeyConstraint("consumer", "type"),
+        info={"doc": "The progress of each periodic job's schedule."},
     )
     return meta

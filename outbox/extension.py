@@ -19,7 +19,7 @@ from psycopg import Connection
 
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
-from outbox.transport.reports import FailureSummary, GapSummary, Pause
+from outbox.transport.reports import FailureSummary, GapSummary, Pause, ScheduleSummary
 
 _log = logging.getLogger("outbox")
 _loading = threading.Lock()
@@ -124,6 +124,9 @@ class ConsumerExtension(Protocol):
     def pauses(self, connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
         """Return the operators' pauses by consumer."""
 
+    def schedules(self, connection: Connection[Any], schema: str) -> dict[str, list[ScheduleSummary]] | None:
+        """Return the periodic jobs by consumer."""
+
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
@@ -147,7 +150,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    event_records = failed_events = pauses = _unreadable
+    event_records = failed_events = pauses = schedules = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from dataclasses import asdict
 from typing import Any
 
 import typer
@@ -18,6 +19,7 @@ from consumer.cli.options import (
 )
 from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
+from consumer.ledger.schedules import SCHEDULED
 from consumer.operations.doctor import examine
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
@@ -29,7 +31,7 @@ from outbox.cli.commands import (
     TransactionSeconds,
     report,
 )
-from outbox.cli.status_text import problem_lines, state_line
+from outbox.cli.status_text import problem_lines, schedule_lines, state_line
 from outbox.doctor import TRANSACTION_SECONDS, Limits
 from outbox.errors import SettingsError, TransportError
 from outbox.operations.consumer_status import stored_consumers
@@ -71,6 +73,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
         totals |= _state_keys(consumer, states)
+        if consumer.schedules:
+            totals["schedules"] = [asdict(each) for each in consumer.schedules]
         if paused:
             totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
         for label, reason, *values in found:
@@ -87,8 +91,10 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     _print_problems([consumer])
     for state in states.values():
         typer.echo(state_line(state))
+    for line in schedule_lines(consumer):
+        typer.echo(line)
     for label, reason, count, oldest, due in found:
-        verb = "first failed" if label == "waiting" else "was dead-lettered"
+        verb = "was dead-lettered" if label == "dead" else "was added" if reason == SCHEDULED else "first failed"
         line = f"{label:7}  {count:,} ({plain(reason)}), the oldest {verb} "
         typer.echo(line + f"{format_duration(oldest)} ago" + (f", overdue by {format_duration(due)}" if due else ""))
     if not found:

@@ -50,6 +50,7 @@ REASONS = (
     "process_died",
     "rejected",
     "restored",
+    "scheduled",
     "lost",
     "lost_applied",
     "too_large",

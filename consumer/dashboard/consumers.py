@@ -17,6 +17,7 @@ from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.activity import Activity, DailyCounts
+from consumer.ledger.inspection import schedules
 from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.selection import BlockedKey, ErrorGroup, FailedMessage
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
@@ -24,7 +25,7 @@ from outbox.errors import OutboxError
 from outbox.operations.rates import StatusSnapshot
 from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
-from outbox.transport.reports import Pause
+from outbox.transport.reports import Pause, ScheduleSummary
 
 #: The most waiting events and blocked keys on a consumer's page.
 _ROWS: Final = 20
@@ -41,6 +42,7 @@ class Details:
     groups: list[ErrorGroup]
     waiting: list[FailedMessage]
     blocked: list[BlockedKey]
+    schedules: list[ScheduleSummary]
 
 
 def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
@@ -122,6 +124,7 @@ def _read_details(databases: ConsumerDatabases, name: str) -> Details:
             operations.error_groups(connection, Selection(blocked=False), waiting=True),
             waiting,
             operations.blocked_keys(connection, _ROWS),
+            (schedules(connection, operations.schema) or {}).get(name, []),
         )
 
 

@@ -4,6 +4,7 @@
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `options`: `Order`, `Retry` and `Execute`.
+* `schedules`: the ticks of periodic jobs.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.
 * `validation`: checks of names and options.

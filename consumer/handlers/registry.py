@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar, overload
 
 from consumer.handlers.arguments import Arguments
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
+from consumer.handlers.schedules import Schedule, parse_rule
 from consumer.handlers.session_config import SessionConfig
+from consumer.handlers.signatures import accepting_job
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.tasks import P, R, Task, task_handler
 from consumer.handlers.validation import (
@@ -28,7 +31,7 @@ from consumer.handlers.validation import (
     check_type,
     warn_of_pattern,
 )
-from outbox.envelope import is_queue
+from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import SettingsError
 
 Handler = Callable[[Any, Any], object]
@@ -38,6 +41,7 @@ Lifespan = Callable[
 F = TypeVar("F", bound=Handler | Callable[[Any], object])
 W = TypeVar("W", bound=Wrapper)
 L = TypeVar("L", bound=Lifespan)
+_Periodic = TypeVar("_Periodic", bound=Handler | Callable[[Any], object] | Callable[[], object])
 _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object] | Callable[[Any, Any], object])
 
 
@@ -61,6 +65,7 @@ class Consumer:
     Attributes:
         topics: The topic names. Queues appear with their prefix (``queue/mail``).
         dead_callback: The callback registered with `on_dead`, if any.
+        schedules: The schedules registered with `periodic`.
 
     Raises:
         SettingsError: An argument is invalid, or both topics and queues are given.
@@ -91,6 +96,7 @@ class Consumer:
         self.lifespan_function: Lifespan | None = None
         self._table = HandlerTable(name)
         self.dead_callback: DeadCallback | None = None
+        self.schedules: list[Schedule] = []
 
     def on(
         self,
@@ -261,6 +267,60 @@ class Consumer:
             return function
 
         return register if function is None else register(function)
+
+    def periodic(
+        self,
+        *,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        every: timedelta | None = None,
+        catch_up: bool = False,
+        type: str | None = None,
+        queue: str | None = None,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+        raw: bool = False,
+        transaction: bool | None = None,
+    ) -> Callable[[_Periodic], _Periodic]:
+        """Register a job that runs on a schedule: ``handler(job, session)``, ``handler(job)`` or ``handler()``.
+
+        Each tick becomes one job, whose ``run_at`` is the tick. Later ticks wait until it has finished, including its
+        retries. `retry`, `timeout_seconds` and `raw` are as for `job`.
+
+        Args:
+            cron: A five-field cron expression. When daylight saving time changes, a fixed time that is skipped runs
+                right after the change, and one that is repeated runs once.
+            timezone: The time zone of `cron`. Default: UTC.
+            every: Instead of `cron`: an interval of at least a second, counted from the Unix epoch.
+            catch_up: Run every missed tick, in no guaranteed order, instead of only the latest.
+            type: The job type, which identifies the schedule. Default: the function's name.
+            queue: Default: the consumer's first queue.
+            transaction: As for `job`, but the default is True if the consumer has ``database``.
+
+        Raises:
+            SettingsError: As for `job`, or the schedule is invalid.
+        """
+        check_method(self.name, "periodic", has_queues=self.has_queues)
+        try:
+            rule = parse_rule(cron, every, timezone)
+        except SettingsError as error:
+            raise SettingsError(f"consumer {self.name}: periodic {error}") from None
+        topic = self.topics[0] if queue is None else f"{QUEUE_PREFIX}{queue}"
+        if topic not in self.topics:
+            raise SettingsError(f"consumer {self.name}: periodic names the queue {queue!r}, which it does not read")
+        if transaction is None and self.database is not None:
+            transaction = True
+
+        def register(function: _Periodic) -> _Periodic:
+            name = getattr(function, "__name__", "") if type is None else type
+            if name in ("", CATCH_ALL) or not str(name).isprintable():
+                raise SettingsError(f"consumer {self.name}: periodic needs the name of one job type: pass type=")
+            add = self.job(name, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
+            add(accepting_job(function))
+            self.schedules.append(Schedule(name, topic, rule, catch_up))
+            return function
+
+        return register
 
     def around(self, function: W) -> W:
         """Register the wrapper of every handler call: ``wrapper(event, session)``, which yields once.

@@ -55,6 +55,24 @@ def takes_session(function: Callable[..., object], *, optional: bool = False) ->
     return not _accepts(function, 1) or (_accepts(function, 2) and not optional)
 
 
+def accepting_job(function: Callable[..., Any]) -> Callable[..., object]:
+    """Return a function that takes no arguments as a handler that ignores its job, and any other unchanged."""
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)  # rejected later
+    if is_generator or _accepts(function, 1) or not _accepts(function, 0):
+        return function
+
+    def call(job: object) -> object:
+        return function()
+
+    async def call_async(job: object) -> object:
+        return await function()
+
+    handler = call_async if is_asynchronous(function, raw=False, transactional=False) else call
+    functools.update_wrapper(handler, function)  # logs name the application's function
+    vars(handler)["__signature__"] = inspect.Signature([inspect.Parameter("job", inspect.Parameter.POSITIONAL_ONLY)])
+    return handler
+
+
 def check_context_function(function: Callable[..., object], parameters: tuple[str, ...], *, allow_async: bool) -> None:
     """Check a function that must yield once or return a context manager.
 

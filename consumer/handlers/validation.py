@@ -61,8 +61,8 @@ def check_start(start: str | None, *, has_queues: bool) -> None:
 
 
 def check_method(consumer: str, method: str, *, has_queues: bool) -> None:
-    """Require `job` or `task` for a consumer of queues, and `on` or `on_batch` for a consumer of topics."""
-    if (method not in ("on", "on_batch")) != has_queues:
+    """Require `on` or `on_batch` for a consumer of topics, and any other method for a consumer of queues."""
+    if (method in ("on", "on_batch")) == has_queues:
         raise SettingsError(
             f"consumer {consumer}: {method} is for consumers of {'topics' if has_queues else 'queues'}"
             + ("; use job for queues" if has_queues else "; use on or on_batch for topics")

@@ -11,6 +11,7 @@
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
+* `schedules`: the progress of periodic jobs (``consumer_schedules``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
 * `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.

@@ -14,6 +14,7 @@ from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
+from consumer.ledger.schedules import list_schedules
 from outbox.postgres.schema import is_readable
 from outbox.transport.reports import (
     LOST_APPLIED,
@@ -23,6 +24,7 @@ from outbox.transport.reports import (
     FailureSummary,
     GapSummary,
     Pause,
+    ScheduleSummary,
 )
 
 
@@ -41,7 +43,7 @@ def count_waiting_events(connection: Connection[Any], schema: str, limit: int) -
         return None
     query = sql.SQL("""
         SELECT stream, name, count(*) FROM unnest(%s::text[]) AS name, LATERAL (
-            SELECT stream FROM {} WHERE consumer = name ORDER BY next_attempt_at LIMIT %s
+            SELECT stream FROM {} WHERE consumer = name AND reason <> 'scheduled' ORDER BY next_attempt_at LIMIT %s
         ) AS waiting GROUP BY stream, name
     """).format(sql.Identifier(schema, "message_failures"))
     rows = connection.execute(query, (_consumers(connection, schema, "message_failures"), limit))
@@ -75,6 +77,13 @@ def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
     return list_pauses(connection, schema)
 
 
+def schedules(connection: Connection[Any], schema: str) -> dict[str, list[ScheduleSummary]] | None:
+    """Return the periodic jobs by consumer."""
+    if not is_readable(connection, schema, "consumer_schedules"):
+        return None
+    return list_schedules(connection, schema)
+
+
 def summarize_failures(connection: Connection[Any], schema: str, consumer: str) -> list[FailureSummary]:
     """Summarize a consumer's waiting events and dead letters, largest group first.
 
@@ -91,7 +100,8 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
                         WHEN tries > 0 OR attempts > 0 THEN 'retrying' ELSE 'requeued' END AS state,
                    CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause,
                    NULL AS key
-            FROM {waiting} WHERE consumer = %(consumer)s ORDER BY next_attempt_at LIMIT %(rows)s
+            FROM {waiting} WHERE consumer = %(consumer)s AND reason <> 'scheduled'
+            ORDER BY next_attempt_at LIMIT %(rows)s
         ) UNION ALL (
             SELECT stream, created_at, 'dead', coalesce(error_class, reason),
                    CASE WHEN reason = %(lost_applied)s THEN left(key, 200) END

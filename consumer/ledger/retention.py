@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -68,6 +68,7 @@ class Retention(ConsumerQueries):
         retention_seconds: int,
         oldest: Mapping[str, tuple[int | None, int]],
         has_on_dead: bool | None = None,
+        schedules: Sequence[str] = (),
     ) -> list[str]:
         """Record this consumer's retention requirements; see `needed_since`.
 
@@ -79,6 +80,8 @@ class Retention(ConsumerQueries):
             oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
                 and the margin in seconds. A bound of None keeps the stored value.
             has_on_dead: Whether the consumer has that callback, which operators' commands cannot import.
+            schedules: The types of its periodic jobs. Other schedules are deleted once no release has advanced them
+                for a day.
 
         Returns:
             The topics that are new to this consumer.
@@ -87,6 +90,9 @@ class Retention(ConsumerQueries):
             WITH unsubscribed AS (
                 DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND topic <> ALL (%(topics)s::text[])
                 AND seen_at < clock_timestamp() - make_interval(secs => retention_seconds)
+            ), unscheduled AS (
+                DELETE FROM {consumer_schedules} WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[])
+                AND checked_until < clock_timestamp() - interval '1 day'
             )
             INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since, has_on_dead)
             SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean
@@ -114,6 +120,7 @@ class Retention(ConsumerQueries):
                 "consumer": self.consumer,
                 "retention": retention_seconds,
                 "has_on_dead": has_on_dead,
+                "schedules": list(schedules),
                 "topics": list(oldest),
                 "since": [since for since, _ in oldest.values()],
                 "margins": json.dumps({topic: margin for topic, (_, margin) in oldest.items()}),

@@ -49,7 +49,8 @@ class LeasedRetry(Delivery):
     Attributes:
         id: The row ID.
         lease: The token that distinguishes this lease from later ones.
-        reason: ``failed`` (a retry), ``no_handler``, ``gap`` (earlier versions are missing) or ``key_blocked``.
+        reason: ``failed`` (a retry), ``no_handler``, ``gap`` (earlier versions are missing), ``key_blocked`` or
+            ``scheduled`` (a periodic job's first attempt).
         attempts: Failures that count towards the retry limit.
         tries: All failures.
         starts: Starts since the last recorded outcome, including this one.

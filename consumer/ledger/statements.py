@@ -43,6 +43,7 @@ TABLES = (
     "consumer_workers",
     "consumer_lanes",
     "consumer_outboxes",
+    "consumer_schedules",
 )
 
 

@@ -122,7 +122,8 @@ class Maintenance:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
                 actions.inherit_cancellations(raw, self._consumer.topics)
             has_on_dead = self._consumer.dead_callback is not None
-            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead)
+            schedules = [schedule.type for schedule in self._consumer.schedules]
+            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead, schedules)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:

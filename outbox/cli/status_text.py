@@ -12,6 +12,7 @@ from outbox.operations.models import QueueBacklog
 from outbox.operations.states import ConsumerState
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
+from outbox.transport.reports import ConsumerStatus
 
 
 def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
@@ -39,6 +40,13 @@ def state_line(state: ConsumerState) -> str:
     return plain(f"consumer {state.name}: {state.state}{workers}. {state.detail}")
 
 
+def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
+    """Format the last and next run of a consumer's periodic jobs."""
+    for each in consumer.schedules:
+        runs = f"last run {each.last_run or 'never'}, next run {each.next_run}"
+        yield plain(f"schedule {each.type} of {consumer.name} ({each.definition}): {runs}")
+
+
 def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
     found = overview.status
@@ -53,6 +61,8 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
     yield from map(state_line, states)
+    for consumer in found.consumers:
+        yield from schedule_lines(consumer)
     queues = {QUEUE_PREFIX + queue.queue: queue for queue in found.queues or ()}
     for stream in found.streams:
         yield ""

@@ -31,12 +31,18 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
         return {}
     gaps = extension.gap_summaries(connection, schema) or {}
     pauses = extension.pauses(connection, schema) or {}
+    schedules = extension.schedules(connection, schema) or {}
     topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *pauses)}
     for name, topic, _ in extension.subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
     return {
         name: ConsumerStatus(
-            name, topics[name], failures.get(name, []), gaps=gaps.get(name, []), is_local=True
+            name,
+            topics[name],
+            failures.get(name, []),
+            gaps=gaps.get(name, []),
+            is_local=True,
+            schedules=schedules.get(name, []),
         ).with_pause(pauses.get(name))
         for name in topics
     }

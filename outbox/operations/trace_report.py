@@ -350,6 +350,8 @@ def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
         text = f"parked by {name}, waiting for {missing}"
     elif failure.reason == "key_blocked":
         text = f"parked by {name} behind " + (f"event {failure.blocked_by}" if failure.blocked_by else "its key")
+    elif failure.reason == "scheduled":
+        text = f"scheduled by {name}, and not finished yet"
     else:
         text = f"waiting for a retry by {name}{_describe_failure(failure.attempts, failure.error)}"
         if failure.next_attempt_at:

@@ -110,7 +110,25 @@ class Pause:
     @property
     def since(self) -> str:
         """`paused_at` in ISO 8601 format."""
-        return f"{self.paused_at.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+        return _format_time(self.paused_at)
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleSummary:
+    """A periodic job. Its runs are the scheduled times, in ISO 8601 format; `last_run` is None before the first."""
+
+    type: str
+    definition: str
+    last_run: str | None
+    next_run: str
+
+    @classmethod
+    def of(cls, type: str, definition: str, last_run: datetime | None, next_run: datetime) -> ScheduleSummary:
+        return cls(type, definition, _format_time(last_run) if last_run else None, _format_time(next_run))
+
+
+def _format_time(instant: datetime) -> str:
+    return f"{instant.astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +145,7 @@ class ConsumerStatus:
         paused_by, pause_reason: See `Pause`.
         workers: Running workers. None if unknown.
         is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
+        schedules: Its periodic jobs. Empty unless `is_local`.
     """
 
     name: str
@@ -142,6 +161,7 @@ class ConsumerStatus:
     pause_reason: str | None = None
     workers: int | None = None
     is_local: bool = False
+    schedules: list[ScheduleSummary] = field(default_factory=list)
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""

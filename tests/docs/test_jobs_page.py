@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import time
 import uuid
+from contextlib import closing
 from datetime import timedelta
 from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import psycopg
 from sqlalchemy import Integer, Numeric, create_engine
@@ -113,3 +115,14 @@ def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url:
         lists.close()
         worker.close()
         relay.close()
+
+
+def test_periodic_job_runs_at_three_in_berlin(database_url: str, redis_url: str, prefix: str) -> None:
+    times, mailer = [], Consumer("mailer", queues=["mail"])
+    run("periodic", mailer=mailer, queue_digests=lambda session, until: times.append(until))
+    with psycopg.connect(database_url) as connection:
+        connection.execute("INSERT INTO consumer_schedules VALUES ('mailer', 'send_digests', '', '2020-01-01', now())")
+    settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
+    with closing(Worker(mailer, ConsumerSettings(**settings))) as worker:
+        eventually(worker.run_once)
+    assert [each.astimezone(ZoneInfo("Europe/Berlin")).hour for each in times] == [3]

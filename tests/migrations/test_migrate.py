@@ -378,6 +378,21 @@ def test_upgrade_grants_existing_roles_the_failure_history(
         assert {privilege for (privilege,) in granted} == expected
 
 
+def test_upgrade_grants_existing_roles_the_schedules(empty_database_url: str) -> None:
+    config = schema._config("consumer", "public")
+    with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
+        config.attributes["connection"] = opened
+        alembic.command.upgrade(config, "consumer_0009")
+        opened.exec_driver_sql("GRANT ALL ON consumer_lanes TO PUBLIC")
+    schema.upgrade(empty_database_url, "consumer")
+    with psycopg.connect(empty_database_url) as connection:
+        granted = connection.execute(
+            "SELECT privilege_type FROM pg_class, aclexplode(relacl) "
+            "WHERE relname = 'consumer_schedules' AND grantee = 0"
+        )
+        assert {privilege for (privilege,) in granted} == {"SELECT", "INSERT", "UPDATE", "DELETE"}
+
+
 @pytest.mark.long
 def test_migrations_run_on_postgresql_15(own_postgres: Callable[..., PostgresServer]) -> None:
     found = postgres_servers().get("postgres15")

@@ -1,1 +1,1 @@
-"""The sources of deliveries: `fetcher` alternates between `reader`, `reclaim` and `retries`."""
+"""The sources of deliveries: `fetcher` alternates between `reader`, `reclaim` and `retries`, which `ticks` feeds."""

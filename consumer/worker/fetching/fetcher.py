@@ -14,6 +14,7 @@ from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, le
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
+from consumer.worker.fetching.ticks import Ticker
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.key_order.sequencer import Sequencer
@@ -49,6 +50,7 @@ class Fetcher:
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, sizer, suspects)
+        self._ticker = Ticker(context)
         self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
         self._sequencer = lanes and Sequencer(
             context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
@@ -128,6 +130,8 @@ class Fetcher:
         return [] if self._limits.too_many_retries else self._scanner.reclaim()
 
     def _lease(self) -> list[Delivery]:
+        if self._ticker.run_due():
+            self._retries.poll_soon(idle=True)
         self._deliveries.add(found := self._retries.lease(self._idle, self._scanner.due_at))
         return found
 
@@ -142,7 +146,7 @@ class Fetcher:
         """
         if not self._subscription.is_open:
             return []
-        due = min(self._retries.due_at, self._limits.due_at, self._gaps.due_at)
+        due = min(self._retries.due_at, self._ticker.due_at, self._limits.due_at, self._gaps.due_at)
         if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
             due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))

@@ -1,0 +1,128 @@
+"""The ticks of schedules, and the arguments of `Consumer.periodic`."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from consumer import Consumer
+from consumer.ledger.schedules import tick_id
+from outbox.errors import SettingsError
+
+HOUR = timedelta(hours=1)
+
+
+def at(text):
+    return datetime.fromisoformat(text).replace(tzinfo=UTC)
+
+
+def schedule(**options):
+    consumer = Consumer("app", queues=["q"])
+    consumer.periodic(type="report", **options)(lambda: None)
+    return consumer.schedules[0]
+
+
+@pytest.mark.parametrize("catch_up", [False, True])
+@pytest.mark.parametrize(
+    ("cron", "start", "expected"),
+    [
+        # Berlin skips 02:00 to 03:00 at 01:00 UTC on 29 March, and repeats that hour at 01:00 UTC on 25 October.
+        ("30 2 * * *", "2026-03-28T23:10", ["01:00"]),
+        ("0,30 2,3 * * *", "2026-03-28T23:10", ["01:00", "01:30"]),
+        ("30 * * * *", "2026-03-28T23:10", ["23:30", "00:30", "01:30", "02:30"]),
+        ("30 2 * * *", "2026-10-24T23:10", ["00:30"]),
+        ("0 3 * * *", "2026-10-24T23:10", ["02:00"]),
+        ("30 * * * *", "2026-10-24T23:10", ["23:30", "00:30", "01:30", "02:30"]),
+    ],
+)
+def test_ticks_across_daylight_saving_changes(cron, start, expected, catch_up):
+    berlin, ran = schedule(cron=cron, timezone="Europe/Berlin", catch_up=catch_up), []
+    since = at(start)
+    for minutes in range(1, 240):
+        ticks, since = berlin.due(since, at(start) + timedelta(minutes=minutes))
+        assert berlin.rule.after(since) > since
+        ran += ticks
+    assert [f"{tick:%H:%M}" for tick in ran] == expected
+    assert berlin.due(at(start), since)[0] == (ran if catch_up else ran[-1:])
+
+
+def test_latest_tick_is_found_during_the_repeated_hour():
+    berlin = schedule(cron="30 2 * * *", timezone="Europe/Berlin")
+    assert berlin.due(at("2026-10-01"), at("2026-10-25T01:10"))[0] == [at("2026-10-25T00:30")]
+
+
+def test_long_outage_yields_the_latest_tick_or_one_page():
+    since, now, second = at("2000-01-01"), at("2026-01-01T00:00:00.5"), timedelta(seconds=1)
+    assert schedule(every=second).due(since, now) == ([at("2026-01-01")], now)
+    page = [since + n * second for n in range(1, 101)]
+    assert schedule(every=second, catch_up=True).due(since, now) == (page, page[-1])
+
+
+@pytest.mark.parametrize("catch_up", [False, True])
+def test_clock_that_goes_back_repeats_no_tick(catch_up):
+    since = at("2026-01-01T12:00")
+    assert schedule(every=HOUR, catch_up=catch_up).due(since, since - 3 * HOUR) == ([], since)
+
+
+def test_intervals_count_from_the_epoch():
+    assert schedule(every=timedelta(days=7)).rule.after(at("2026-01-02")) == at("2026-01-08")  # a Thursday
+
+
+def test_id_is_a_uuid7_of_the_tick():
+    tick = at("2026-01-01")
+    ids = {tick_id("a", "b", tick), tick_id("a", "c", tick), tick_id("c", "b", tick), tick_id("a", "b", tick)}
+    assert [(each.version, each.int >> 80) for each in ids] == [(7, tick.timestamp() * 1000)] * 3
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "either cron or every"),
+        ({"cron": "* * * * *", "every": HOUR}, "either cron or every"),
+        ({"cron": "61 * * * *"}, "Bad minute"),
+        ({"cron": "0 0 30 2 *"}, "Bad day-of-month"),
+        ({"cron": "0 0 */31 2 1#5"}, "never matches"),
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": 5}, "five fields"),
+        ({"cron": "* * * * *", "timezone": "Europe"}, "unknown timezone"),
+        ({"cron": "* * * * *", "timezone": ""}, "unknown timezone"),
+        ({"cron": "* * * * *", "timezone": 2}, "unknown timezone"),
+        ({"every": HOUR, "timezone": "UTC"}, "only with cron"),
+        ({"every": 60}, "timedelta"),
+        ({"every": timedelta(0)}, "one second"),
+        ({"every": timedelta.max}, "366 days"),
+        ({"every": HOUR, "queue": "other"}, "does not read"),
+        ({"every": HOUR, "type": "*"}, "one job type"),
+        ({"every": HOUR, "raw": True}, "raw=True has no effect"),
+    ],
+)
+def test_invalid_arguments_fail_at_registration(options, message):
+    consumer = Consumer("app", queues=["q"])
+    with pytest.raises(SettingsError, match=message):
+        consumer.periodic(**options)(lambda: None)
+    assert not consumer.schedules
+
+
+def test_consumer_of_topics_has_no_schedules():
+    with pytest.raises(SettingsError, match="periodic is for consumers of queues"):
+        Consumer("app", topics=["t"]).periodic(every=HOUR)
+
+
+@pytest.mark.parametrize("database", [None, "default"])
+def test_function_may_take_no_arguments(database):
+    consumer = Consumer("app", queues=["first", "second"], database=database)
+
+    @consumer.periodic(every=HOUR)
+    def plain():
+        return 1
+
+    @consumer.periodic(every=HOUR, queue="second", transaction=False)
+    async def awaited():
+        return 2
+
+    first, second = consumer.handler("plain"), consumer.handler("awaited")
+    assert (plain(), first.call("job", None), asyncio.run(second.call("job", None))) == (1, 1, 2)
+    assert (first.transactional, second.transactional, second.asynchronous) == (bool(database), False, True)
+    assert [each.topic for each in consumer.schedules] == ["queue/first", "queue/second"]
