@@ -18,6 +18,7 @@ from consumer.handlers.tasks import P, R, Task, task_handler
 from consumer.handlers.validation import (
     check_database_type,
     check_hook,
+    check_job_type,
     check_method,
     check_name,
     check_order,
@@ -25,7 +26,6 @@ from consumer.handlers.validation import (
     check_retry,
     check_sources,
     check_start,
-    check_task_type,
     check_timeout,
     check_transaction,
     check_type,
@@ -227,7 +227,7 @@ class Consumer:
         in_transaction = self.database is not None if transaction is None else transaction
 
         def register(function: Callable[P, R]) -> Task[P, R]:
-            name = check_task_type(self.name, function, type)
+            name = check_job_type(self.name, "task", function, type)
             try:
                 arguments = Arguments(function)
                 handler = task_handler(function, arguments)
@@ -305,16 +305,12 @@ class Consumer:
             rule = parse_rule(cron, every, timezone)
         except SettingsError as error:
             raise SettingsError(f"consumer {self.name}: periodic {error}") from None
-        topic = self.topics[0] if queue is None else f"{QUEUE_PREFIX}{queue}"
-        if topic not in self.topics:
-            raise SettingsError(f"consumer {self.name}: periodic names the queue {queue!r}, which it does not read")
+        topic = QUEUE_PREFIX + check_own_queue(self.name, queue, self.topics)
         if transaction is None and self.database is not None:
             transaction = True
 
         def register(function: _Periodic) -> _Periodic:
-            name = getattr(function, "__name__", "") if type is None else type
-            if name in ("", CATCH_ALL) or not str(name).isprintable():
-                raise SettingsError(f"consumer {self.name}: periodic needs the name of one job type: pass type=")
+            name = check_job_type(self.name, "periodic", function, type)
             add = self.job(name, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
             add(accepting_job(function))
             self.schedules.append(Schedule(name, topic, rule, catch_up))

@@ -8,6 +8,7 @@ from typing import Any
 
 from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.signatures import check_context_function
+from consumer.handlers.table import CATCH_ALL
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.postgres.drivers import is_instance
@@ -77,14 +78,14 @@ def check_own_queue(consumer: str, queue: str | None, topics: tuple[str, ...]) -
     return queue or queues[0]
 
 
-def check_task_type(consumer: str, function: object, type: str | None) -> str:
-    """Return the job type of a task, by default its function's name."""
+def check_job_type(consumer: str, method: str, function: object, type: str | None) -> str:
+    """Return the job type of a task or periodic job, by default its function's name."""
     if not callable(function):
-        raise SettingsError(f"consumer {consumer}: task decorates a function; to name its job type, use type=…")
-    name: str = getattr(function, "__name__", "")
-    if type is None and not name.isidentifier():
-        raise SettingsError(f"consumer {consumer}: a task whose function has no name needs type=…")
-    return name if type is None else type
+        raise SettingsError(f"consumer {consumer}: {method} decorates a function; to name its job type, use type=…")
+    name: str = getattr(function, "__name__", "") if type is None else type
+    if name in ("", CATCH_ALL) or not str(name).isprintable():
+        raise SettingsError(f"consumer {consumer}: {method} needs the name of one job type: pass type=…")
+    return name
 
 
 def check_order(consumer: str, order: Order) -> None:

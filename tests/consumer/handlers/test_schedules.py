@@ -93,7 +93,7 @@ def test_id_is_a_uuid7_of_the_tick():
         ({"every": 60}, "timedelta"),
         ({"every": timedelta(0)}, "one second"),
         ({"every": timedelta.max}, "366 days"),
-        ({"every": HOUR, "queue": "other"}, "does not read"),
+        ({"every": HOUR, "queue": "other"}, "queue must be one of q"),
         ({"every": HOUR, "type": "*"}, "one job type"),
         ({"every": HOUR, "raw": True}, "raw=True has no effect"),
     ],

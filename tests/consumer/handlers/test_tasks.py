@@ -195,7 +195,7 @@ def generator():
         (lambda app: app.task(takes_a_model), "task takes_a_model: cannot receive order from a job: .* Order"),
         (lambda app: app.task(generator), "task generator: is a generator"),
         (lambda app: app.task("name"), "use type="),
-        (lambda app: app.task(lambda: None), "needs type="),
+        (lambda app: app.task(type="*")(dead_letters), "one job type"),
         (lambda app: app.task(queue="other"), "queue must be one of work, slow"),
         (lambda app: [app.task(dead_letters), app.task(dead_letters)], "'dead_letters' already has a handler"),
         (lambda _: Consumer("app", topics=["t"]).task(dead_letters), "task is for consumers of queues"),
