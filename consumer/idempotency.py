@@ -15,10 +15,12 @@ from psycopg.rows import tuple_row
 from sqlalchemy import Connection, Uuid, bindparam, text
 
 from consumer import ledger
+from consumer.ledger import sqlite_keys
 from outbox.envelope.validation import key_text
 from outbox.errors import InvalidKey
 from outbox.postgres import drivers
 from outbox.postgres.drivers import MissingTablesTranslator
+from outbox.postgres.running_test import running_test
 from outbox.settings import check_schema
 from outbox.transport import CONSUMER_NAME
 
@@ -43,7 +45,7 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
     SQLSTATE 40001 instead of returning False: retry its transaction.
 
     Keys are retained as long as the schema's consumers retain events (``CONSUMER_LEDGER_RETENTION_DAYS``, 30 by
-    default), or indefinitely in a schema without consumers.
+    default), or indefinitely in a schema without consumers. SQLite works only in tests, and each test has its own keys.
 
     Args:
         session: A SQLAlchemy Session or Connection, or a psycopg 3, psycopg2 or Django connection. A Session is not
@@ -63,9 +65,12 @@ def first_time(session: SyncCaller, scope: str, key: str | int | uuid.UUID, *, s
     statement = ledger.insert_key(check_schema(schema))
     connection = drivers.connection_of(session, "first_time")
     if not drivers.is_postgresql(connection):
+        scoped_key = (schema, *arguments.values())
         for interceptor in drivers.interceptors[::-1]:
-            if (is_new := interceptor.claim(session, connection, (schema, *arguments.values()))) is not None:
+            if (is_new := interceptor.claim(session, connection, scoped_key)) is not None:
                 return is_new
+        if drivers.is_sqlite(connection) and (test := running_test()):
+            return sqlite_keys.insert(connection, test, scoped_key)
         raise drivers.other_database_error(session, connection, "first_time")
     with MissingTablesTranslator("consumer", schema):
         if isinstance(connection, psycopg.Connection):

@@ -18,7 +18,7 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
     While this waits for a table lock, other sessions queue behind it. If the tables are in use, set ``lock_timeout``
     first, or use `outbox migrate`, which retries.
 
-    On SQLite this does nothing, so that tests can run the application's migrations (see `outbox.testing.capture`).
+    On SQLite this does nothing, so that tests can run the application's migrations.
 
     Args:
         session: Anything `outbox.record` accepts, such as Alembic's ``op.get_bind()`` or the ``connection`` of Django's

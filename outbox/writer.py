@@ -22,6 +22,7 @@ from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent
 from outbox.postgres import drivers
 from outbox.postgres.drivers import SESSIONS, MissingTablesTranslator, connection_of, interceptors
+from outbox.postgres.running_test import running_test
 from outbox.settings import check_schema
 from outbox.store.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.telemetry import tracing as otel
@@ -54,6 +55,8 @@ class Writer:
     def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.
 
+        On SQLite, while pytest, unittest or Django is running a test, the events are validated and discarded.
+
         Args:
             session: A SQLAlchemy Session or Connection, or a psycopg 3, psycopg2 or Django connection. A Session is
                 flushed first, except inside its flush hooks.
@@ -77,7 +80,7 @@ class Writer:
             with self._writing():
                 connection.execute(insert(self.schema, len(rows)), insert_parameters(rows))
         elif not drivers.is_postgresql(connection):
-            if not intercepted:
+            if not (intercepted or (drivers.is_sqlite(connection) and running_test())):
                 raise drivers.other_database_error(session, connection, "record")
         elif isinstance(connection, Connection):
             self._insert_with_sqlalchemy(connection, rows)

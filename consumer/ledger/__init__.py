@@ -1,6 +1,7 @@
 """SQL for the consumer's tables. The caller passes a psycopg connection and manages the transaction.
 
 * `processed`: deduplication (``processed_messages``). `scripts` sends its insert on any driver.
+* `sqlite_keys`: the keys of `first_time` in tests on SQLite.
 * `versions`: ordering (``entity_versions``).
 * `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
 * `retries`: scheduled retries and parked events (``message_failures``).

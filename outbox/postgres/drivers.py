@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, scoped_session
 from outbox.errors import NoTransaction, SettingsError
 from outbox.postgres import schema as schemas
 from outbox.postgres.django_flush import extend_flush_in_tests
+from outbox.postgres.running_test import running_test
 
 if TYPE_CHECKING:
     import sqlite3
@@ -53,7 +54,7 @@ Caller: TypeAlias = (
     Session | scoped_session[Any] | Connection | psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
 )
 if TYPE_CHECKING:
-    #: sqlite3 works only inside `outbox.testing.capture`.
+    #: sqlite3 works only in tests.
     SyncCaller: TypeAlias = Caller | sqlite3.Connection
     AsyncCaller: TypeAlias = (
         AsyncSession | async_scoped_session[Any] | AsyncConnection | psycopg.AsyncConnection[Any] | AsyncpgConnection
@@ -108,7 +109,7 @@ def connection_of(session: SyncCaller, function: str) -> Any:
     elif is_instance(connection, "psycopg2.extensions", "connection"):
         refuse_autocommit(connection)
     elif is_instance(connection, "sqlite3", "Connection"):
-        if interceptors:
+        if interceptors or running_test():
             _refuse_sqlite_autocommit(connection)
     elif connection is session:
         raise TypeError(
@@ -168,7 +169,7 @@ def is_sqlite(session: Any) -> bool:
 
 def other_database_error(session: object, connection: Any, function: str) -> Exception:
     """Build the error for a database other than PostgreSQL."""
-    hint = "; in tests, use outbox.testing.capture()" if is_sqlite(connection) else ""
+    hint = "; SQLite works only in a running test or outbox.testing.capture()" if is_sqlite(connection) else ""
     if isinstance(connection, Connection):
         return SettingsError(f"{function} needs PostgreSQL, not {connection.dialect.name}{hint}")
     needed = "PostgreSQL" if connection is session else "Django on PostgreSQL"

@@ -67,15 +67,6 @@ def test_record_requires_a_usable_transaction(django_database_url: str) -> None:
     assert count(django_database_url, "outbox") == 0
 
 
-def test_another_database_than_postgresql_is_refused_by_name(django_database_url: str) -> None:
-    from django.db.backends.sqlite3.base import DatabaseWrapper
-
-    options = {"NAME": ":memory:", "OPTIONS": {}, "TIME_ZONE": None, "CONN_MAX_AGE": 0, "CONN_HEALTH_CHECKS": False}
-    sqlite = DatabaseWrapper(options | {"AUTOCOMMIT": True, "TEST": {}}, "default")
-    with pytest.raises(TypeError, match="PostgreSQL.*sqlite3"):
-        record(sqlite, event())
-
-
 # --- handling ------------------------------------------------------------------------------------------------------
 
 

@@ -23,14 +23,20 @@ from tests.support.rehearsals import engine as engine
 from tests.support.rehearsals import wallet as wallet
 
 
-def test_first_time_requires_postgresql(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="first_time.*PostgreSQL.*sqlite"):
-        first_time(session, "webhooks", "1")
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_first_time_is_rolled_back_with_its_handler(engine: sa.Engine, is_joined: bool) -> None:
+    wallet = Consumer("wallet", topics=[event().topic], database=sessionmaker(engine) if is_joined else None)
 
+    @wallet.on("credited")
+    def credit(event: Any, session: Session) -> None:
+        if first_time(session, "credits", event.key):
+            add(session, event)
+        if event.payload == 0:
+            raise Reject("invalid")
 
-def test_events_are_recorded_in_postgresql_only(engine: sa.Engine) -> None:
-    with Session(engine) as session, pytest.raises(SettingsError, match="record.*PostgreSQL.*sqlite"):
-        record(session, Event(topic="accounts", type="credited", payload=1))
+    rehearsal = Rehearsal(wallet) if is_joined else Rehearsal(wallet, lambda: Session(engine))
+    rehearsal.deliver(*(event(payload=n) for n in range(3)), shuffled=False, strict=False)
+    assert effects(engine) == [("a", 1)]
 
 
 @pytest.mark.parametrize("kind", ["new", "same", "scoped"])

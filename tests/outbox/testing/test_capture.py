@@ -204,9 +204,9 @@ def test_limits_apply_and_nothing_outlasts_the_block(engine: sa.Engine) -> None:
                 record(session, event(payload="x" * 2**20))
             record(session, event())
         session.commit()
+        record(session, event())
+        session.commit()
         assert events == []
-        with pytest.raises(SettingsError, match="capture"):
-            record(session, event())
 
 
 def test_bare_postgresql_connection_needs_the_url(url: str) -> None:
