@@ -104,10 +104,10 @@ def _reader(function: Callable[..., object], parameter: inspect.Parameter) -> Ca
 
 def _is_preserved(given: Any, received: Any) -> bool:
     """Compare two values. A tuple may arrive as a list, and an object without equality cannot be compared."""
+    if given == received:
+        return True
     if isinstance(given, list | tuple) and isinstance(received, list | tuple):
         return len(given) == len(received) and all(map(_is_preserved, given, received))
     if isinstance(given, Mapping) and isinstance(received, Mapping):
         return given.keys() == received.keys() and all(_is_preserved(given[key], received[key]) for key in given)
-    if inspect.getattr_static(type(given), "__eq__") is object.__eq__:
-        return type(given) is type(received)
-    return bool(given == received)
+    return type(given) is type(received) and inspect.getattr_static(type(given), "__eq__") is object.__eq__
