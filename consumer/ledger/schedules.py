@@ -15,13 +15,16 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from consumer.handlers.schedules import Schedule
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
 from outbox.envelope import RUN_AT, rfc3339
 from outbox.transport.reports import ScheduleSummary
+
+if TYPE_CHECKING:  # the outbox commands load this module, and start without SQLAlchemy
+    from consumer.handlers.schedules import Schedule
 
 #: The ``reason`` in message_failures of a tick's job that has not failed.
 SCHEDULED = "scheduled"
