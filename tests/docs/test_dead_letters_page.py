@@ -23,4 +23,5 @@ def test_every_reason_is_explained() -> None:
     explained = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
     assert {"attempts", "payload", "gap", "undecodable"} <= reasons, "the pattern no longer matches the source"
     assert sorted(explained) == sorted(reasons)
-    assert {*REASONS} == reasons | {"failed", "key_blocked"}, "shell completion must offer every reason"
+    only_waiting = {"failed", "key_blocked", "scheduled"}
+    assert {*REASONS} == reasons | only_waiting, "shell completion must offer every reason"
