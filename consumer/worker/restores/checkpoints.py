@@ -223,7 +223,7 @@ class Checkpointer:
                 self._stored_positions.setdefault(name, Timer()).reset(self._takeover_seconds)
 
     def _take_due_positions(self) -> list[str]:
-        """Return the streams whose positions this worker has yet to store, after adding the most outdated to them."""
+        """Return the streams whose positions to read: all that this worker has not stored, and the most outdated."""
         timers, published = self._stored_positions, self._subscription.published
         due = [name for name in published if name in timers and timers[name].is_due()]
         for name in sorted(due, key=lambda name: timers[name].due_at)[:_POSITIONS_PER_CHECK]:
@@ -276,6 +276,7 @@ class Checkpointer:
         raise error
 
     def _take_over(self, stored: StoredCheckpoints) -> None:
+        self._stored_positions.clear()  # the database may have lost them
         self._open_gaps(self._subscription.published, stored, "restored")
         _log.warning(
             "the database of consumer %s lacks commits that its group has acknowledged, after a restore, a failover "

@@ -255,3 +255,23 @@ def test_each_check_refreshes_a_few_positions_and_all_have_their_turn(shards):
         turns.append({stream for stream, _ in stored - before})
     assert max(map(len, turns)) == 3
     assert len([stream for stream in set().union(*turns) if outbox_of(stream) == "eu"]) == 8
+
+
+def test_restore_with_outdated_positions_loses_nothing_and_stores_them_all_again(shards):
+    shard, worker = shards.add("eu", lanes={TOPIC: 8}, stream_keep_seconds=0), shards.worker()
+
+    def use_every_lane():
+        for key in range(40):
+            shards.publish(shard, 1, key=str(key))
+        shards.settle(worker)
+        shards.later(worker, TAKEOVER)
+
+    use_every_lane()
+    use_every_lane()  # refreshes only some of the positions
+    backup = shards.own.backup()
+    use_every_lane()
+    shards.own.restore(backup | {"consumer_positions": b"".join(backup["consumer_positions"].splitlines(True)[:1])})
+    for _ in range(2):  # the takeover, and the first check without foreign checkpoints
+        shards.later(worker, TAKEOVER)
+    assert shards.own.db.execute("SELECT count(*) FROM consumer_positions WHERE stream ~ '=eu'").fetchone() == (8,)
+    shards.apply(worker)
