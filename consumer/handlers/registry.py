@@ -12,9 +12,9 @@ from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.schedules import Schedule, parse_rule
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import accepting_job
+from consumer.handlers.signatures import accepting_job, job_handler
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
-from consumer.handlers.tasks import P, R, Task, task_handler
+from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
     check_database_type,
     check_hook,
@@ -230,7 +230,7 @@ class Consumer:
             name = check_job_type(self.name, "task", function, type)
             try:
                 arguments = Arguments(function)
-                handler = task_handler(function, arguments)
+                handler = job_handler(function, lambda job: arguments.call(function, job.payload))
             except SettingsError as error:
                 raise SettingsError(f"consumer {self.name}: task {name}: {error}") from error.__cause__
             self._register("job", name, retry, timeout_seconds, transaction=in_transaction, payload=arguments)(handler)

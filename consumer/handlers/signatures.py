@@ -60,14 +60,23 @@ def accepting_job(function: Callable[..., Any]) -> Callable[..., object]:
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)  # rejected later
     if is_generator or _accepts(function, 1) or not _accepts(function, 0):
         return function
+    return job_handler(function, lambda _: function())
 
-    def call(job: object) -> object:
-        return function()
 
-    async def call_async(job: object) -> object:
-        return await function()
+def job_handler(function: Callable[..., object], call: Callable[[Any], Any]) -> Callable[..., object]:
+    """Return a handler that runs ``call(job)``. It has the name of `function`, and is async if that is.
 
-    handler = call_async if is_asynchronous(function, raw=False, transactional=False) else call
+    Raises:
+        SettingsError: The function is a generator.
+    """
+
+    def run(job: object) -> object:
+        return call(job)
+
+    async def run_async(job: object) -> object:
+        return await call(job)
+
+    handler = run_async if is_asynchronous(function, raw=False, transactional=False) else run
     functools.update_wrapper(handler, function)  # logs name the application's function
     vars(handler)["__signature__"] = inspect.Signature([inspect.Parameter("job", inspect.Parameter.POSITIONAL_ONLY)])
     return handler

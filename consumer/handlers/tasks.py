@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import uuid
 from collections.abc import Callable
@@ -10,8 +9,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from consumer.handlers.arguments import Arguments
-from consumer.handlers.signatures import is_asynchronous
-from outbox.envelope import Envelope, Job, Priority
+from outbox.envelope import Job, Priority
 from outbox.writer import record, record_async
 
 if TYPE_CHECKING:
@@ -28,11 +26,10 @@ class Task(Generic[P, R]):
         queue, type: Those of its jobs.
     """
 
-    def __init__(self, function: Callable[P, R], queue: str, type: str, arguments: Arguments) -> None:
+    def __init__(self, function: Callable[P, R], queue: str, type: str, arguments: Arguments, **options: Any) -> None:
         functools.update_wrapper(self, function)
         self.queue, self.type = queue, type
-        self._function, self._arguments = function, arguments
-        self._options: dict[str, Any] = {}
+        self._function, self._arguments, self._options = function, arguments, options
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         return self._function(*args, **kwargs)
@@ -73,26 +70,5 @@ class Task(Generic[P, R]):
     ) -> Task[P, R]:
         """Return a copy whose jobs have these options; see `outbox.Job`. Omitted options keep their values."""
         given = {"run_at": run_at, "priority": priority, "id": id}
-        task = copy.copy(self)
-        task._options = self._options | {name: value for name, value in given.items() if value is not None}
-        return task
-
-
-def task_handler(function: Callable[..., Any], arguments: Arguments) -> Callable[[Envelope], object]:
-    """Return the job handler that calls `function`.
-
-    Raises:
-        SettingsError: The function is a generator.
-    """
-
-    def run(job: Envelope) -> object:
-        return arguments.call(function, job.payload)
-
-    async def run_async(job: Envelope) -> object:
-        return await arguments.call(function, job.payload)
-
-    handler = run_async if is_asynchronous(function, raw=False, transactional=False) else run
-    # Logs and errors name the function. `functools.wraps` would also give the handler its signature.
-    for name in ("__module__", "__name__", "__qualname__"):
-        setattr(handler, name, getattr(function, name, getattr(handler, name)))
-    return handler
+        options = self._options | {name: value for name, value in given.items() if value is not None}
+        return Task(self._function, self.queue, self.type, self._arguments, **options)
