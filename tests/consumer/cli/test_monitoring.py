@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from consumer.operations.views import describe_attempts
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
 
 
@@ -70,7 +69,3 @@ def test_lists_show_the_error_escaped_and_truncated(cli: DeadLetterCommands) -> 
 def test_waiting_help_suggests_a_reason_of_waiting_events(cli: DeadLetterCommands) -> None:
     text = cli.output("waiting", "--help")
     assert ("no_handler" in text, "attempts" in text) == (True, False)
-
-
-def test_event_with_only_transient_failures_has_no_counted_attempts() -> None:
-    assert [describe_attempts(n) for n in (0, 1, 2)] == ["no counted attempts", "1 attempt", "2 attempts"]

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import psycopg
 import pytest
@@ -108,3 +111,13 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
     outbox_run(wallet)
     publish(("a", 2))
     assert applied == [("a", 1), ("a", 3), ("a", 4)]
+
+
+def test_pause_refreshes_the_cached_status(database_url, dead_letters, monkeypatch):
+    monkeypatch.setattr("consumer.dashboard.cache.time", SimpleNamespace(monotonic=lambda: 0.0))  # nothing expires
+    snapshots = mock.Mock(side_effect=example.snapshot)
+    browser = log_in(client(database_url, sources=replace(example.SOURCES, snapshot=snapshots)))
+    form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}
+    assert snapshots.call_count == 1
+    browser.post("/consumers/pause", data=form, follow_redirects=True)
+    assert snapshots.call_count == 2

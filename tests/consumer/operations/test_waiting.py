@@ -281,3 +281,9 @@ def test_a_job_that_is_given_up_has_failed(jobs: JobCommands, has_redis: bool, t
     assert status() == ("failed" if has_redis else "waiting")
     assert jobs.listed("--status", "failed") == [("failed", job)]
     assert "already a dead letter" in jobs.run(app, "jobs", "cancel", "mailer", job).output
+
+
+def test_list_does_not_say_that_an_event_has_made_zero_attempts(till: Till, database: Database) -> None:
+    till.receive(entry("keyed", BAD), entry("keyed"))
+    first, second = invoke(app, ["waiting", NAME], env={"DATABASE_URL": database.url}).stdout.splitlines()
+    assert ("1 attempt" in first, "no counted attempts" in second) == (True, True)
