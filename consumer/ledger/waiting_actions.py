@@ -1,4 +1,4 @@
-"""SQL that retries and gives up waiting events.
+"""SQL that retries and gives up waiting events, or releases them past a missing version.
 
 Invariants:
 
@@ -64,7 +64,7 @@ class WaitingActions(ConsumerQueries):
         self._run(connection, statement, (list(numbers),))
 
     def skip_gap(self, connection: Connection, numbers: Sequence[int]) -> set[int]:
-        """Let locked rows run without their missing versions. Omits those that a waiting lower version precedes."""
+        """Let locked rows run without their missing versions, unless a lower one is waiting. Return those changed."""
         statement = """
             UPDATE {message_failures} f SET past_gap = true, lease = NULL, next_attempt_at = clock_timestamp()
             WHERE id = ANY (%s::bigint[]) AND reason = 'gap' AND NOT EXISTS (

@@ -1,4 +1,4 @@
-"""Retry and give up waiting events, with the paging of `consumer.operations.dead_letters`.
+"""Retry, give up or release waiting events, with the paging of `consumer.operations.dead_letters`.
 
 Giving up is final once its transaction commits, whether or not a worker runs. An `on_dead` callback must commit
 together with the dead letter, so for a consumer that has one, the dead letter is stored by the next worker; see
