@@ -228,6 +228,7 @@ class Consumer:
 
         def register(function: Callable[P, R]) -> Task[P, R]:
             name = check_job_type(self.name, "task", function, type)
+            self._check_unscheduled(name, "put @periodic above @task")
             try:
                 arguments = Arguments(function)
                 handler = job_handler(function, lambda job: arguments.call(function, job.payload))
@@ -285,7 +286,8 @@ class Consumer:
         """Register a job that runs on a schedule: ``handler(job, session)``, ``handler(job)`` or ``handler()``.
 
         Each tick becomes one job, whose ``run_at`` is the tick. Later ticks wait until it has finished, including its
-        retries. `retry`, `timeout_seconds` and `raw` are as for `job`.
+        retries. `retry`, `timeout_seconds` and `raw` are as for `job`. A `task` runs without arguments, and keeps its
+        options.
 
         Args:
             cron: A five-field cron expression. When daylight saving time changes, a fixed time that is skipped runs
@@ -305,18 +307,43 @@ class Consumer:
             rule = parse_rule(cron, every, timezone)
         except SettingsError as error:
             raise SettingsError(f"consumer {self.name}: periodic {error}") from None
-        topic = QUEUE_PREFIX + check_own_queue(self.name, queue, self.topics)
+        own_queue = check_own_queue(self.name, queue, self.topics)
+        has_options = raw or any(option is not None for option in (queue, retry, timeout_seconds, transaction))
         if transaction is None and self.database is not None:
             transaction = True
 
         def register(function: _Periodic) -> _Periodic:
-            name = check_job_type(self.name, "periodic", function, type)
-            add = self.job(name, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
-            add(accepting_job(function))
-            self.schedules.append(Schedule(name, topic, rule, catch_up))
+            task = function if isinstance(function, Task) else None
+            name = check_job_type(self.name, "periodic", function, task.type if task and type is None else type)
+            self._check_unscheduled(name, "give each schedule its own type=…")
+            if task:
+                self._share_handler(task, name, has_options=has_options)
+            else:
+                add = self.job(name, retry=retry, timeout_seconds=timeout_seconds, raw=raw, transaction=transaction)
+                add(accepting_job(function))
+            self.schedules.append(Schedule(name, QUEUE_PREFIX + (task.queue if task else own_queue), rule, catch_up))
             return function
 
         return register
+
+    def _check_unscheduled(self, type: str, remedy: str) -> None:
+        if any(schedule.type == type for schedule in self.schedules):
+            raise SettingsError(f"consumer {self.name}: {type!r} already has a schedule: {remedy}")
+
+    def _share_handler(self, task: Task[..., Any], type: str, *, has_options: bool) -> None:
+        """Let a task's handler run the jobs of the schedule `type`, which pass no arguments."""
+        handler = self.handler(task.type)
+        if handler is None or QUEUE_PREFIX + task.queue not in self.topics:
+            raise SettingsError(f"consumer {self.name}: task {task.type} belongs to another consumer")
+        if has_options:
+            raise SettingsError(f"consumer {self.name}: periodic has the options of task {task.type}: set them there")
+        try:
+            task.job()
+        except TypeError as error:
+            raise SettingsError(f"consumer {self.name}: periodic passes no arguments to {error}") from None
+        if type != task.type:
+            check_type(self.name, type)
+            self._table.add(type, handler, self.session_config, self.wrapper, transaction=handler.transactional)
 
     def around(self, function: W) -> W:
         """Register the wrapper of every handler call: ``wrapper(event, session)``, which yields once.

@@ -56,9 +56,9 @@ def takes_session(function: Callable[..., object], *, optional: bool = False) ->
 
 
 def accepting_job(function: Callable[..., Any]) -> Callable[..., object]:
-    """Return a function that takes no arguments as a handler that ignores its job, and any other unchanged."""
+    """Return a function that requires no arguments as a handler that ignores its job, and any other unchanged."""
     is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)  # rejected later
-    if is_generator or _accepts(function, 1) or not _accepts(function, 0):
+    if is_generator or not _accepts(function, 0):
         return function
     return job_handler(function, lambda _: function())
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from consumer import Consumer
+from consumer import Consumer, Retry
 from consumer.ledger.schedules import tick_id
 from outbox.errors import SettingsError
 
@@ -126,3 +126,70 @@ def test_function_may_take_no_arguments(database):
     assert (plain(), first.call("job", None), asyncio.run(second.call("job", None))) == (1, 1, 2)
     assert (first.transactional, second.transactional, second.asynchronous) == (bool(database), False, True)
     assert [each.topic for each in consumer.schedules] == ["queue/first", "queue/second"]
+
+
+def test_parameters_with_defaults_do_not_receive_the_job():
+    consumer, seen = Consumer("app", queues=["q"]), []
+
+    @consumer.periodic(every=HOUR)
+    def purge(days=30, dry_run=False):
+        seen.append((days, dry_run))
+
+    consumer.handler("purge").call("job", "session")
+    assert seen == [(30, False)]
+
+
+def test_schedules_of_a_task_share_its_queue_and_options():
+    consumer, retry = Consumer("app", queues=["first", "second"]), Retry(attempts=2)
+
+    @consumer.periodic(cron="0 3 * * 0", type="weekly")
+    @consumer.periodic(every=HOUR)
+    @consumer.task(type="hourly", queue="second", retry=retry, timeout_seconds=5)
+    async def purge(days: int = 30):
+        return days
+
+    assert [(each.type, each.topic) for each in consumer.schedules] == [
+        ("hourly", "queue/second"),
+        ("weekly", "queue/second"),
+    ]
+    handler = consumer.handler("weekly")
+    assert handler == consumer.handler("hourly")
+    assert (handler.retry, handler.timeout_seconds, handler.asynchronous) == (retry, 5, True)
+    assert (purge.job(7).payload, asyncio.run(purge())) == ({"days": 7}, 30)
+
+
+@pytest.mark.parametrize(
+    ("function", "options", "message"),
+    [
+        (lambda days: None, {}, "missing a required argument: 'days'"),
+        (lambda: None, {"retry": Retry()}, "has the options of task purge"),
+        (lambda: None, {"transaction": False}, "has the options of task purge"),
+        (lambda: None, {"type": "taken"}, "already has a handler"),
+    ],
+)
+def test_task_that_cannot_be_scheduled_fails_at_registration(function, options, message):
+    consumer = Consumer("app", queues=["q"])
+    consumer.task(type="taken")(lambda: None)
+    with pytest.raises(SettingsError, match=message):
+        consumer.periodic(every=HOUR, **options)(consumer.task(type="purge")(function))
+    assert not consumer.schedules
+
+
+def test_task_of_another_consumer_cannot_be_scheduled():
+    consumer = Consumer("app", queues=["q"])
+    consumer.task(type="purge")(lambda: None)
+    with pytest.raises(SettingsError, match="belongs to another consumer"):
+        consumer.periodic(every=HOUR)(Consumer("other", queues=["r"]).task(type="purge")(lambda: None))
+
+
+def test_stacking_mistakes_name_the_remedy():
+    def purge():
+        pass
+
+    consumer = Consumer("app", queues=["q"])
+    with pytest.raises(SettingsError, match="put @periodic above @task"):
+        consumer.task(consumer.periodic(every=HOUR)(purge))
+    task = consumer.periodic(every=HOUR)(consumer.task(type="other")(purge))
+    for function in (purge, task):
+        with pytest.raises(SettingsError, match=r"already has a schedule.*type="):
+            consumer.periodic(every=2 * HOUR)(function)
