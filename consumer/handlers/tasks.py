@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 R = TypeVar("R")
 
+_USAGE = "The session comes first: enqueue(session, …), or await enqueue_async(session, …) for an async session."
+
 
 class Task(Generic[P, R]):
     """A function that `consumer.Consumer.task` has registered. Calling it runs the function directly.
@@ -36,14 +38,22 @@ class Task(Generic[P, R]):
 
     def enqueue(self, session: SyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
         """Record a call in the transaction of `session`, and return the job's ID. Raises as `job` and `record` do."""
-        job = self.job(*args, **kwargs)
-        record(session, job)
+        try:
+            job = self.job(*args, **kwargs)
+            record(session, job)
+        except TypeError as error:
+            error.add_note(_USAGE)
+            raise
         return job.id
 
     async def enqueue_async(self, session: AsyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
         """`enqueue` for an async session or connection."""
-        job = self.job(*args, **kwargs)
-        await record_async(session, job)
+        try:
+            job = self.job(*args, **kwargs)
+            await record_async(session, job)
+        except TypeError as error:
+            error.add_note(_USAGE)
+            raise
         return job.id
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:

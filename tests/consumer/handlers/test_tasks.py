@@ -235,3 +235,11 @@ def test_type_checker_sees_the_arguments(tmp_path):
     (file := tmp_path / "typed.py").write_text(TYPED)
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", file], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout
+
+
+def test_missing_or_wrong_session_shows_the_usage(app):
+    task = app.task(type="mail")(lambda order_id: None)
+    with pytest.raises(TypeError, match=r"enqueue\(session, …\)"):
+        task.enqueue(7)
+    with pytest.raises(TypeError, match=r"enqueue_async\(session, …\)"):
+        asyncio.run(task.enqueue_async(object(), 7))
