@@ -100,7 +100,7 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
 
     It returns counts per outcome, such as ``{"applied": 2, "duplicate": 1}``. Call it again for events that become due
     later. Settings other than the URLs, key prefix and blocking time come from the environment. In an async test,
-    call it without ``await``.
+    call it without ``await``. Schedules add no jobs, because the outcome would depend on the clock.
     """
 
     def run(*consumers: Consumer) -> Counter[str]:
@@ -118,6 +118,8 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
         return process(consumers)
 
     def process(consumers: tuple[Consumer, ...]) -> Counter[str]:
+        from unittest.mock import patch
+
         from consumer.settings import ConsumerSettings
         from consumer.worker import Worker
         from outbox.relay import Relay
@@ -133,7 +135,8 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
             relay.close()
         ended: Counter[str] = Counter()
         for consumer in consumers:
-            worker = Worker(consumer, ConsumerSettings(**where, block_seconds=0.01))
+            with patch.object(consumer, "schedules", []):
+                worker = Worker(consumer, ConsumerSettings(**where, block_seconds=0.01))
             try:
                 while counts := worker.run_once():
                     ended.update({str(outcome): number for outcome, number in counts.items()})

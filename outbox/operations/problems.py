@@ -315,7 +315,7 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
     for consumer in status.consumers:
         for topic in consumer.topics:
-            if topic in status.unknown_topics:
+            if topic in status.unknown_topics and not consumer.schedules:  # ticks bypass the outbox
                 finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
                 if drop := _drop_advice(consumer.name, droppable):
                     drop += f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."

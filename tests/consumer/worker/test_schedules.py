@@ -90,6 +90,22 @@ def test_missed_ticks_run_once_and_a_new_schedule_has_none(started, catch_up, ex
     assert [(job.run_at, str(job.id)) for job in seen] == list(zip(ticks(expected), ids(expected), strict=True))
 
 
+def test_scheduled_task_runs_with_its_defaults(started):
+    consumer, seen = Consumer("ledger", queues=[TOPIC]), []
+
+    @consumer.periodic(every=PERIOD)
+    @consumer.task
+    def purge(days: int = 30):
+        seen.append(days)
+
+    scene, worker = started(consumer)
+    miss(scene.production, 1)
+    eventually(
+        lambda: step(worker) or column(scene.production, "SELECT outcome FROM processed_messages") == ["applied"]
+    )
+    assert seen == [30]
+
+
 def test_catching_up_takes_one_page_at_a_time(started):
     scene, worker = started(periodic(catch_up=True))
     miss(scene.production, 150)
@@ -263,3 +279,18 @@ def test_status_and_dashboard_show_the_last_and_next_run(scenes):
     page = log_in(client(database.url)).get("/consumers/ledger/").text
     assert last[:10] in page
     assert following[:10] in page
+
+
+def test_queue_with_only_schedules_is_not_reported_as_misspelt(started):
+    scene, _ = started(periodic())
+    report = output(scene, outbox_app, "status")
+    assert "schedule interest" in report
+    assert "topic-unknown" not in report
+
+
+def test_outbox_run_adds_no_ticks(outbox_run, outbox_database_url):
+    consumer = periodic(lambda: None)
+    with psycopg.connect(outbox_database_url) as connection:
+        connection.execute("INSERT INTO consumer_schedules VALUES ('ledger', 'interest', '', '2020-01-01', now())")
+    assert outbox_run(consumer) == {}
+    assert consumer.schedules
