@@ -6,13 +6,16 @@ import re
 import signal
 import subprocess
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 
 import pytest
 
+from consumer.ledger.schedules import Schedules, tick_id
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
+from tests.faults.scheduled import after
 from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
@@ -144,3 +147,19 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     eventually(lambda: deployment.harness.violations() == {}, message="all guarantees hold", poll_seconds=0.1)
     assert [process.poll() for process in old[:2]] == [None, None]
     assert deployment.logged_problems() == set()
+
+
+@pytest.mark.parametrize("commit", ["2dbd95b"])
+def test_tick_that_a_release_picks_up_runs_once_on_a_new_worker(deployment: Deployment, release: Path) -> None:
+    harness = deployment.harness
+    deployment.migrate(ROOT)
+    old = deployment.start(release, "consumer run tests.faults.scheduled:before")
+    tick = datetime.now(UTC)  # added as by a new worker that stops before it leases the job
+    assert Schedules("ledger", "public").advance(harness.db, after.schedules[0], tick, tick, [tick])
+    eventually(lambda: harness.one("SELECT reason FROM public.message_failures") == "no_handler")
+
+    new = deployment.start(ROOT, "consumer run tests.faults.scheduled:after")
+    eventually(lambda: harness.one("SELECT count(*) FROM public.message_failures") == 0)
+    deployment.stop(old + new)
+    effects = harness.db.execute("SELECT event_id FROM public.effects").fetchall()
+    assert effects == [(tick_id("ledger", "interest", tick),)]
