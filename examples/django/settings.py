@@ -8,12 +8,11 @@ from outbox.settings import database_url_from_environment
 
 SECRET_KEY = os.environ.get("SECRET_KEY", "for development")
 ALLOWED_HOSTS = ["localhost", "127.0.0.1", "testserver"]
-INSTALLED_APPS = ["examples.django.orders"]
+INSTALLED_APPS = ["consumer.django", "examples.django.orders"]
 ROOT_URLCONF = "examples.django.orders.views"
 USE_TZ = True
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-# Use the same database URL as the relay and the consumer.
 _options = conninfo_to_dict(database_url_from_environment())
 DATABASES = {
     "default": {"ENGINE": "django.db.backends.postgresql", "NAME": _options.pop("dbname", None), "OPTIONS": _options}

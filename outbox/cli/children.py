@@ -10,9 +10,13 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Self
 
+from outbox.retry import Stop
+
+_POLL_SECONDS: Final = 0.5
 #: Stops the child when the parent's pipe closes, even if the parent was killed.
 _GUARD: Final = 'read _; kill -TERM "$1" 2>/dev/null'
 
@@ -59,3 +63,15 @@ class ChildCommand:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+
+def wait_for_exit(children: Sequence[ChildCommand], stopping: Stop, steps: Sequence[Callable[[], object]] = ()) -> int:
+    """Return 0 after a stop request, or the code of the first child that exits. Call `steps` at each poll."""
+    while not stopping.wait(_POLL_SECONDS):
+        for step in steps:
+            step()
+        for child in children:
+            if (code := child.exit_code()) is not None:
+                print(f"`{child.name}` exited with code {code}; stopping.", file=sys.stderr)
+                return code
+    return 0

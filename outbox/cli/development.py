@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import psycopg
 import typer
 
-from outbox.cli.children import ChildCommand
+from outbox.cli.children import ChildCommand, wait_for_exit
 from outbox.cli.commands import stop_on_signals
 from outbox.cli.options import consumer_schema_name
 from outbox.cli.targets import split_target
@@ -21,6 +21,7 @@ from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.settings import RelaySettings
 from outbox.settings.credentials import callback_variable
+from outbox.settings.environment import OVERRIDES, is_address_set
 from outbox.text.formatting import one_line
 
 if TYPE_CHECKING:
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 _POSTGRES_PORT, _VALKEY_PORT = 25432, 26379
 #: Holds the URLs of the embedded servers while the command runs consumers.
 _ENV_FILE: Final = Path(".outbox.env")
-_POLL_SECONDS: Final = 0.5
 
 
 def dev(
@@ -68,8 +68,8 @@ def dev(
     stopping = Stop()
     stop_on_signals(stopping.set)
     # A new database cannot adopt the streams of an existing Redis, so REDIS_URL counts only with DATABASE_URL.
-    has_database = bool(targets) and not embedded and data is None and _is_set("DATABASE_URL")
-    external = [name for name in ("DATABASE_URL", "REDIS_URL") if has_database and _is_set(name)]
+    has_database = bool(targets) and not embedded and data is None and is_address_set("DATABASE_URL")
+    external = [name for name in ("DATABASE_URL", "REDIS_URL") if has_database and is_address_set(name)]
     try:
         with ExitStack() as stack:
             servers, urls = _start_servers(stack, data, external)
@@ -88,7 +88,9 @@ def dev(
                 keep = "" if external else " (use --data DIRECTORY to keep it)"
                 then = f"keeps {whose} data in {data}" if data else f"deletes {whose} data{keep}"
                 _note(f"Ctrl-C stops {what} and {then}.")
-            _supervise(servers, children, stopping)
+            restart = [server.start for server in servers]  # it does nothing while the server runs
+            if code := wait_for_exit(children, stopping, restart):
+                raise typer.Exit(code)
     except EmbeddedServerError as error:
         raise SettingsError(str(error)) from None
 
@@ -134,11 +136,11 @@ def _use_servers(urls: Mapping[str, str], external: Sequence[str]) -> None:
     if external:
         _note(f"Using {' and '.join(external)} from the environment. Add --embedded to use embedded servers instead.")
     for name, url in urls.items():
-        if _is_set(name):
+        if is_address_set(name):
             _note(f"Ignoring {name} from the environment: using the embedded server.")
         os.environ[name] = url
-        os.environ.pop(f"{name}_FILE", None)
-        os.environ.pop(callback_variable(name), None)
+        for other in (f"{name}_FILE", OVERRIDES[name], callback_variable(name)):
+            os.environ.pop(other, None)
 
 
 def _migrate(*, is_external: bool) -> None:
@@ -181,21 +183,6 @@ def _start_children(targets: Sequence[str], *, reload: bool) -> Iterator[ChildCo
         _note("To restart consumers when a file changes: pip install '/path/to/outbox-consumer[reload]'")
     yield ChildCommand("outbox", "relay")
     yield ChildCommand("consumer", "run", *targets, *(["--reload"] if reload else []))
-
-
-def _supervise(servers: Sequence[EmbeddedServer], children: Sequence[ChildCommand], stopping: Stop) -> None:
-    """Wait for a stop request, or exit with the code of the first child that exits."""
-    while not stopping.wait(_POLL_SECONDS):
-        for server in servers:
-            server.start()  # restarts the server if it has exited
-        for child in children:
-            if (code := child.exit_code()) is not None:
-                _note(f"`{child.name}` exited with code {code}; stopping.")
-                raise typer.Exit(code)
-
-
-def _is_set(variable: str) -> bool:
-    return any(os.environ.get(name, "").strip() for name in (variable, f"{variable}_FILE"))
 
 
 def _exports(urls: Mapping[str, str]) -> str:

@@ -11,10 +11,18 @@ from outbox.settings.values import clean
 
 #: libpq variables that select a server or database. With one of them, ``DATABASE_URL`` is optional.
 _LIBPQ_VARIABLES = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGSERVICE")
+#: Internal variables with which Django's management commands override the URLs. They cannot change the public ones,
+#: because each worker imports the project's settings, which may read those in another format or for another server.
+OVERRIDES = {"DATABASE_URL": "_OUTBOX_DATABASE_URL", "REDIS_URL": "_OUTBOX_REDIS_URL"}
 
 
 def _value(variable: str) -> str:
     return clean(os.environ.get(variable, ""))
+
+
+def is_address_set(variable: str) -> bool:
+    """Return whether the environment gives ``DATABASE_URL`` or ``REDIS_URL``, without reading a file."""
+    return any(map(_value, (variable, f"{variable}_FILE", OVERRIDES[variable])))
 
 
 def address_from_environment(variable: str) -> str | None:
@@ -26,6 +34,8 @@ def address_from_environment(variable: str) -> str | None:
         SettingsError: Both are set, the file is empty or unreadable, or the callback's name is malformed.
     """
     url, file = _value(variable), _value(f"{variable}_FILE")
+    if variable in OVERRIDES and (override := _value(OVERRIDES[variable])):
+        url, file = override, ""
     if url and file:
         raise SettingsError(f"{variable} and {variable}_FILE are both set: unset one of them")
     if file:

@@ -28,24 +28,31 @@ def unknown_variables(*read: type[Settings]) -> dict[str, str | None]:
 
     Each maps to the closest valid name, or None.
     """
-    documented = {settings.variable(field) for settings in read for field in settings.model_fields}
-    known = (
-        documented
-        | _READ_DIRECTLY
-        | {settings.prefix + field.upper() for settings in read for field in settings.model_fields}
-    )
-    known |= {DashboardSettings.variable(field) for field in DashboardSettings.model_fields}  # shared prefix
-    prefixes = tuple(settings.prefix for settings in read)
+    known, prefixes = known_variables(*read), tuple(settings.prefix for settings in read)
     names = {name: name.upper() for name in sorted(os.environ)}  # settings are case-insensitive
     return {
-        name: _nearest(upper, sorted(documented))
+        name: nearest_variable(upper, *read)
         for name, upper in names.items()
         if upper.startswith(prefixes) and upper not in known and not _KUBERNETES.fullmatch(upper)
     }
 
 
-def _nearest(name: str, documented: list[str]) -> str | None:
-    rest = name.partition("_")[2]
+def known_variables(*read: type[Settings]) -> set[str]:
+    """Return the variables that the classes and the commands accept."""
+    return (
+        _documented(*read, DashboardSettings)  # it shares the relay's prefix
+        | _READ_DIRECTLY
+        | {settings.prefix + field.upper() for settings in read for field in settings.model_fields}
+    )
+
+
+def _documented(*read: type[Settings]) -> set[str]:
+    return {settings.variable(field) for settings in read for field in settings.model_fields}
+
+
+def nearest_variable(name: str, *read: type[Settings]) -> str | None:
+    """Return the variable that `name` most likely misspells, if any."""
+    documented, rest = sorted(_documented(*read)), name.partition("_")[2]
     by_rest = {each.partition("_")[2]: each for each in documented}
     if rest in by_rest:  # wrong prefix
         return by_rest[rest]

@@ -67,6 +67,7 @@ def test_importing_opens_no_socket_and_reads_no_environment() -> None:
     files = [file for package in ("outbox", "consumer") for file in (ROOT / package).rglob("*.py")]
     paths = [file.relative_to(ROOT).with_suffix("") for file in files if file.stem != "__main__"]
     modules = [".".join(path.parts).removesuffix(".__init__") for path in paths]
+    modules = [name for name in modules if not name.startswith("consumer.django.") or name.endswith(".orm")]  # an app
     assert _import_watched(ROOT, modules) == [f"imported {len(modules)}"]
 
 

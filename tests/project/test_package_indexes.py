@@ -8,7 +8,7 @@ from tests.support.paths import ROOT
 
 def _unlisted(index: Path) -> list[str]:
     docstring = ast.get_docstring(ast.parse(index.read_text())) or ""
-    modules = [*index.parent.glob("[!_]*.py"), *(child.parent for child in index.parent.glob("*/__init__.py"))]
+    modules = [*index.parent.glob("[a-z]*.py"), *(child.parent for child in index.parent.glob("*/__init__.py"))]
     return [
         str(module.relative_to(ROOT))
         for module in modules

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -17,6 +16,7 @@ from consumer.processing.joined.database import Database
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.drivers import is_instance
 from outbox.postgres.roles import missing_privileges
+from outbox.settings.environment import is_address_set
 
 
 def open_database(target: Any) -> Database:
@@ -41,7 +41,7 @@ def open_database(target: Any) -> Database:
 
 def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
     """Return the first consumer's database as the ``database_url`` setting, unless the environment has one."""
-    if any(os.environ.get(name, "").strip() for name in ("DATABASE_URL", "DATABASE_URL_FILE")):
+    if is_address_set("DATABASE_URL"):
         return {}
     target = next((consumer.database for consumer in consumers if consumer.database is not None), None)
     return {} if target is None else {"database_url": open_database(target).url()}

@@ -1,4 +1,4 @@
-"""The consumer: `consumer run examples.django.orders.handlers:totals`."""
+"""The consumer, which `python -m django outbox_worker` runs."""
 
 from django.utils import timezone
 

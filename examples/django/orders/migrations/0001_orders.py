@@ -2,8 +2,6 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("orders", "0001_outbox")]
-
     operations = [
         migrations.CreateModel(
             name="Order",

@@ -1,0 +1,38 @@
+"""The app's configuration."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.apps import AppConfig
+from django.core import checks
+from django.db import connections, transaction
+from django.db.models.signals import pre_migrate
+
+from consumer.django import configuration
+from consumer.django.checks import check_driver, check_setting
+from outbox.migrate import migrate
+
+
+class OutboxConfig(AppConfig):
+    name = "consumer.django"
+    label = "outbox_consumer"
+    verbose_name = "Outbox"
+    default_auto_field = "django.db.models.BigAutoField"
+
+    def ready(self) -> None:
+        checks.register(check_setting)
+        checks.register(check_driver)
+        pre_migrate.connect(_migrate_tables, sender=self)
+
+
+def _migrate_tables(using: str, **_: Any) -> None:
+    """Create or upgrade the outbox and consumer tables.
+
+    Unlike a Django migration, a signal receiver precedes every data migration that records events, and also runs in
+    tests that disable migrations.
+    """
+    if using == configuration.database():
+        with transaction.atomic(using):
+            migrate(connections[using], "outbox", schema=configuration.schema("OUTBOX_SCHEMA"))
+            migrate(connections[using], "consumer", schema=configuration.schema("CONSUMER_SCHEMA"))

@@ -1,0 +1,97 @@
+"""The backend for ``django.tasks``: enqueue calls, and read their results."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.core import checks
+from django.db import connections, transaction
+from django.utils import timezone
+
+from consumer.django import configuration
+from consumer.django.framework import (
+    BaseTaskBackend,
+    InvalidTask,
+    Task,
+    TaskResult,
+    TaskResultDoesNotExist,
+    normalize_json,
+    signals,
+)
+from outbox.envelope import Job, Priority
+from outbox.errors import OutboxError
+from outbox.writer import Writer
+
+if TYPE_CHECKING:
+    from consumer.handlers import Consumer
+
+
+class TaskBackend(BaseTaskBackend):
+    """Records each call as a job, in the caller's transaction if there is one.
+
+    Its ``OPTIONS`` are ``RETRY``, a dictionary of the arguments of `consumer.Retry`, and ``TIMEOUT_SECONDS``.
+    """
+
+    supports_async_task = supports_defer = supports_get_result = supports_priority = True
+
+    def enqueue(self, task: Task[Any, Any], args: Any, kwargs: Any) -> TaskResult[Any, Any]:
+        # Tasks may be declared before the models are loaded.
+        from consumer.django.models import TaskCall
+        from consumer.django.results import declared_task, task_result
+
+        self.validate_task(task)
+        if task.func.__module__ == "__main__" or declared_task(task.module_path).func is not task.func:
+            raise InvalidTask(f"A worker cannot import {task.module_path}; declare the task in an importable module.")
+        arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
+        run_at = task.run_after and task.run_after.astimezone()  # without USE_TZ, it is naive local time
+        priority: Priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
+        job = Job(queue=task.queue_name, type=task.module_path, payload=arguments, run_at=run_at, priority=priority)
+        call = TaskCall(
+            id=job.id,
+            path=task.module_path,
+            backend=self.alias,
+            queue_name=task.queue_name,
+            priority=task.priority,
+            run_after=task.run_after,
+            arguments=json.dumps(arguments),
+            enqueued_at=timezone.now(),
+        )
+        connection = connections[configuration.database()]
+        with nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias):
+            Writer(configuration.schema("OUTBOX_SCHEMA")).record(connection, job)
+            call.save(using=connection.alias, force_insert=True)
+        result = task_result(task, call, [])
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def get_result(self, result_id: str) -> TaskResult[Any, Any]:
+        from consumer.django.results import find_call, read_result
+
+        try:
+            call = find_call(uuid.UUID(str(result_id)))
+        except ValueError:
+            call = None
+        if call is None:
+            raise TaskResultDoesNotExist(result_id)
+        return read_result(call)
+
+    def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
+        if not apps.is_installed("consumer.django"):
+            return [
+                checks.Error("TaskBackend requires 'consumer.django' in INSTALLED_APPS.", id="outbox_consumer.E004")
+            ]
+        try:
+            self.queue_consumers()
+        except OutboxError as error:
+            return [checks.Error(f"TASKS[{self.alias!r}]: {error}", id="outbox_consumer.E005")]
+        return []
+
+    def queue_consumers(self) -> list[Consumer]:
+        """Create a consumer for each queue, so that a slow queue does not delay the others. Internal."""
+        from consumer.django.execution import queue_consumers
+
+        return queue_consumers(self.queues, self.options)

@@ -1,0 +1,1 @@
+"""The management `commands`, and `forwarding`, which ``outbox`` and ``consumer`` share."""

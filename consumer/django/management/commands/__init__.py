@@ -1,0 +1,1 @@
+"""The commands `outbox`, `consumer` and `outbox_worker`."""

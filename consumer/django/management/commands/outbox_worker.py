@@ -1,0 +1,63 @@
+"""``manage.py outbox_worker``."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError, CommandParser
+from django.db import connections
+
+from consumer.django.management.forwarding import checked_environment
+from outbox.cli.children import ChildCommand, wait_for_exit
+from outbox.cli.commands import stop_on_signals
+from outbox.errors import SettingsError
+from outbox.retry import Stop
+from outbox.settings.environment import is_address_set
+
+
+class Command(BaseCommand):
+    help = (
+        "Runs a relay, the tasks, and the consumers in each app's consumers.py, handlers.py and tasks.py, until "
+        "SIGTERM or Ctrl-C. Any number of instances can run."
+    )
+    requires_migrations_checks = True
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("names", nargs="*", metavar="NAME", help="Run only these consumers, e.g. tasks.default.")
+        parser.add_argument("--processes", type=int, help="Number of consumer processes.")
+        parser.add_argument("--concurrency", type=int, help="Handlers at once, per process and consumer.")
+        parser.add_argument("--reload", action="store_true", help="Restart the consumers when a Python file changes.")
+
+    def handle(self, *_: str, names: list[str], **options: Any) -> None:
+        targets = self._targets(names)
+        flags = [f"--{name}={options[name]}" for name in ("processes", "concurrency") if options[name] is not None]
+        flags += ["--reload"] if options["reload"] else []
+        os.environ.update(checked_environment())
+        if not is_address_set("REDIS_URL"):
+            raise CommandError(
+                'Set the Redis server in settings.py: OUTBOX = {"REDIS_URL": "redis://localhost:6379/0"}'
+            )
+        connections.close_all()
+        stopping = Stop()
+        stop_on_signals(stopping.set)
+        with ExitStack() as stack:
+            children = [stack.enter_context(ChildCommand("outbox", "relay"))]
+            if targets:
+                children.append(stack.enter_context(ChildCommand("consumer", "run", *flags, *targets)))
+            if code := wait_for_exit(children, stopping):
+                sys.exit(code)
+
+    def _targets(self, names: list[str]) -> list[str]:
+        try:
+            from consumer.django import discovery
+        except SettingsError as error:
+            raise CommandError(error) from None
+        found = ", ".join(discovery.by_name) or "none"
+        if unknown := [name for name in names if name not in discovery.by_name]:
+            raise CommandError(f"There is no consumer {unknown[0]!r}. Found: {found}")
+        self.stdout.write(f"Running a relay. Consumers: {', '.join(names) or found}")
+        self.stdout.flush()
+        return [f"{discovery.__name__}:{name}" for name in names or discovery.by_name]

@@ -1,0 +1,52 @@
+"""A management command that runs ``outbox`` or ``consumer`` with the project's settings.
+
+It starts a new interpreter, because ``consumer run --processes`` must fork before it imports the application.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+from typing import Any
+
+from django.core.management import BaseCommand, CommandError, CommandParser
+
+from consumer.django import configuration
+from outbox.errors import SettingsError
+
+
+def checked_environment() -> dict[str, str]:
+    """Return `configuration.command_environment`, or raise CommandError."""
+    try:
+        return configuration.command_environment()
+    except SettingsError as error:
+        raise CommandError(error) from None
+
+
+class ForwardingCommand(BaseCommand):
+    package: str
+    _is_command_line = False
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parser.add_argument("args", nargs=argparse.REMAINDER)
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Replace this process, so that signals, prompts and ``--help`` reach the command."""
+        self._is_command_line = True
+        applied = argparse.ArgumentParser(add_help=False, allow_abbrev=False)  # Django has applied these already
+        applied.add_argument("--settings")
+        applied.add_argument("--pythonpath")
+        super().run_from_argv([*argv[:2], "--", *applied.parse_known_args(argv[2:])[1]])
+
+    def handle(self, *arguments: str, **_: Any) -> None:
+        arguments = arguments[1:] if arguments[:1] == ("--",) else arguments
+        command, environment = [sys.executable, "-P", "-m", self.package, *arguments], checked_environment()
+        if self._is_command_line:
+            sys.stdout.flush()
+            os.execve(sys.executable, command, environment)
+        done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True)  # from call_command
+        self.stdout.write(done.stdout, ending="")
+        if done.returncode:
+            raise CommandError(f"{self.package} exited with code {done.returncode}", returncode=done.returncode)

@@ -1,0 +1,97 @@
+"""Build the ``TaskResult`` of a `TaskCall`."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from django.db import connections
+from django.utils.module_loading import import_string
+
+from consumer.django import configuration
+from consumer.django.framework import InvalidTask, Task, TaskError, TaskResult, TaskResultStatus
+from consumer.django.models import TaskAttempt, TaskCall
+
+#: Followed by the queue's name.
+CONSUMER_PREFIX = "tasks."
+
+
+def declared_task(path: str) -> Task[Any, Any]:
+    """Import a task.
+
+    Raises:
+        InvalidTask: The path names anything else.
+    """
+    task = import_string(path)
+    if not isinstance(task, Task):
+        raise InvalidTask(f"{path} is not a task; @task must be the function's outermost decorator.")
+    return task
+
+
+def find_call(call_id: uuid.UUID) -> TaskCall | None:
+    return TaskCall.objects.using(configuration.database()).filter(pk=call_id).first()
+
+
+def attempts_of(call: TaskCall) -> list[TaskAttempt]:
+    return list(TaskAttempt.objects.using(configuration.database()).filter(call_id=call.id).order_by("id"))
+
+
+def task_of(call: TaskCall) -> Task[Any, Any]:
+    """Return the declared task, with the options of the call."""
+    options = {name: getattr(call, name) for name in ("backend", "queue_name", "priority", "run_after")}
+    return replace(declared_task(call.path), **options)
+
+
+def read_result(call: TaskCall) -> TaskResult[Any, Any]:
+    """Return the current result. Django has no status for a cancelled job, so it counts as failed."""
+    result = task_result(task_of(call), call, attempts_of(call))
+    if not result.is_finished and _is_cancelled(call):
+        return replace(result, status=TaskResultStatus.FAILED)
+    return result
+
+
+def task_result(task: Task[Any, Any], call: TaskCall, attempts: Sequence[TaskAttempt]) -> TaskResult[Any, Any]:
+    if call.return_value is not None:
+        status = TaskResultStatus.SUCCESSFUL
+    elif call.failed_after == len(attempts):  # a requeued call has later attempts
+        status = TaskResultStatus.FAILED
+    elif attempts and attempts[-1].error_class is None:
+        status = TaskResultStatus.RUNNING
+    else:
+        status = TaskResultStatus.READY
+    result: TaskResult[Any, Any] = TaskResult(
+        task=task,
+        id=str(call.id),
+        status=status,
+        enqueued_at=call.enqueued_at,
+        started_at=attempts[0].started_at if attempts else None,
+        last_attempted_at=attempts[-1].started_at if attempts else None,
+        finished_at=call.finished_at if status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED) else None,
+        backend=call.backend,
+        errors=[
+            TaskError(exception_class_path=attempt.error_class, traceback=attempt.traceback or "")
+            for attempt in attempts
+            if attempt.error_class
+        ],
+        worker_ids=[attempt.worker for attempt in attempts],
+        **json.loads(call.arguments),
+    )
+    # Django's own backends also set this private field: the constructor does not accept it.
+    object.__setattr__(result, "_return_value", json.loads(call.return_value or "null"))
+    return result
+
+
+def _is_cancelled(call: TaskCall) -> bool:
+    connection = connections[configuration.database()]
+    if connection.vendor != "postgresql":
+        return False
+    ledger = f'"{configuration.schema("CONSUMER_SCHEMA")}".processed_messages'
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"SELECT 1 FROM {ledger} WHERE consumer = %s AND event_id = %s AND outcome = 'cancelled'",  # noqa: S608 - checked
+            [CONSUMER_PREFIX + call.queue_name, str(call.id)],
+        )
+        return cursor.fetchone() is not None

@@ -1,0 +1,177 @@
+"""The app's migrations, checks and commands."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import psutil
+import pytest
+
+from outbox.postgres import schema as schemas
+from tests.support.paths import ROOT
+from tests.support.snippets import blocks
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+_REVISIONS = "SELECT o.version_num, c.version_num FROM {0}.outbox_schema_version o, {0}.consumer_schema_version c"
+_HEADS = [(schemas.head("outbox"), schemas.head("consumer"))]
+
+
+def _documented(name):
+    return next(block.text for block in blocks(ROOT / "docs/how-to/django.md") if block.name == name)
+
+
+def test_documented_settings_pass_the_checks(project):
+    project.configure("INSTALLED_APPS.remove('consumer.django'); del OUTBOX, TASKS")
+    project.configure(_documented("settings"))
+    assert "no issues" in project.manage("check").stdout
+
+
+def test_migrate_precedes_a_data_migration_that_records_an_event(project):
+    project.configure("OUTBOX |= {'OUTBOX_SCHEMA': 'events', 'CONSUMER_SCHEMA': 'events'}")
+    project.write("apps/shop/migrations/__init__.py", "")
+    project.write(
+        "apps/shop/migrations/0001_announce.py",
+        """
+        from django.db import migrations
+        from outbox import Event, Writer
+        def announce(apps, editor):
+            Writer("events").record(editor.connection, Event(topic="shop", type="opened", payload={}))
+        class Migration(migrations.Migration):
+            run_before = [("outbox_consumer", "0001_initial")]
+            operations = [migrations.RunPython(announce)]
+        """,
+    )
+    project.manage("migrate")
+    assert project.sql(_REVISIONS.format("events")) == _HEADS
+    assert project.sql("SELECT type FROM events.outbox") == [("opened",)]
+    project.manage("makemigrations", "--check")
+
+
+def test_project_with_the_migration_recipe_adds_the_app_later(project):
+    project.write("apps/shop/migrations/__init__.py", "")
+    project.write("apps/shop/migrations/0001_outbox.py", _documented("migration"))
+    project.write("before.py", "from site_settings import *\nINSTALLED_APPS, TASKS = ['shop'], {}")
+    project.manage("migrate", "--settings=before")
+    project.sql("SELECT outbox_record('shop', 'opened', '{}')")
+    project.manage("migrate")
+    assert project.sql("SELECT count(*) FROM outbox") == [(1,)]
+    project.sql("DROP SCHEMA public CASCADE; CREATE SCHEMA public")  # a new database runs both
+    project.manage("migrate")
+    assert project.sql(_REVISIONS.format("public")) == _HEADS
+
+
+def test_migrate_upgrades_the_tables_when_django_has_nothing_to_apply(project):
+    project.manage("migrate")
+    project.sql("DROP TABLE consumer_schedules; UPDATE consumer_schema_version SET version_num = 'consumer_0013'")
+    assert "No migrations to apply" in project.manage("migrate").stdout
+    assert project.sql("SELECT count(*) FROM consumer_schedules") == [(0,)]
+
+
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("OUTBOX['CONCURRENCY'] = 4", "Did you mean 'CONSUMER_CONCURRENCY'?"),
+        ("OUTBOX['DATABASE'] = 'other'", "'other', which is not in DATABASES"),
+        ("SILENCED_SYSTEM_CHECKS = []", "psycopg2 is installed, but Django uses psycopg 3"),
+        ("TASKS['default']['OPTIONS']['RETRY'] = {'attempts': 0}", "attempts must be 1 to 10,000"),
+        ("TASKS['default']['OPTIONS']['retries'] = 1", "not retries"),
+        ("TASKS['default']['QUEUES'] = []", "QUEUES is empty"),
+        ("INSTALLED_APPS.remove('consumer.django')", "requires 'consumer.django' in INSTALLED_APPS"),
+    ],
+)
+def test_check_names_the_mistake(project, setting, message):
+    project.configure(setting)
+    assert message in project.manage("check", check=False).stderr
+
+
+def test_checks_are_quiet_on_a_site_that_keeps_psycopg2(project):
+    project.configure("""
+        import sys, psycopg
+        sys.modules["psycopg"] = None
+        import django.db.backends.postgresql.base
+        sys.modules["psycopg"] = psycopg
+        SILENCED_SYSTEM_CHECKS = []
+    """)
+    assert "no issues (0 silenced)" in project.manage("check").stdout
+
+
+def test_commands_use_the_settings(project):
+    project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
+    project.manage("migrate")
+    assert json.loads(project.manage("outbox", "migrate", "--json", "--settings=site_settings").stdout) == {
+        "tables": "outbox",
+        "schema": "public",
+        "revision": schemas.head("outbox"),
+    }
+    assert "Dead letters and jobs" in project.manage("consumer", "--help").stdout
+    assert project.manage("consumer", "no-such-command", check=False).returncode == 2
+    called = project.shell("""
+        import io
+        from django.core.management import call_command
+        call_command("consumer", "migrate", "--json", stdout=(output := io.StringIO()))
+        show(json.loads(output.getvalue())["revision"])
+    """)
+    assert called == [[schemas.head("consumer")]]
+
+
+def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
+    project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
+    project.configure("""
+        import os
+        assert os.environ["DATABASE_URL"].startswith("postgis:")
+        INSTALLED_APPS += ["billing"]
+        del TASKS
+    """)
+    project.module(
+        "handlers",
+        """
+        from consumer import Consumer
+        totals = Consumer("totals", topics=["orders"], database="default")
+        jobs = Consumer("jobs", queues=["jobs"], database="default")
+        totals.on("placed")(lambda event: write("event"))
+        """,
+    )
+    project.write("apps/billing/__init__.py", "")
+    project.write(
+        "apps/billing/tasks.py",
+        """
+        from shop.handlers import jobs, write
+        @jobs.task
+        def charge(key: str):
+            write(key)
+        """,
+    )
+    project.manage("migrate")
+    worker = project.start("outbox_worker", "--processes=2")
+    project.shell("""
+        from billing.tasks import charge
+        from outbox import Event, record
+        with transaction.atomic():
+            record(connection, Event(topic="orders", type="placed", payload={}))
+            charge.enqueue(connection, "job")
+    """)
+    eventually(lambda: project.effects() == ["event", "job"])
+    children = psutil.Process(worker.pid).children(recursive=True)
+    worker.terminate()
+    assert worker.wait(60) == 0
+    assert not psutil.wait_procs(children, 10)[1]
+
+
+@pytest.mark.parametrize(
+    ("setting", "arguments", "message"),
+    [
+        ("del OUTBOX", [], 'OUTBOX = {"REDIS_URL"'),
+        ("", ["tasks.mail"], "no consumer 'tasks.mail'. Found: tasks.default"),
+        ("TASKS['other'] = TASKS['default']", [], "2 consumers use 'queue/default'"),
+        ("DATABASES['default'] = {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}", [], "must be PostgreSQL"),
+        ("", [], "has no (outbox|consumer) tables"),
+    ],
+)
+def test_worker_refuses_to_start(project, setting, arguments, message):
+    project.configure(setting)
+    done = project.manage("outbox_worker", *arguments, check=False)
+    assert done.returncode == 1
+    assert re.search(message, done.stderr), done.stderr

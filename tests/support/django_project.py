@@ -1,0 +1,107 @@
+"""A Django project in a temporary directory, configured by its settings alone and used through manage.py."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import textwrap
+from contextlib import ExitStack
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from tests.support.paths import ROOT
+
+_MANAGE = """
+import os, sys
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "site_settings")
+sys.path.append(os.path.join(os.path.dirname(__file__), "apps"))
+from django.core.management import execute_from_command_line
+execute_from_command_line(sys.argv)
+"""
+_SETTINGS = """
+import django
+SECRET_KEY = "test"
+DATABASES = {{"default": {database!r}}}
+INSTALLED_APPS = ["consumer.django", "shop"] + ["django_tasks"] * (django.VERSION < (6,))
+OUTBOX = {{"REDIS_URL": {redis_url!r}, "OUTBOX_KEY_PREFIX": {prefix!r}, "CONSUMER_CLAIM_SECONDS": 2}}
+TASKS = {{"default": {{
+    "BACKEND": "consumer.django.TaskBackend", "OPTIONS": {{"RETRY": {{"attempts": 3, "first_seconds": 0.05}}}}
+}}}}
+SILENCED_SYSTEM_CHECKS = ["outbox_consumer.W001"]
+"""
+#: The start of every module and script.
+_IMPORTS = """
+import importlib, json, os, time, django
+from django.db import connection, transaction
+framework = importlib.import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
+task = framework.task
+def write(key):
+    connection.cursor().execute("INSERT INTO effects VALUES (%s)", [key])
+def finished(result):
+    deadline = time.monotonic() + 60
+    while not result.is_finished and time.monotonic() < deadline:
+        time.sleep(0.02)
+        result.refresh()
+    return result
+def show(*values):
+    print(json.dumps(values))
+"""
+
+
+class DjangoProject(ExitStack):
+    """Its app `shop` is on a path that only manage.py adds. Leaving the block stops the commands that it started."""
+
+    def __init__(self, folder, database_url, redis_url, prefix):
+        super().__init__()
+        self.folder, self.database_url, self.log = folder, database_url, folder / "log"
+        options = conninfo_to_dict(database_url)
+        database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+        self.write("manage.py", _MANAGE)
+        self.write("site_settings.py", _SETTINGS.format(database=database, redis_url=redis_url, prefix=prefix))
+        self.write("apps/shop/__init__.py", "")
+        self.sql("CREATE TABLE effects (key text)")
+        ours = ("OUTBOX_", "CONSUMER_", "DATABASE_", "REDIS_", "DJANGO_")
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
+        self.environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))
+
+    def write(self, name, text):
+        """Append to a file."""
+        (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        with (self.folder / name).open("a") as file:
+            file.write(textwrap.dedent(text) + "\n")
+
+    def configure(self, text):
+        self.write("site_settings.py", text)
+
+    def module(self, name, text):
+        self.write(f"apps/shop/{name}.py", _IMPORTS + textwrap.dedent(text))
+
+    def manage(self, *arguments, check=True):
+        command = [sys.executable, "manage.py", *arguments]
+        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        assert not check or done.returncode == 0, done.stderr + (self.log.read_text() if self.log.exists() else "")
+        return done
+
+    def shell(self, code):
+        """Run code, and return the arguments of each of its calls of `show`."""
+        code = f"exec({_IMPORTS + textwrap.dedent(code)!r}, {{}})"
+        return [json.loads(line) for line in self.manage("shell", "-v0", "-c", code).stdout.splitlines()]
+
+    def start(self, *arguments):
+        log = self.enter_context(self.log.open("a"))
+        command = [sys.executable, "manage.py", *arguments]
+        process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
+        self.callback(process.wait, 60)
+        self.callback(process.terminate)
+        return process
+
+    def sql(self, statement):
+        with psycopg.connect(self.database_url, autocommit=True) as connection:
+            cursor = connection.execute(statement)
+            return cursor.fetchall() if cursor.description else None
+
+    def effects(self):
+        return sorted(key for (key,) in self.sql("SELECT key FROM effects"))
