@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import uuid
 from contextlib import nullcontext
@@ -23,7 +24,7 @@ from consumer.django.framework import (
     signals,
 )
 from outbox.envelope import Job, Priority
-from outbox.errors import OutboxError
+from outbox.errors import OutboxError, SchemaError
 from outbox.writer import Writer
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class TaskBackend(BaseTaskBackend):
         self.validate_task(task)
         if task.func.__module__ == "__main__" or declared_task(task.module_path).func is not task.func:
             raise InvalidTask(f"A worker cannot import {task.module_path}; declare the task in an importable module.")
+        _check_arguments(task, args, kwargs)
         arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
         run_at = task.run_after and task.run_after.astimezone()  # without USE_TZ, it is naive local time
         priority: Priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
@@ -62,7 +64,11 @@ class TaskBackend(BaseTaskBackend):
         )
         connection = connections[configuration.database()]
         with nullcontext() if connection.in_atomic_block else transaction.atomic(connection.alias):
-            Writer(configuration.schema("OUTBOX_SCHEMA")).record(connection, job)
+            try:
+                Writer(configuration.schema("OUTBOX_SCHEMA")).record(connection, job)
+            except SchemaError as error:
+                error.add_note("In a Django project, run: manage.py migrate")
+                raise
             call.save(using=connection.alias, force_insert=True)
         result = task_result(task, call, [])
         signals.task_enqueued.send(type(self), task_result=result)
@@ -95,3 +101,12 @@ class TaskBackend(BaseTaskBackend):
         from consumer.django.execution import queue_consumers
 
         return queue_consumers(self.queues, self.options)
+
+
+def _check_arguments(task: Task[Any, Any], args: Any, kwargs: Any) -> None:
+    """Raise TypeError for a call that would fail on every attempt."""
+    context = [None] if task.takes_context else []
+    try:
+        inspect.signature(task.func, follow_wrapped=False).bind(*context, *args, **kwargs)  # a decorator may add some
+    except TypeError as error:
+        raise TypeError(f"{task.module_path}: {error}") from None

@@ -80,6 +80,10 @@ def check_own_queue(consumer: str, queue: str | None, topics: tuple[str, ...]) -
 
 def check_job_type(consumer: str, method: str, function: object, type: str | None) -> str:
     """Return the job type of a task or periodic job, by default its function's name."""
+    if hasattr(function, "enqueue") and not callable(function):
+        raise SettingsError(
+            f"consumer {consumer}: {method} cannot decorate a Django task: write a function that enqueues it"
+        )
     if not callable(function):
         raise SettingsError(f"consumer {consumer}: {method} decorates a function; to name its job type, use type=…")
     name: str = getattr(function, "__name__", "") if type is None else type

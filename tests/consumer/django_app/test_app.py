@@ -157,6 +157,7 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
     children = psutil.Process(worker.pid).children(recursive=True)
     worker.terminate()
     assert worker.wait(60) == 0
+    assert "Stopping when the running handlers finish" in project.log.read_text()
     assert not psutil.wait_procs(children, 10)[1]
 
 

@@ -6,6 +6,8 @@ import pytest
 import redis
 
 from tests.support.django_project import DjangoProject
+from tests.support.paths import ROOT
+from tests.support.snippets import blocks
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -261,3 +263,61 @@ def test_sqlite_accepts_tasks_only_in_tests(project):
     assert "Ran 1 test" in site.manage("test").stderr
     done = site.manage("shell", "-c", "from shop.work import note; note.enqueue('a')", check=False)
     assert "needs Django on PostgreSQL" in done.stderr
+
+
+def test_arguments_that_do_not_fit_fail_at_the_call(site):
+    site.module(
+        "wrapped",
+        """
+        import functools
+
+        def with_key(function):
+            return functools.wraps(function)(lambda: function("supplied"))
+
+        @task
+        @with_key
+        def supplied(key):
+            write(key)
+        """,
+    )
+    shown = site.shell("""
+        from shop.work import flaky, note
+        from shop.wrapped import supplied
+        for call in note.enqueue, lambda: note.enqueue("a", keys=1), flaky.enqueue, lambda: flaky.enqueue(1, 2):
+            try:
+                call()
+            except TypeError as error:
+                show(str(error).partition(":")[0])
+        note.enqueue(key="a"), flaky.enqueue(failures=1), supplied.enqueue()
+    """)
+    assert shown == [["shop.work.note"]] * 2 + [["shop.work.flaky"]] * 2
+    assert site.sql("SELECT count(*) FROM outbox") == [(3,)]
+
+
+def test_enqueue_before_migrate_names_the_django_command(project):
+    project.module("work", _TASKS)
+    done = project.manage("shell", "-c", "from shop.work import note; note.enqueue('a')", check=False)
+    assert done.stderr.endswith("run: manage.py migrate\n")
+
+
+def test_documented_schedule_enqueues_a_task(site):
+    (schedule,) = (block.text for block in blocks(ROOT / "docs/how-to/django.md") if block.name == "schedule")
+    site.module("digests", "@task\ndef send_digests():\n    write('digest')")
+    site.module("tasks", "from datetime import timedelta\nfrom shop.digests import send_digests")
+    site.write("apps/shop/tasks.py", schedule.replace('cron="0 3 * * *"', "every=timedelta(seconds=1)"))
+    site.start("outbox_worker")
+    eventually(lambda: "digest" in site.effects())
+
+
+def test_periodic_above_a_django_task_names_the_remedy(project):
+    project.module(
+        "tasks",
+        """
+        from consumer import Consumer
+
+        @Consumer("schedules", queues=["schedules"], database="default").periodic(cron="0 3 * * *")
+        @task
+        def send_digests(): ...
+        """,
+    )
+    assert "a function that enqueues it" in project.manage("outbox_worker", check=False).stderr

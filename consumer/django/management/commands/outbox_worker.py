@@ -49,6 +49,8 @@ class Command(BaseCommand):
                 children.append(stack.enter_context(ChildCommand("consumer", "run", *flags, *targets)))
             if code := wait_for_exit(children, stopping):
                 sys.exit(code)
+            self.stdout.write("Stopping when the running handlers finish. Press Ctrl-C again to stop now.")
+            self.stdout.flush()
 
     def _targets(self, names: list[str]) -> list[str]:
         try:
