@@ -26,6 +26,7 @@ from consumer.runtime.slots import ConsumerSlot, allocate_slots, record_crash
 from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.shared_state import WorkerState
 from outbox.postgres import schema as schemas
+from outbox.retry import is_supervised
 from outbox.telemetry.endpoint import MetricsRenderer
 
 _log = logging.getLogger("consumer.supervisor")
@@ -202,7 +203,7 @@ class Supervisor:
         restarts = [slot.due for slot in self._slots if slot.due and slot.pid is None and not self._stop_requests]
         timeout = max(0.0, min([*restarts, self._kill_at, now + _POLL_SECONDS]) - now)
         for number in self._forker.wait(timeout, *descriptors):
-            if number in (signal.SIGTERM, signal.SIGINT):
+            if number in (signal.SIGTERM, signal.SIGINT) and not (self._stop_requests and is_supervised()):
                 self._stop()
         if time.monotonic() >= self._kill_at:
             self._stop()

@@ -1,7 +1,6 @@
 """Run another command of this package as a child process that cannot outlive its parent.
 
-The child has its own session. Ctrl-C would otherwise reach it as well as the parent's SIGTERM, and a second signal
-ends a consumer without a drain.
+The child has its own session, so that Ctrl-C reaches only the parent, which stops its children in order.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Self
 
-from outbox.retry import Stop
+from outbox.retry import PARENT_VARIABLE, Stop
 
 _POLL_SECONDS: Final = 0.5
 #: Stops the child when the parent's pipe closes, even if the parent was killed.
@@ -32,7 +31,11 @@ class ChildCommand:
         self.name = " ".join((package, *arguments[:1]))
         self._stop_seconds = stop_seconds
         # Without -P, a consumer.py in the current directory would shadow the package.
-        self._process = subprocess.Popen([sys.executable, "-P", "-m", package, *arguments], start_new_session=True)
+        self._process = subprocess.Popen(
+            [sys.executable, "-P", "-m", package, *arguments],
+            env={**os.environ, PARENT_VARIABLE: str(os.getpid())},
+            start_new_session=True,
+        )
         self._guard = subprocess.Popen(
             ["/bin/sh", "-c", _GUARD, "sh", str(self._process.pid)], stdin=subprocess.PIPE, start_new_session=True
         )

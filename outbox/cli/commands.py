@@ -31,7 +31,7 @@ from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnava
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.postgres.roles import Role
-from outbox.retry import Stop
+from outbox.retry import Stop, is_supervised
 from outbox.settings import (
     Settings,
     check_schema,
@@ -253,11 +253,12 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
     """Stop gracefully on the first SIGTERM or SIGINT, and exit immediately on the second."""
 
     def second(signum: int, _frame: object) -> None:
-        os._exit(128 + signum)
+        if not is_supervised():
+            os._exit(128 + signum)
 
     def first(_signum: int, _frame: object) -> None:
         # For a container's PID 1, the kernel ignores signals that have no handler.
-        then = second if os.getpid() == 1 else signal.SIG_DFL
+        then = second if os.getpid() == 1 or is_supervised() else signal.SIG_DFL
         signal.signal(signal.SIGTERM, then)
         signal.signal(signal.SIGINT, then)
         stop()
