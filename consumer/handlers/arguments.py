@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections.abc import Callable, Mapping
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from consumer.handlers.signatures import resolve_annotation, signature_of
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
 
 
 class Arguments(Payload):
@@ -110,4 +112,10 @@ def _is_preserved(given: Any, received: Any) -> bool:
         return len(given) == len(received) and all(map(_is_preserved, given, received))
     if isinstance(given, Mapping) and isinstance(received, Mapping):
         return given.keys() == received.keys() and all(_is_preserved(given[key], received[key]) for key in given)
-    return type(given) is type(received) and inspect.getattr_static(type(given), "__eq__") is object.__eq__
+    if isinstance(given, datetime) and isinstance(received, datetime) and given.tzinfo and received.tzinfo:
+        return given.timestamp() == received.timestamp()  # when the clocks change, times in two zones are never equal
+    if type(given) is not type(received):
+        return False
+    if fields := next(filter(None, (getattr(type(given), name, None) for name in _FIELD_LISTS)), None):
+        return all(_is_preserved(getattr(given, name, None), getattr(received, name, None)) for name in fields)
+    return inspect.getattr_static(type(given), "__eq__") is object.__eq__

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import psycopg
 import pydantic
@@ -243,3 +244,18 @@ def test_missing_or_wrong_session_shows_the_usage(app):
         task.enqueue(7)
     with pytest.raises(TypeError, match=r"enqueue_async\(session, …\)"):
         asyncio.run(task.enqueue_async(object(), 7))
+
+
+@dataclass
+class Booking:
+    at: datetime
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_time_that_occurs_twice_is_a_valid_argument(fold):
+    @Consumer("calendar", queues=["calendar"]).task
+    def remind(at: datetime, bookings: list[Booking]): ...
+
+    at = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=fold)
+    sent = json.loads(remind.job(at, [Booking(at)]).data)
+    assert sent["at"] == sent["bookings"][0]["at"] == at.isoformat()
