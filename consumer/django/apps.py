@@ -34,5 +34,7 @@ def _migrate_tables(using: str, **_: Any) -> None:
     """
     if using == configuration.database():
         with transaction.atomic(using):
+            if connections[using].vendor == "postgresql":  # producers queue behind a migration that waits for a lock
+                connections[using].cursor().execute("SET LOCAL lock_timeout = '2s'")
             migrate(connections[using], "outbox", schema=configuration.schema("OUTBOX_SCHEMA"))
             migrate(connections[using], "consumer", schema=configuration.schema("CONSUMER_SCHEMA"))

@@ -42,8 +42,7 @@ def queue_consumers(queues: Collection[str], options: Mapping[str, Any]) -> list
         consumer = Consumer(CONSUMER_PREFIX + queue, queues=[queue], retry=retry, database=configuration.database())
         consumer.job(CATCH_ALL, transaction=True, timeout_seconds=options.get("TIMEOUT_SECONDS"))(_run)
         consumer.on_dead(_mark_failed)
-        expiry = consumer.periodic(every=timedelta(hours=1), type="delete_expired_results", transaction=False)
-        expiry(_delete_expired)
+        consumer.periodic(every=timedelta(minutes=5), type="delete_expired_results")(_delete_expired)
         consumers.append(consumer)
     return consumers
 
@@ -74,9 +73,12 @@ def _call(result: TaskResult[Any, Any]) -> str:
         raise Reject(f"the task's return value is not JSON: {error}") from error
 
 
-def _mark_failed(job: Envelope, _failure: FailureDetails) -> None:
+def _mark_failed(job: Envelope, failure: FailureDetails) -> None:
     if call := find_call(job.id):
         history = attempts_of(call)
+        if history and (last := history[-1]).error_class is None:  # its process died, or its commit failed
+            last.error_class, last.traceback = "outbox.errors.OutboxError", failure.error
+            last.save(using=configuration.database())
         call.failed_after = len(history)
         _finish(call, history)
 

@@ -42,7 +42,8 @@ def write(key):
     connection.cursor().execute("INSERT INTO effects VALUES (%s)", [key])
 def finished(result):
     deadline = time.monotonic() + 60
-    while not result.is_finished and time.monotonic() < deadline:
+    while not result.is_finished:
+        assert time.monotonic() < deadline, result
         time.sleep(0.02)
         result.refresh()
     return result

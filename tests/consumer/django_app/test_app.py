@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import time
 
 import psutil
+import psycopg
 import pytest
 
 from outbox.postgres import schema as schemas
@@ -63,11 +65,18 @@ def test_project_with_the_migration_recipe_adds_the_app_later(project):
     assert project.sql(_REVISIONS.format("public")) == _HEADS
 
 
-def test_migrate_upgrades_the_tables_when_django_has_nothing_to_apply(project):
+def test_migrate_covers_the_tables_when_django_has_nothing_to_apply(project):
     project.manage("migrate")
-    project.sql("DROP TABLE consumer_schedules; UPDATE consumer_schema_version SET version_num = 'consumer_0013'")
+    project.configure("OUTBOX['CONSUMER_SCHEMA'] = OUTBOX['OUTBOX_SCHEMA'] = 'later'")
     assert "No migrations to apply" in project.manage("migrate").stdout
-    assert project.sql("SELECT count(*) FROM consumer_schedules") == [(0,)]
+    assert project.sql(_REVISIONS.format("later")) == _HEADS
+
+
+def test_migrate_gives_up_a_lock_wait(project):
+    project.manage("migrate")
+    with psycopg.connect(project.database_url) as blocker:
+        blocker.execute("LOCK outbox_schema_version")
+        assert "lock timeout" in project.manage("migrate", check=False).stderr
 
 
 @pytest.mark.parametrize(
@@ -84,17 +93,12 @@ def test_migrate_upgrades_the_tables_when_django_has_nothing_to_apply(project):
 )
 def test_check_names_the_mistake(project, setting, message):
     project.configure(setting)
+    project.module("__init__", "")  # Django registers the backends' checks when the task framework is imported
     assert message in project.manage("check", check=False).stderr
 
 
 def test_checks_are_quiet_on_a_site_that_keeps_psycopg2(project):
-    project.configure("""
-        import sys, psycopg
-        sys.modules["psycopg"] = None
-        import django.db.backends.postgresql.base
-        sys.modules["psycopg"] = psycopg
-        SILENCED_SYSTEM_CHECKS = []
-    """)
+    project.configure(_documented("psycopg2") + "\nSILENCED_SYSTEM_CHECKS = []")
     assert "no issues (0 silenced)" in project.manage("check").stdout
 
 
@@ -159,6 +163,21 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
     assert worker.wait(60) == 0
     assert "Stopping when the running handlers finish" in project.log.read_text()
     assert not psutil.wait_procs(children, 10)[1]
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_worker_drains_when_a_service_manager_signals_every_process(project, processes):
+    project.module("work", "@task\ndef slow():\n    open('started', 'w').close(), time.sleep(3), write('done')")
+    project.manage("migrate")
+    worker = psutil.Process(project.start("outbox_worker", f"--processes={processes}").pid)
+    project.shell("from shop.work import slow; slow.enqueue()")
+    eventually((project.folder / "started").exists)
+    for process in worker.children(recursive=True):
+        process.terminate()
+    time.sleep(0.2)  # signals that arrive together would merge
+    worker.terminate()
+    assert worker.wait(60) == 0
+    assert project.effects() == ["done"]
 
 
 @pytest.mark.parametrize(

@@ -165,6 +165,18 @@ def test_dead_task_is_failed_until_it_is_requeued(site):
     assert site.shell(f"show(framework.default_task_backend.get_result({result_id!r}).status)") == [["SUCCESSFUL"]]
 
 
+def test_task_that_ends_its_process_fails_with_an_error(site):
+    site.configure("OUTBOX['CONSUMER_MAX_DELIVERIES'] = 1")
+    site.module("fatal", "@task\ndef crash():\n    os._exit(9)")
+    site.start("outbox_worker", "--processes=2")
+    assert site.shell("""
+        from shop.fatal import crash
+        from consumer.django.discovery import by_name
+        result = finished(crash.enqueue())
+        show(result.status, result.errors[-1].exception_class.__name__, by_name["tasks.default"].is_transactional)
+    """) == [["FAILED", "OutboxError", True]]
+
+
 def test_priority_delay_and_cancellation(site):
     [[cancelled]] = site.shell("""
         from datetime import timedelta
