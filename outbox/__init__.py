@@ -1,7 +1,8 @@
 """Transactional outbox: record events in your business transaction, and a relay publishes them to Redis.
 
-`writer` records an `envelope.Event`. `relay` reads events through `store` (SQL) and publishes them through `transport`
-(Redis). `operations`, `doctor`, `metrics` and `cli` are for operators, and reach the consumer through `extension`.
+`writer` records an `envelope.Event` through `inserts`. `relay` reads events through `store` (SQL) and publishes them
+through `transport` (Redis).
+`operations`, `doctor`, `metrics` and `cli` are for operators, and reach the consumer through `extension`.
 `errors`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler` and `text` are shared with the consumer.
 
 Applications also use `jobs`, `migrate`, `tables`, `testing` and the `embedded` servers. `commands`, `logs`, `replay`
@@ -34,7 +35,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import the writer lazily, so that the relay starts without loading SQLAlchemy."""
+    """Import the writer lazily, so that the event types can be used without loading psycopg."""
     if name in ("Writer", "record", "record_async"):
         from outbox import writer
 

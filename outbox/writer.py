@@ -16,18 +16,19 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import psycopg
-from sqlalchemy import Connection
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent
+from outbox.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.postgres import drivers
-from outbox.postgres.drivers import SESSIONS, MissingTablesTranslator, connection_of, interceptors
+from outbox.postgres.drivers import MissingTablesTranslator, connection_of, interceptors
 from outbox.postgres.running_test import running_test
 from outbox.settings import check_schema
-from outbox.store.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.telemetry import tracing as otel
 
 if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
     from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
 _log = logging.getLogger("outbox.writer")
@@ -73,7 +74,7 @@ class Writer:
         connection = connection_of(session, "record")
         if not rows:
             return
-        if isinstance(session, SESSIONS):
+        if connection is not session and drivers.is_session(session):
             drivers.flush(session)
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
@@ -82,7 +83,7 @@ class Writer:
         elif not drivers.is_postgresql(connection):
             if not (intercepted or (drivers.is_sqlite(connection) and running_test())):
                 raise drivers.other_database_error(session, connection, "record")
-        elif isinstance(connection, Connection):
+        elif drivers.is_sqlalchemy_connection(connection):
             self._insert_with_sqlalchemy(connection, rows)
         else:
             with self._writing(), connection.cursor() as cursor:

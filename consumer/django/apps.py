@@ -11,7 +11,6 @@ from django.db.models.signals import pre_migrate
 
 from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
-from outbox.migrate import migrate
 
 
 class OutboxConfig(AppConfig):
@@ -32,6 +31,8 @@ def _migrate_tables(using: str, **_: Any) -> None:
     Unlike a Django migration, a signal receiver precedes every data migration that records events, and also runs in
     tests that disable migrations.
     """
+    from outbox.migrate import migrate  # loads SQLAlchemy, which web processes do not need
+
     if using == configuration.database():
         with transaction.atomic(using):
             if connections[using].vendor == "postgresql":  # producers queue behind a migration that waits for a lock

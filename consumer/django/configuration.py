@@ -10,8 +10,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from outbox.errors import SettingsError
-from outbox.settings.environment import OVERRIDES
-from outbox.settings.validation import check_schema
+from outbox.settings import check_schema
 from outbox.settings.values import clean
 
 
@@ -49,6 +48,8 @@ def database_url() -> str:
 
 def command_environment() -> dict[str, str]:
     """Return the environment in which ``outbox`` and ``consumer`` use this project's settings and find its modules."""
+    from outbox.settings.environment import OVERRIDES  # loads pydantic, which web processes do not need
+
     given = variables()
     if not given.keys() & {"DATABASE_URL", "DATABASE_URL_FILE"}:
         given["DATABASE_URL"] = database_url()

@@ -1,19 +1,17 @@
 """Access the caller's transaction on SQLAlchemy, Django, psycopg 3, psycopg2 and asyncpg connections.
 
-Django, psycopg2 and asyncpg are optional, so they are never imported here.
+Django, psycopg2 and asyncpg are optional, and SQLAlchemy is slow to import. Their classes are therefore looked up in
+``sys.modules`` on each call: a caller that has an instance has imported the class.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeGuard, TypeVar
 
 import psycopg
 from psycopg.pq import TransactionStatus
-from sqlalchemy import Connection
-from sqlalchemy.exc import DBAPIError, UnboundExecutionError
-from sqlalchemy.orm import Session, scoped_session
 
 from outbox.errors import NoTransaction, SettingsError
 from outbox.postgres import schema as schemas
@@ -23,7 +21,9 @@ from outbox.postgres.running_test import running_test
 if TYPE_CHECKING:
     import sqlite3
 
+    from sqlalchemy import Connection
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+    from sqlalchemy.orm import Session, scoped_session
 
     from outbox.envelope import Event
 
@@ -50,15 +50,29 @@ class AsyncpgConnection(Protocol):
     def is_in_transaction(self) -> bool: ...
 
 
-Caller: TypeAlias = (
-    Session | scoped_session[Any] | Connection | psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
-)
 if TYPE_CHECKING:
+    Caller: TypeAlias = (
+        Session | scoped_session[Any] | Connection | psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
+    )
     #: sqlite3 works only in tests.
     SyncCaller: TypeAlias = Caller | sqlite3.Connection
     AsyncCaller: TypeAlias = (
         AsyncSession | async_scoped_session[Any] | AsyncConnection | psycopg.AsyncConnection[Any] | AsyncpgConnection
     )
+    SESSIONS = (Session, scoped_session)
+else:
+
+    def __getattr__(name: str) -> object:
+        """Build the released names that need SQLAlchemy."""
+        if name not in ("Caller", "SESSIONS"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from sqlalchemy import Connection
+        from sqlalchemy.orm import Session, scoped_session
+
+        if name == "SESSIONS":
+            return Session, scoped_session
+        drivers = psycopg.Connection[Any] | Psycopg2Connection | DjangoConnection
+        return Session | scoped_session[Any] | Connection | drivers
 
 
 class Interceptor(Protocol):
@@ -77,7 +91,6 @@ class Interceptor(Protocol):
 #: Process-wide, because test clients call the application in other threads. Empty in production.
 interceptors: list[Interceptor] = []
 
-SESSIONS = (Session, scoped_session)
 _T = TypeVar("_T")
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 
@@ -97,9 +110,9 @@ def connection_of(session: SyncCaller, function: str) -> Any:
     if isinstance(connection, psycopg.Connection):
         refuse_autocommit(connection)
         return connection
-    if isinstance(connection, SESSIONS):
+    if is_session(connection):
         connection = _session_connection(connection, function)
-    if isinstance(connection, Connection):
+    if is_sqlalchemy_connection(connection):
         if connection.dialect.name != "sqlite":
             refuse_autocommit(connection.connection.dbapi_connection)
             return connection
@@ -123,8 +136,10 @@ def _session_connection(session: Session | scoped_session[Any], function: str) -
     """Return the connection of the default bind or, if there is none, of the only PostgreSQL database in ``binds``."""
     try:
         return session.connection()
-    except UnboundExecutionError:
-        actual = session() if isinstance(session, scoped_session) else session
+    except Exception as error:
+        if not is_instance(error, "sqlalchemy.exc", "UnboundExecutionError"):
+            raise
+        actual = _unscoped(session)
         # SQLAlchemy 2.1 made `binds` public.
         binds = set((getattr(actual, "binds", None) or getattr(actual, "_Session__binds", {})).values())
         if not binds:
@@ -148,29 +163,47 @@ def _unwrap_django(django: Any) -> Any:
 
 
 def is_instance(value: object, module: str, name: str) -> bool:
-    """`isinstance` for a class of an optional module, which is not imported."""
+    """`isinstance` for a class of a module that may not have been imported."""
     return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def is_session(value: object) -> TypeGuard[Session | scoped_session[Any]]:
+    """Return whether `value` is a SQLAlchemy Session or a scoped session."""
+    return is_instance(value, "sqlalchemy.orm.session", "Session") or _is_scoped(value)
+
+
+def _is_scoped(value: object) -> bool:
+    return is_instance(value, "sqlalchemy.orm.scoping", "scoped_session")
+
+
+def _unscoped(session: Any) -> Any:
+    return session() if _is_scoped(session) else session
+
+
+def is_sqlalchemy_connection(value: object) -> TypeGuard[Connection]:
+    """Return whether `value` is a SQLAlchemy Connection."""
+    return is_instance(value, "sqlalchemy.engine.base", "Connection")
 
 
 def is_postgresql(connection: Any) -> bool:
     """Return whether a result of `connection_of` is connected to PostgreSQL."""
-    if isinstance(connection, Connection):
+    if is_sqlalchemy_connection(connection):
         return connection.dialect.name == "postgresql"
     return isinstance(connection, psycopg.Connection) or is_instance(connection, "psycopg2.extensions", "connection")
 
 
 def is_sqlite(session: Any) -> bool:
     """Return whether a `SyncCaller` uses SQLite, whether or not it is in a transaction."""
-    if isinstance(session, SESSIONS):
+    if is_session(session):
         session = _session_connection(session, "migrate")
-    name = session.dialect.name if isinstance(session, Connection) else getattr(session, "vendor", None)
+    name = session.dialect.name if is_sqlalchemy_connection(session) else getattr(session, "vendor", None)
     return name == "sqlite" or is_instance(session, "sqlite3", "Connection")
 
 
 def other_database_error(session: object, connection: Any, function: str) -> Exception:
     """Build the error for a database other than PostgreSQL."""
     hint = "; SQLite works only in a running test or outbox.testing.capture()" if is_sqlite(connection) else ""
-    if isinstance(connection, Connection):
+    if is_sqlalchemy_connection(connection):
         return SettingsError(f"{function} needs PostgreSQL, not {connection.dialect.name}{hint}")
     needed = "PostgreSQL" if connection is session else "Django on PostgreSQL"
     return TypeError(f"{function} needs {needed}, not {type(connection).__module__}{hint}")
@@ -178,7 +211,7 @@ def other_database_error(session: object, connection: Any, function: str) -> Exc
 
 def flush(session: Session | scoped_session[Any]) -> None:
     """Flush the Session, unless the caller is one of its flush hooks, where a flush would raise."""
-    actual = session() if isinstance(session, scoped_session) else session
+    actual = _unscoped(session)
     if not getattr(actual, "_flushing", False):  # SQLAlchemy has no public equivalent
         actual.flush()
 
@@ -242,7 +275,7 @@ def _autocommit_error() -> NoTransaction:
 
 def sqlstate(error: BaseException | None) -> str | None:
     """Return the SQLSTATE of any driver's error, which SQLAlchemy may have wrapped."""
-    cause = error.orig if isinstance(error, DBAPIError) else error
+    cause = getattr(error, "orig", None) if is_instance(error, "sqlalchemy.exc", "DBAPIError") else error
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 

@@ -1,4 +1,7 @@
-"""The migration runner and schema revision checks."""
+"""The migration runner and schema revision checks.
+
+The writer imports this module, so slow imports are inside the functions that need them.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 import psycopg
-import tenacity
 from psycopg import sql
 
 from outbox.errors import SchemaError
-from outbox.postgres import connections, isolation, poolers
+from outbox.postgres import isolation
 from outbox.settings import check_schema
 
 if TYPE_CHECKING:
@@ -66,6 +68,9 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
         psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. Nothing was changed.
     """
     import sqlalchemy
+    import tenacity
+
+    from outbox.postgres import connections, poolers
 
     config = _config(branch, schema)
     database = connections.engine(url, f"{branch} migrate", poolclass=sqlalchemy.NullPool)
@@ -259,6 +264,8 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
 
 def read_revision(connection: psycopg.Connection[Any], branch: Branch, schema: str) -> str | None:
     """Return the revision of the tables, or None if they are missing. Raises `SettingsError` like `check_revision`."""
+    from outbox.postgres import connections, poolers
+
     connections.check_server(connection.info.server_version)
     table = sql.Identifier(schema, f"{branch}_schema_version")
     try:

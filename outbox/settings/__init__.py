@@ -8,23 +8,16 @@ Modules:
 
 - `models`: The settings classes. Field comments are the source of the settings reference.
 - `validation`: Validation of names, lanes and connection URLs, using `database_url`, `redis_url` and `url_syntax`.
+- `schema_name`: Validation of schema names.
 - `environment`: Connection URLs from environment variables and files.
 - `credentials`: Secret files and password callbacks, consulted for each new connection.
 - `env_file`, `values`: ``.env`` files, text cleanup and durations.
 - `spelling`: Detection of misspelled environment variables.
 """
 
-from outbox.settings.environment import address_from_environment, database_url_from_environment
-from outbox.settings.models import DashboardSettings, RelaySettings, Settings
-from outbox.settings.spelling import unknown_variables
-from outbox.settings.validation import (
-    SchemaName,
-    check_prefix,
-    check_role_prefix,
-    check_schema,
-    database_address,
-    redis_address,
-)
+from typing import TYPE_CHECKING
+
+from outbox.settings.schema_name import check_schema
 
 __all__ = [
     "DashboardSettings",
@@ -40,3 +33,22 @@ __all__ = [
     "redis_address",
     "unknown_variables",
 ]
+
+if TYPE_CHECKING:
+    from outbox.settings.environment import address_from_environment, database_url_from_environment
+    from outbox.settings.models import DashboardSettings, RelaySettings, Settings
+    from outbox.settings.spelling import unknown_variables
+    from outbox.settings.validation import SchemaName, check_prefix, check_role_prefix, database_address, redis_address
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that the writer does not load pydantic."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from outbox.settings import environment, models, spelling, validation
+
+        modules = environment, models, spelling, validation
+        return next(getattr(module, name) for module in modules if hasattr(module, name))
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import unicodedata
 from typing import Annotated, Any
 from urllib.parse import unquote
 
@@ -16,28 +15,11 @@ from outbox.envelope.validation import OUTBOX_NAME_PATTERN
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.settings import database_url, redis_url
 from outbox.settings.credentials import ConnectionUrl, PasswordCallback, source_of
+from outbox.settings.schema_name import check_schema
 from outbox.settings.values import clean
 from outbox.text.redaction import remember
 
-_SCHEMA = re.compile(r"[\w-][\w$ .-]*")
 KEY_PREFIX_PATTERN = r"[A-Za-z0-9._/:-]{0,100}"
-
-
-def check_schema(name: str) -> str:
-    """Validate and return a schema name: letters, digits, ``_ - . $`` and spaces, at most 63 bytes.
-
-    Raises:
-        SettingsError: The name is invalid or starts with ``pg_``.
-    """
-    if isinstance(name, str) and not unicodedata.is_normalized("NFC", name) and not _SCHEMA.fullmatch(name):
-        raise SettingsError(f"schema: has accents as separate characters; write it in Unicode NFC; got {name!a}")
-    if not isinstance(name, str) or not _SCHEMA.fullmatch(name) or len(name.encode()) > 63:
-        raise SettingsError(
-            f"schema: must be letters, digits, '_', '-', '.', '$' or spaces, at most 63 bytes; got {name!r}"
-        )
-    if name.lower().startswith("pg_"):
-        raise SettingsError(f"schema: names that start with pg_ are reserved by PostgreSQL; got {name!r}")
-    return name
 
 
 def check_role_prefix(prefix: str) -> str:

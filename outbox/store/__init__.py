@@ -1,6 +1,6 @@
 """Producer-side SQL, by subject. Each module states its invariants.
 
-* `inserts`: the writer's INSERT.
+* `inserts`: counting the rows that the writer inserted.
 * `windows`: reading new and sealed events.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.

@@ -1,11 +1,16 @@
-"""Importing the packages has no side effects. The layers are checked by import-linter (`make lint`)."""
+"""Imports have no side effects and load only what is used. The layers are checked by import-linter (`make lint`)."""
 
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 
+import psycopg
 import pytest
+from sqlalchemy.orm import Session
 
+from outbox import settings
+from outbox.postgres import drivers
 from tests.support.paths import ROOT
 
 
@@ -14,6 +19,82 @@ def test_outbox_command_does_not_import_sqlalchemy() -> None:
     """The relay does not need SQLAlchemy, which would take a third of its startup time."""
     program = "import sys, outbox.cli, consumer.extension; sys.exit('sqlalchemy' in sys.modules or not outbox.record)"
     assert subprocess.run([sys.executable, "-c", program], cwd=ROOT).returncode == 0
+
+
+_SLOW_LIBRARIES = {"sqlalchemy", "alembic", "redis", "typer", "rich", "pydantic", "pydantic_settings", "tenacity"}
+
+
+def _loaded_by(program: str, *arguments: str) -> set[str]:
+    """Run `program` in a new interpreter and return the modules that it loaded."""
+    command = [sys.executable, "-c", f"import sys\n{program}\nprint('\\n', *sys.modules)", *arguments]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return set(done.stdout.splitlines()[-1].split())
+
+
+_RECORD_WITH_PSYCOPG = """
+import asyncio, psycopg
+from outbox import Event, record, record_async
+
+async def record_asynchronously():
+    async with await psycopg.AsyncConnection.connect(sys.argv[1]) as connection:
+        await record_async(connection, Event(topic="orders", type="placed", payload={}))
+
+with psycopg.connect(sys.argv[1]) as connection:
+    record(connection, Event(topic="orders", type="placed", payload={}))
+asyncio.run(record_asynchronously())
+"""
+
+_RECORD_WITH_DJANGO = """
+import django
+from django.conf import settings
+from django.db import connection, transaction
+from psycopg.conninfo import conninfo_to_dict
+
+options = conninfo_to_dict(sys.argv[1])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+settings.configure(INSTALLED_APPS=["consumer.django"], DATABASES={"default": database})
+django.setup()
+from outbox import Event, record
+
+with transaction.atomic():
+    record(connection, Event(topic="orders", type="placed", payload={}), Event(topic="orders", type="paid", payload={}))
+"""
+
+_RECORD_WITH_SQLALCHEMY = """
+import sqlalchemy
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(sys.argv[1]))
+for caller in engine.connect(), Session(engine), scoped_session(sessionmaker(engine)):
+    record(caller, Event(topic="orders", type="placed", payload={}))
+    caller.commit()
+"""
+
+
+def _count_events(url: str) -> int:
+    with psycopg.connect(url) as connection:
+        return len(connection.execute("SELECT FROM outbox").fetchall())
+
+
+@pytest.mark.parametrize("program", [_RECORD_WITH_PSYCOPG, _RECORD_WITH_DJANGO], ids=["psycopg", "django"])
+def test_recording_loads_no_slow_library(database_url: str, program: str) -> None:
+    assert _loaded_by(program, database_url) & _SLOW_LIBRARIES == set()
+    assert _count_events(database_url) == 2
+
+
+def test_sqlalchemy_may_be_imported_after_the_first_record(database_url: str) -> None:
+    assert "sqlalchemy" in _loaded_by(_RECORD_WITH_PSYCOPG + _RECORD_WITH_SQLALCHEMY, database_url)
+    assert _count_events(database_url) == 5
+
+
+def test_lazy_names_resolve() -> None:
+    assert all(getattr(settings, name) for name in settings.__all__)
+    assert set(settings.__all__) <= set(dir(settings))
+    assert Session in drivers.SESSIONS
+    assert Session in get_args(drivers.Caller)
+    assert not hasattr(settings, "missing")
+    assert not hasattr(drivers, "missing")
 
 
 #: Imports modules and prints each socket, process or environment access that their code causes. The stack walk stops at

@@ -21,6 +21,7 @@ _SOURCES = {
     "outbox/store/{}.py": (
         "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
     ),
+    "outbox/{}.py": "inserts",
     "consumer/ledger/{}.py": (
         "processed versions retries dead_letters retention actions operations selection session statements "
         "checkpoints gaps lost_events"
