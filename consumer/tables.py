@@ -277,6 +277,7 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("'{}'::jsonb"),
             doc="per topic and outbox, the newest batch that the checkpoint covers",
         ),
+        Column("server", Text, doc="where it was last committed"),
         PrimaryKeyConstraint("consumer", "writer"),
         info={"doc": "Checkpoints that Redis also stores. A database that lacks one was restored or is a copy."},
     )

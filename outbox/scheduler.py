@@ -13,6 +13,11 @@ from dataclasses import dataclass
 #: Returns the seconds until its next run, or None for its regular interval.
 Task = Callable[[], float | None]
 
+#: Time without work after which a loop rests.
+QUIET_SECONDS = 10.0
+#: Resting lengthens no interval beyond this.
+_LONGEST_REST_SECONDS = 60.0
+
 
 @dataclass(slots=True)
 class Timer:
@@ -30,6 +35,40 @@ class Timer:
     def trigger(self, within_seconds: float = 0.0) -> None:
         """Become due at most `within_seconds` from now. An earlier time is kept."""
         self.due_at = min(self.due_at, time.monotonic() + within_seconds)
+
+
+class Pace:
+    """Slows down a loop's periodic checks while it has no work, because hosted servers bill for them."""
+
+    def __init__(self) -> None:
+        self._rest = Timer(time.monotonic() + QUIET_SECONDS)
+        self._timers: list[Timer] = []
+
+    @property
+    def is_resting(self) -> bool:
+        return self._rest.is_due()
+
+    def timer(self, factor: float) -> Timer:
+        """Return a timer whose intervals are `factor` times as long while the loop rests."""
+        self._timers.append(timer := _PacedTimer(self, factor))
+        return timer
+
+    def wake(self) -> None:
+        """Record work or an error. If that ends a rest, every timer becomes due."""
+        if self.is_resting:
+            for timer in self._timers:
+                timer.trigger()
+        self._rest.reset(QUIET_SECONDS)
+
+
+class _PacedTimer(Timer):
+    def __init__(self, pace: Pace, factor: float) -> None:
+        super().__init__()
+        self._pace, self._factor = pace, factor
+
+    def reset(self, seconds: float) -> None:
+        lengthened = min(seconds * self._factor, _LONGEST_REST_SECONDS) if self._pace.is_resting else 0.0
+        super().reset(max(seconds, lengthened))
 
 
 class Scheduler:

@@ -53,12 +53,14 @@ class StoredCheckpoints:
         server: Identifies the running server and the database.
         seqs: The latest checkpoint of each requested writer that the database knows.
         positions: Per stream, the batch through which the database is complete, or None for no batch.
+        elsewhere: The writers among `seqs` whose latest commit was on another server, or before a restart.
     """
 
     server: str
     seqs: Mapping[uuid.UUID, int]
     positions: Mapping[str, str | None]
     refusal: RefusalRecord | None
+    elsewhere: Collection[uuid.UUID] = ()
 
 
 class Checkpoints(ConsumerQueries):
@@ -70,14 +72,19 @@ class Checkpoints(ConsumerQueries):
             SELECT {_SERVER}, (
                 SELECT coalesce(json_object_agg(writer, seq), '{{{{}}}}') FROM {{consumer_checkpoints}}
                 WHERE consumer = %(consumer)s AND writer = ANY (%(writers)s::uuid[])
+            ), ARRAY(
+                SELECT writer::text FROM {{consumer_checkpoints}}
+                WHERE consumer = %(consumer)s AND writer = ANY (%(writers)s::uuid[]) AND server <> {_SERVER}
             ), coalesce(json_object_agg(stream, position), '{{{{}}}}'),
             extract(epoch FROM max(refused_until) - min(refused_since))::float8,
             extract(epoch FROM now() - max(refused_until))::float8
             FROM {{consumer_positions}} WHERE consumer = %(consumer)s
         """
-        [(server, seqs, positions, lasted, quiet)] = self._transact(connection, statement, writers=uuid_array(writers))
+        [row] = self._transact(connection, statement, writers=uuid_array(writers))
+        server, seqs, elsewhere, positions, lasted, quiet = row
         refusal = None if lasted is None else RefusalRecord(lasted, quiet)
-        return StoredCheckpoints(server, {uuid.UUID(name): seq for name, seq in seqs.items()}, positions, refusal)
+        seqs = {uuid.UUID(name): seq for name, seq in seqs.items()}
+        return StoredCheckpoints(server, seqs, positions, refusal, set(map(uuid.UUID, elsewhere)))
 
     def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:
         """Create a writer at checkpoint 0 and return the server's identity.
@@ -113,7 +120,8 @@ class Checkpoints(ConsumerQueries):
         """
         statement = f"""
             UPDATE {{consumer_checkpoints}}
-            SET seq = greatest(seq, %(seq)s), updated_at = now(), newest_batches = newest_batches || (
+            SET server = {_SERVER},
+                seq = greatest(seq, %(seq)s), updated_at = now(), newest_batches = newest_batches || (
                 SELECT coalesce(jsonb_object_agg(key, value), jsonb_build_object()) FROM jsonb_each(%(batches)s)
                 WHERE value > coalesce(newest_batches -> key, '-1')
             )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from consumer.handlers import Consumer
 from consumer.processing.gateway import Gateway
@@ -10,6 +10,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.isolation import SuspectLock
 from consumer.worker.crashes.shared_state import WorkerState
 from outbox.retry import Stop
+from outbox.scheduler import Pace
 from outbox.telemetry import Observer
 from outbox.transport import Transport
 from outbox.transport.capabilities import Capabilities
@@ -30,3 +31,4 @@ class WorkerContext:
     observed: bool  # an observer was given
     stopping: Stop
     suspect_lock: SuspectLock
+    pace: Pace = field(default_factory=Pace)

@@ -127,6 +127,7 @@ class Worker:
             self._stopping,
             self._suspect_lock,
         )
+        self._pace = context.pace
         warn_if_undeclared(self._transport, _log)
         self._subscription = subscription = Subscription(context)
         sizer = BatchSizer(
@@ -156,18 +157,20 @@ class Worker:
         """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
         self._scheduler = Scheduler()
         every, inherited = self._scheduler.every, self._state.maintenance_due
+        paced, takeover = self._pace.timer, self._settings.takeover_seconds
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
-        self._next_discovery = every(POLL_SECONDS, self._outboxes.discover)
+        self._next_discovery = every(POLL_SECONDS, self._outboxes.discover, paced(2.5))
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
         every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(0, self._processor.check_database)
         every(0, self.started.set)
-        self._next_verification = every(self._settings.takeover_seconds / CHECKS, self._verify_checkpoints)
+        every(takeover / 2, self._rest)
+        self._next_verification = every(takeover / CHECKS, self._verify_checkpoints, paced(36))
         every(0, recovery.recover)
         every(0, self._deliveries.acknowledge)
-        self._next_loss_check = every(self._settings.takeover_seconds / CHECKS, self._check_lost_events)
+        self._next_loss_check = every(takeover / CHECKS, self._check_lost_events, paced(12))
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -311,6 +314,7 @@ class Worker:
             self._redis_unavailable = False
             return self._iterate()
         except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
+            self._pace.wake()
             self._runner.suspend(error)
             self._redis_unavailable = isinstance(error, TransportUnavailable)
             # Either server may come back with an earlier state.
@@ -331,7 +335,14 @@ class Worker:
         if self._stopping.is_set():
             return Counter()
         self._scheduler.run_due()
-        return self._runner.step()
+        counts = self._runner.step()
+        if counts or self._deliveries.has(*State) or self._subscription.problem:
+            self._pace.wake()
+        return counts
+
+    def _rest(self) -> None:
+        if self._pace.is_resting and not self._checkpointer.rest():
+            self._pace.wake()
 
     def _verify_checkpoints(self) -> None:
         # With concurrency, a running delivery may have committed on a server that has since been replaced.
@@ -340,12 +351,14 @@ class Worker:
         self._subscription.refresh()
 
     def _streams_changed(self) -> None:
+        self._pace.wake()
         self._gaps.poll_soon()
         self._next_verification.trigger()
         if self._lanes:
-            self._lanes.due_at = 0.0
+            self._lanes.timer.trigger()
 
     def _gap_opened(self) -> None:
+        self._pace.wake()
         self._gaps.poll_soon()
         self._lost_events.rewind()
         self._next_loss_check.trigger()

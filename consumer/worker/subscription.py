@@ -10,7 +10,6 @@ from contextlib import suppress
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
-from outbox.scheduler import Timer
 from outbox.telemetry import Claimed
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of
@@ -66,7 +65,7 @@ class Subscription:
         self._unreadable: list[str] = []
         self._unreadable_log = Throttle(_REMIND_SECONDS)
         self._refused: set[str] = set()  # streams in which the server refuses to reclaim deliveries
-        self._lanes_timer = Timer()
+        self._lanes_timer = context.pace.timer(6)
         self.set_outboxes([])
 
     @property

@@ -44,7 +44,8 @@ class BackfillServer:
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
         self._context, self._streams, self._epochs, self._delayed = context, streams, epochs, delayed
         self._channel = capabilities_of(context.transport).backfills
-        self._full_poll, self._active_poll, self._failure_log = Timer(), Timer(), Throttle(_REMIND_SECONDS)
+        self._full_poll, self._active_poll = context.pace.timer(5), Timer()
+        self._failure_log = Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
 
     def run_due(self) -> None:
@@ -79,6 +80,7 @@ class BackfillServer:
             return
         if not channel.take(consumer, stream) or channel.reply_to(consumer, stream, request.id):
             return
+        self._context.pace.wake()
         self._served_at[consumer, stream] = time.monotonic()
         span = BackfillRange.resolve(self._context, self._streams, self._epochs, consumer, stream, request)
         if span is None:

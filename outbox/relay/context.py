@@ -10,7 +10,7 @@ from outbox.errors import SettingsError
 from outbox.postgres import connections
 from outbox.postgres.restores import RestoreGuard
 from outbox.retry import Stop
-from outbox.scheduler import Timer
+from outbox.scheduler import Pace
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.store.statements import TABLES
@@ -63,7 +63,8 @@ class RelayContext:
         self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
-        self.marker_check = Timer()
+        self.pace = Pace()
+        self.marker_check = self.pace.timer(60)
         self.namespace = Namespace()
         self._connection: Connection | None = None
         self._process_id = 0  # the process that opened the connection

@@ -13,7 +13,6 @@ from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
 from outbox.relay.trimming import Trimmer
-from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.transport.redis.replies import is_refusal
 
@@ -40,7 +39,7 @@ class StreamInspector:
         self._delayed = delayed
         self._trimmer = Trimmer(context, streams)
         self._pending: list[str] = []  # streams left to inspect in this pass
-        self.timer = Timer()
+        self.timer = context.pace.timer(12)
 
     def run(self, counts: Counts) -> None:
         """Record group progress for every stream and republish externally deleted entries.

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import hashlib
 import logging
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import psycopg
 
-from outbox.errors import AlreadySealed, RelayRefused, StaleRelay, StreamUnusable, TransportError
+from outbox.errors import AlreadySealed, OutboxError, RelayRefused, StaleRelay, StreamUnusable, TransportError
 from outbox.relay import succession
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import check_marker_owners
 from outbox.relay.succession import Refusal
-from outbox.scheduler import Timer
 from outbox.settings import RelaySettings
 from outbox.settings.redis_url import RedisAddress
 from outbox.store import Connection, Store, is_readable, moves
@@ -34,8 +34,8 @@ from outbox.transport.redis.lease import Lease, Leases
 
 _log = logging.getLogger("outbox.relay")
 
-#: Interval between renewals.
-RENEW_SECONDS = 1.0
+#: Interval between renewals, and its factor while the relay rests. The product must be below the lease's expiry.
+RENEW_SECONDS, _RESTING_FACTOR = 1.0, 10
 #: Retry interval when the role or the Redis user lacks the privileges for the lease.
 _DENIED_RETRY_SECONDS = 60.0
 #: Interval between repeated log records about one refusal.
@@ -50,7 +50,8 @@ class PublisherLease:
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
         self._leases = capabilities_of(context.transport).leases
         self._target = _target(context.settings)
-        self._timer = Timer()
+        self._timer = context.pace.timer(_RESTING_FACTOR)
+        self._held = ""  # the instance for which this relay last renewed
         self._watch: tuple[bool, int] | None = None  # while refused: whether Redis has a lease, and since when
         self._refusal_log = Throttle(_REMIND_SECONDS)
         self._warned = False
@@ -93,6 +94,10 @@ class PublisherLease:
             if error.code != "NOPERM" and record.refused_at is None and succession.continues(here, record):
                 return
             raise
+        if lease is None:  # Redis has lost data
+            self._context.pace.wake()
+        elif lease.instance == self._held:  # this relay was the resting holder, so its database has restarted
+            lease = replace(lease, is_resting=False)
         record = self._record(connection)
         watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
         if refusal := succession.classify(here, record, lease, now, watch[1]):
@@ -106,8 +111,17 @@ class PublisherLease:
         if lease is None or lease.instance != here.instance:
             lease = self._acquire(connection, leases, outbox, here, record, lease, now)
         stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))
-        if not leases.write(outbox, lease, _lease(here, lease.since, stamp)):
+        renewal = replace(_lease(here, lease.since, stamp), is_resting=self._context.pace.is_resting)
+        if not leases.write(outbox, lease, renewal):
             raise AlreadySealed("the lease changed during its renewal")
+        self._held = here.instance
+
+    def end_rest(self) -> None:
+        """Call on shutdown, so that the next relay need not wait if PostgreSQL restarts meanwhile."""
+        if self._context.pace.is_resting:
+            self._context.pace.wake()
+            with suppress(psycopg.Error, OutboxError):
+                self.hold(self._context.connect(), reloading=True)
 
     def _record(self, connection: Connection) -> LeaseRecord:
         """Read the record. A refusal no longer applies once the relay is pointed at another Redis."""

@@ -119,6 +119,7 @@ class Relay:
                     max((now - idle_since) * _POLL_FRACTION, settings.poll_min_seconds), settings.poll_max_seconds
                 )
                 self._context.stopping.wait(settings.check_seconds if counts.standing_by else interval)
+            self._lease.end_rest()
         finally:
             self.close()
 
@@ -201,16 +202,19 @@ class Relay:
         self._registrar.run_due()
         self._backfills.run_due()
         self._maintenance.run_due()
+        if self._context.pace.is_resting and self._streams.are_needed():  # detect data loss as quickly as ever
+            self._context.marker_check.trigger(self._context.settings.check_seconds)
+            self._inspector.timer.trigger(self._context.settings.trim_seconds)
 
     def _drain(self, counts: Counts) -> None:
         """Seal and publish until the outbox is drained or a stream check is due.
 
         The next batches are read and sealed while the previous ones are being published.
         """
-        until = max(
-            min(self._context.marker_check.due_at, self._inspector.timer.due_at), self._context.slice_deadline()
-        )
-        sealed = self._sealer.seal(1)
+        deadline = self._context.slice_deadline()
+        if sealed := self._sealer.seal(1):
+            self._context.pace.wake()
+        until = max(min(self._context.marker_check.due_at, self._inspector.timer.due_at), deadline)
         while sealed:
             counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
@@ -234,6 +238,7 @@ class Relay:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
         if not self._loaded:
+            self._context.pace.wake()
             self._registrar.load(connection)
         self._lease.hold(connection, reloading=not self._loaded)
         if not self._loaded or self._maintenance.partition_timer.is_due():  # these steps have no fence

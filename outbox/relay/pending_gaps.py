@@ -7,7 +7,6 @@ report or dropping the group removes that record, so it outlasts stopped workers
 from __future__ import annotations
 
 from outbox.relay.context import RelayContext
-from outbox.scheduler import Timer
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.reports import CURRENT_REPORT_SECONDS
 
@@ -21,7 +20,7 @@ class PendingGaps:
     def __init__(self, context: RelayContext) -> None:
         self._context = context
         self._reports = capabilities_of(context.transport).reports
-        self.timer = Timer()
+        self.timer = context.pace.timer(12)
 
     def refresh(self) -> set[str]:
         """Store what the consumers have reported, and return the streams that have a pending gap.

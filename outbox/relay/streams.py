@@ -13,7 +13,7 @@ from outbox.errors import OtherOutbox, SettingsError, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
 from outbox.scheduler import Timer
 from outbox.store import Connection, StreamHead
-from outbox.transport import Marker, Transport, topic_of
+from outbox.transport import Marker, Transport, is_queue, topic_of
 
 
 @dataclass(slots=True)
@@ -98,6 +98,13 @@ class Streams(dict[str, Stream]):
                 f"OUTBOX_LANES: topic {topic} has {head.lanes} lanes but is now set to {wanted}. The lane count "
                 "cannot change while the outbox retains events of the topic; restore it or use a new topic"
             )
+
+    def are_needed(self) -> bool:
+        """Return whether Redis holds, or should hold, anything that a consumer has yet to receive."""
+        return any(
+            stream.settled < float("inf") or stream.paused or (stream.length and (is_queue(name) or not stream.acked))
+            for name, stream in self.items()
+        )
 
     def load_groups(self, connection: Connection) -> None:
         """Load every group's progress."""

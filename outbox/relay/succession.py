@@ -87,7 +87,9 @@ def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int,
     if lease is None:
         return None
     if continues(here, record) and record.stamp >= lease.stamp:  # a restart, or Redis reverted to an older lease
-        return None
+        # A resting holder may also be alive, and this database a snapshot of its own.
+        is_unsure = lease.is_resting and now - lease.renewed < EXPIRY_SECONDS * 1000
+        return Refusal("waiting", lease.name) if is_unsure else None
     if _is_displaced(here, record, lease):
         return Refusal("displaced", lease.name, permanent=True)
     promoted = here.origin == lease.origin and here.timeline > lease.timeline > 0

@@ -185,7 +185,7 @@ class RelaySettings(Settings):
     poll_min_seconds: float = Field(default=0.002, gt=0, le=10)
     poll_max_seconds: float = Field(default=0.1, gt=0, le=60)
     #: Seconds between checks of the stream markers, which detect Redis data loss without waiting for the next event.
-    #: Also the poll interval of a standby relay. Default 1.
+    #: Also the poll interval of a standby relay. Longer when idle (docs/operations/running.md#when-idle). Default 1.
     check_seconds: float = Field(default=_SECOND, gt=0, le=60)
 
     # --- Retention

@@ -138,7 +138,7 @@ def _disable_checkpoints() -> None:
 def skips_checkpoint_check() -> None:
     """Save checkpoints, but treat every checkpoint in Redis as one that the database has."""
 
-    def of(found: Any, stored: Any, takeover_seconds: float) -> Comparison:
+    def of(found: Any, stored: Any, takeover_seconds: float, is_joining: bool = False) -> Comparison:
         return Comparison([each for stream in found for each in stream.checkpoints], [], None, takeover_seconds)
 
     _patch(Comparison, "of", of)

@@ -13,11 +13,10 @@ import psycopg
 
 from consumer.worker import Worker, maintenance, outboxes, renewal
 from consumer.worker.fetching import fetcher, reclaim, retries
-from consumer.worker.key_order import lanes, sequencer
 from outbox import scheduler
 
 #: The modules that set or compare a worker's due times.
-_SCHEDULING = scheduler, fetcher, lanes, maintenance, outboxes, reclaim, renewal, retries, sequencer
+_SCHEDULING = scheduler, fetcher, maintenance, outboxes, reclaim, renewal, retries
 
 
 @contextmanager
@@ -65,7 +64,7 @@ def age_redis(client: Any, seconds: int) -> None:
             client.zincrby(key, -milliseconds, job)
     for key in client.keys("*}:checkpoints:*"):
         for writer, value in client.hgetall(key).items():
-            if writer != b"verified":
+            if writer not in (b"verified", b"changed"):
                 seq, joined, seen = map(int, value.split(b":"))
                 client.hset(key, writer, f"{seq}:{joined - milliseconds}:{max(0, seen - milliseconds)}")
 

@@ -105,13 +105,15 @@ class Scene:
         assert (database or self.production).effects() == sorted(self.ids)
 
     def writers(self):
-        return {name: value for name, value in self.redis.hgetall(self.key).items() if name != b"verified"}
+        return {
+            name: value for name, value in self.redis.hgetall(self.key).items() if name not in (b"verified", b"changed")
+        }
 
     def age(self, seconds=TAKEOVER + 1):
         """Make every checkpoint in Redis older."""
         for key in self.redis.scan_iter(f"{self.outbox.prefix}*:checkpoints:ledger"):
             for name, value in self.redis.hgetall(key).items():
-                if name != b"verified":
+                if name not in (b"verified", b"changed"):
                     seq, joined, seen = map(int, value.split(b":"))
                     self.redis.hset(key, name, f"{seq}:{joined - seconds * 1000}:{max(0, seen - seconds * 1000)}")
 

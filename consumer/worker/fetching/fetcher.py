@@ -44,7 +44,7 @@ class Fetcher:
         *,
         suspects: bool,
     ) -> None:
-        self._settings, self._stopping = context.settings, context.stopping
+        self._settings, self._stopping, self._pace = context.settings, context.stopping, context.pace
         self._subscription, self._deliveries, self._limits, self._gaps = subscription, deliveries, limits, gaps
         self._lost_events = lost_events
         self._locked = LockedKeys(context, deliveries)
@@ -146,9 +146,11 @@ class Fetcher:
         """
         if not self._subscription.is_open:
             return []
-        due = min(self._retries.due_at, self._ticker.due_at, self._limits.due_at, self._gaps.due_at)
-        if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
-            due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)
+        due = min(self._retries.due_at, self._ticker.due_at)
+        if not self._pace.is_resting:  # otherwise these checks can wait for the read to end
+            due = min(due, self._limits.due_at, self._gaps.due_at)
+            if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
+                due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)
         wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
         if self._limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))

@@ -40,7 +40,10 @@ class Reclaimer:
     ) -> None:
         self._context, self._settings, self._subscription = context, context.settings, subscription
         self._sizer, self._deliveries, self._available = sizer, deliveries, available
-        self._next_scan, self._next_suspect = Timer(), Timer()
+        resting = (
+            1.0 if context.consumer.has_queues else self._settings.claim_seconds / 4 / self._settings.check_seconds
+        )
+        self._next_scan, self._next_suspect = context.pace.timer(resting), Timer()
         self._cursors: dict[str, str | None] = {}  # None once the current scan has completed the stream
         self._scan_seconds = 0.0
 

@@ -29,7 +29,7 @@ class RetryPoller:
     """Leases due events, including suspected poison messages if `suspects` is set."""
 
     def __init__(self, context: WorkerContext, sizer: BatchSizer, suspects: bool) -> None:
-        self._settings, self._state = context.settings, context.state
+        self._settings, self._state, self._pace = context.settings, context.state, context.pace
         self._gateway, self._sizer, self._lease_suspects = context.gateway, sizer, suspects
         self._suspect_lock = context.suspect_lock
         # Concurrent retries from several polls share a token, because a transaction or crash record names only one.
@@ -46,7 +46,7 @@ class RetryPoller:
     @property
     def due_at(self) -> float:
         """The monotonic time of the next poll."""
-        return min(self._timer.due_at, self._wake_timer.due_at)
+        return self._timer.due_at if self._pace.is_resting else min(self._timer.due_at, self._wake_timer.due_at)
 
     def postpone(self) -> None:
         self._timer.reset(self._settings.check_seconds)

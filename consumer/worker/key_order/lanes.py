@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 import uuid
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -51,7 +50,7 @@ class LaneOwnership:
 
     Attributes:
         streams: The streams that this worker may read.
-        due_at: The monotonic time at which to call `rebalance`.
+        timer: When to call `rebalance`.
     """
 
     def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
@@ -66,7 +65,7 @@ class LaneOwnership:
         self._has_joined = self._has_left = False
         self._lanes: set[str] = set()
         self.streams: set[str] = set()
-        self.due_at = 0.0
+        self.timer = context.pace.timer(settings.claim_seconds / 2 / self._poll_seconds)
 
     def rebalance(self, in_use: Collection[str]) -> None:
         """Renew the lease, take the free lanes assigned to this worker, and stop reading those assigned to others.
@@ -87,7 +86,7 @@ class LaneOwnership:
         self._set_lanes(owned & wanted)
         if finished := [lane for lane in owned - wanted if self._streams_of(lane).isdisjoint(in_use)]:
             self._gateway.query(self._leases.release, self._token, finished)
-        self.due_at = time.monotonic() + self._poll_seconds
+        self.timer.reset(self._poll_seconds)
 
     def keep(self) -> None:
         """From another thread: renew the lease. During an outage it expires, as other workers may still reach Redis."""
@@ -97,7 +96,7 @@ class LaneOwnership:
     def evict(self, names: Collection[str]) -> None:
         """Free the lanes of crashed workers without waiting for their leases to expire."""
         self._gateway.query(self._leases.evict, names, self._token)
-        self.due_at = 0.0
+        self.timer.trigger()
 
     def leave(self) -> None:
         """Free this worker's lanes permanently. If PostgreSQL is unavailable, the lease expires instead."""

@@ -10,7 +10,6 @@ lost replies, Redis data loss, and a frozen worker that resumes after its lane h
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from itertools import takewhile
@@ -25,7 +24,6 @@ from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.subscription import Subscription
 from outbox.errors import SettingsError
-from outbox.scheduler import Timer
 from outbox.transport import Delivery, PendingEntry
 from outbox.transport.types import READ_BYTES, bytes_of
 
@@ -63,17 +61,17 @@ class Sequencer:
             raise SettingsError(f"consumer {self._group}: Order.KEY needs a transport with a pending_entries method")
         self._pending_entries = context.capabilities.pending_entries
         self._behind: set[str] = set()  # streams that may have pending entries that this worker does not own
-        self._next_scan = Timer()
+        self._next_scan = context.pace.timer(context.settings.claim_seconds / 4 / context.settings.check_seconds)
         self.awaits_isolation = False
 
     @property
     def due_at(self) -> float:
         """The monotonic time at which a blocking read must end."""
-        return min(self._next_scan.due_at, self._lanes.due_at, self._locked.due_at)
+        return min(self._next_scan.due_at, self._lanes.timer.due_at, self._locked.due_at)
 
     def run_due(self) -> None:
         """Rebalance the lanes if that is due."""
-        if time.monotonic() < self._lanes.due_at:
+        if not self._lanes.timer.is_due():
             return
         before = self._lanes.streams
         self._wait_for_prefetch()

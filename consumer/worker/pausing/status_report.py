@@ -9,7 +9,6 @@ from consumer.ledger.inspection import summarize_failures
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import StreamUnusable, TransportError
-from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
 
@@ -25,7 +24,7 @@ class StatusReporter:
     def __init__(self, context: WorkerContext, outboxes: OutboxTracker) -> None:
         self._outboxes = outboxes
         self._consumer, self._reports, self._gateway = context.consumer, context.capabilities.reports, context.gateway
-        self._timer, self._denial_log = Timer(), Throttle()
+        self._timer, self._denial_log = context.pace.timer(5), Throttle()
         self._state: tuple[str | None, bool, str | None] = (None, False, None)
 
     def report(self, paused: str | None, failing: bool, pause: Pause | None) -> None:

@@ -1,8 +1,8 @@
 """Tie a worker's acknowledgements to its database, so that a restore or a copy cannot lose events silently.
 
-Before each acknowledgement, and periodically when idle, the worker commits a checkpoint and saves it in Redis. The
-periodic check compares the group's checkpoints with the database (see `takeover`) and opens a gap for the events that
-the database may lack.
+Before each acknowledgement, and at each periodic check, the worker commits a checkpoint and saves it in Redis. The
+check compares the group's checkpoints with the database (see `takeover`) and opens a gap for the events that the
+database may lack. A resting worker checks rarely, and stays active in between without committing.
 
 Invariants:
 
@@ -126,6 +126,19 @@ class Checkpointer:
             self.is_replaced = False
             self._touch_timer.reset(self._takeover_seconds / CHECKS)
 
+    def rest(self) -> bool:
+        """Stay active without a commit. Return False if a server has changed, or another worker has done something.
+
+        Raises:
+            TransportUnavailable, DatabaseUnavailable: A server failed.
+        """
+        if not (self._store and (writer := self._writer)):
+            return False
+        stored = self._gateway.query(self._queries.load, [writer.id])
+        if stored.server != self._server or stored.seqs.get(writer.id, -1) < writer.seq:
+            return False
+        return self._store.rest(self._group, self._subscription.published, writer.id, self._takeover_seconds)
+
     def save(self, deliveries: Collection[Delivery]) -> None:
         """Commit a checkpoint and save it in the streams of the deliveries that are about to be acknowledged.
 
@@ -187,7 +200,7 @@ class Checkpointer:
         stored = self._gateway.query(self._queries.load, writers | own)
         if self._writer and stored.seqs.get(self._writer.id, -1) < self._writer.seq:
             self._writer, self._reverted = None, True
-        comparison = Comparison.of(found.values(), stored, self._takeover_seconds)
+        comparison = Comparison.of(found.values(), stored, self._takeover_seconds, not (self._writer or self._reverted))
         if not self._reverted:  # a database that lost this worker's own commits was restored, not copied
             self._admit(comparison)
 
@@ -267,6 +280,8 @@ class Checkpointer:
 
     def _refuse(self, is_copy: bool, is_permanent: bool) -> NoReturn:
         error = StaleConsumer(self._group, is_copy=is_copy, is_permanent=is_permanent)
+        if self._store:  # wake the other database's workers: they must now commit to stay active
+            self._store.touch(self._group, self._subscription.published, uuid.UUID(int=0))
         self._observe(Paused(self._group, dead_letters=False, waiting=False, copy=is_copy))
         if is_copy and self._reports:
             with suppress(TransportError):

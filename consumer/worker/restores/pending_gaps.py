@@ -8,7 +8,6 @@ from contextlib import suppress
 from consumer.ledger.gaps import Gap, pending_streams
 from consumer.worker.context import WorkerContext
 from outbox.errors import TransportError
-from outbox.scheduler import Timer
 
 #: Interval for repeating an unchanged report, which Redis may have lost or another worker overwritten.
 _REPEAT_SECONDS = 4.0
@@ -19,7 +18,7 @@ class PendingGapReporter:
 
     def __init__(self, context: WorkerContext) -> None:
         self._name, self._reports = context.consumer.name, context.capabilities.reports
-        self._timer = Timer()
+        self._timer = context.pace.timer(10)
         self._reported: list[str] | None = None
 
     def report(self, gaps: Iterable[Gap]) -> None:

@@ -2,6 +2,9 @@
 
 A checkpoint that Redis has and the database lacks is *foreign*: acknowledgements depend on commits that are not here.
 If its writer is inactive, this database was restored and takes over. If it is active, this database is a copy.
+
+A copy may have every checkpoint, because resting workers commit none. A worker that joins therefore also counts as
+foreign an active checkpoint that was committed on another server. After a restart, its writer commits it again.
 """
 
 from __future__ import annotations
@@ -30,11 +33,19 @@ class Comparison:
     takeover_seconds: float
 
     @classmethod
-    def of(cls, found: Iterable[StreamCheckpoints], stored: StoredCheckpoints, takeover_seconds: float) -> Comparison:
+    def of(
+        cls,
+        found: Iterable[StreamCheckpoints],
+        stored: StoredCheckpoints,
+        takeover_seconds: float,
+        is_joining: bool = False,
+    ) -> Comparison:
         """Compare checkpoints. `stored` must have been read after `found`."""
         comparison = cls([], [], stored.refusal, takeover_seconds)
         for checkpoint in (checkpoint for stream in found for checkpoint in stream.checkpoints):
             is_known = stored.seqs.get(checkpoint.writer, -1) >= checkpoint.seq
+            if is_joining and checkpoint.writer in stored.elsewhere and comparison.is_active(checkpoint):
+                is_known = False
             (comparison.known if is_known else comparison.foreign).append(checkpoint)
         return comparison
 

@@ -3,13 +3,15 @@
 -- KEYS[1]  hash   {stream}:checkpoints:GROUP
 --            (writer UUID)  seq:joined:seen, with times in Unix milliseconds by this server's clock
 --            verified       run_id of the server on which a worker last compared the hash with its database
--- ARGV[1]  'read', 'save', 'touch' or 'leave'
+--            changed        when a worker last joined, acknowledged, ran a slow handler, left or was refused
+-- ARGV[1]  'read', 'save', 'touch', 'leave' or 'rest'
 --
 -- 'read'   Returns {time, run_id, flat field list}.
 -- 'save'   ARGV[2] writer, ARGV[3] seq, ARGV[4] new value of `verified` or ''. Then pairs of a writer and its value:
 --          each is deleted if it still has that value.
 -- 'touch'  ARGV[2] writer. Updates `seen` if the writer exists.
 -- 'leave'  Like 'touch', but sets `seen` to 0.
+-- 'rest'   Like 'touch', but keeps `changed`. Returns 1 if the writer exists and `changed` is older than ARGV[3] ms.
 
 local call = redis.call
 local clock = call('TIME')
@@ -20,12 +22,20 @@ if ARGV[1] == 'read' then
   return {now, type(info) == 'string' and string.match(info, 'run_id:(%x+)') or 'unknown', call('HGETALL', KEYS[1])}
 end
 
-local seq, joined = string.match(call('HMGET', KEYS[1], ARGV[2])[1] or '', '^(%d+):(%d+):%d+$')
+local stored = call('HMGET', KEYS[1], ARGV[2], 'changed')
+local seq, joined = string.match(stored[1] or '', '^(%d+):(%d+):%d+$')
+if ARGV[1] == 'rest' then
+  if not seq then return 0 end
+  call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. now)
+  return math.abs(now - (tonumber(stored[2]) or 0)) > tonumber(ARGV[3]) and 1 or 0
+end
 if ARGV[1] ~= 'save' then
-  return seq and call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. (ARGV[1] == 'leave' and '0' or now))
+  if seq then call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. (ARGV[1] == 'leave' and '0' or now)) end
+  return (seq or stored[2]) and call('HSET', KEYS[1], 'changed', now)
 end
 
-call('HSET', KEYS[1], ARGV[2], ARGV[3] .. ':' .. (joined or now) .. ':' .. now)
+local changed = joined and ARGV[4] ~= '' and stored[2] or now
+call('HSET', KEYS[1], ARGV[2], ARGV[3] .. ':' .. (joined or now) .. ':' .. now, 'changed', changed)
 for i = 5, #ARGV, 2 do
   if call('HMGET', KEYS[1], ARGV[i])[1] == ARGV[i + 1] then call('HDEL', KEYS[1], ARGV[i]) end
 end

@@ -21,7 +21,7 @@ from outbox.transport.redis.servers import Servers
 
 _READ = Script.of("redis/checkpoints", flags="no-writes")
 _WRITE = Script.of("redis/checkpoints", flags="allow-oom")
-#: Idle time up to which a writer counts as a running worker. By default, it is active every two seconds.
+#: Idle time up to which a writer counts as a running worker. By default, it is active every three seconds.
 _ACTIVE_SECONDS = 15.0
 _FIELD = re.compile(rb"([0-9a-f]{32})=(\d{1,18}):(\d{1,18}):(\d{1,18})")
 
@@ -111,6 +111,11 @@ class CheckpointStore:
     def touch(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
         """Record that the writer is active, without changing or recreating its checkpoint."""
         return self._write(group, dict.fromkeys(streams, ("touch", writer.hex)))
+
+    def rest(self, group: str, streams: Sequence[str], writer: uuid.UUID, quiet_seconds: float) -> bool:
+        """Like `touch`, but wakes no other worker. Return whether the checkpoints exist and the group is quiet."""
+        replies = self._run(_WRITE, group, dict.fromkeys(streams, ("rest", writer.hex, round(quiet_seconds * 1000))))
+        return all(reply == 1 for reply in replies.values())
 
     def leave(self, group: str, streams: Sequence[str], writer: uuid.UUID) -> dict[str, TransportError]:
         """Record that the writer has stopped. Its checkpoint remains."""

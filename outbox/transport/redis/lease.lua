@@ -2,17 +2,20 @@
 --
 -- KEYS[1]  unused
 -- KEYS[2]  hash     the fields of Lease in lease.py
--- ARGV     none to read, or: expected instance ('' for no lease), instance, origin, name, timeline, since, stamp
+-- ARGV     none to read, or: expected instance ('' for no lease), instance, origin, name, timeline, since, stamp,
+--          and 1 if the holder is resting
 --
 -- Writes if the lease belongs to the expected instance or already to the new one. Returns the time in milliseconds,
--- followed by the fields if there is a lease. A malformed lease counts as none.
+-- followed by the fields if there is a lease. A malformed lease counts as none. The field `rested` equals `renewed` if
+-- the holder was resting at that renewal, so a relay of an earlier release clears it.
 
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local names = {'instance', 'origin', 'name', 'timeline', 'since', 'stamp', 'renewed'}
-local SINCE, STAMP, RENEWED = 5, 6, 7
+local names = {'instance', 'origin', 'name', 'timeline', 'since', 'stamp', 'renewed', 'rested'}
+local SINCE, STAMP, RENEWED, RESTED = 5, 6, 7, 8
 local lease = redis.call('HMGET', KEYS[2], unpack(names))
-for i = 1, #names do
+lease[RESTED] = lease[RESTED] or '0'
+for i = 1, RENEWED do
   if not lease[i] or (i > 3 and (#lease[i] > 15 or not string.match(lease[i], '^%d+$'))) then
     lease = {}
     break
@@ -26,6 +29,7 @@ if #ARGV > 0 and (holder == ARGV[1] or holder == ARGV[2]) then
     new[SINCE], new[STAMP] = lease[SINCE], string.format('%d', math.max(lease[STAMP], new[STAMP]))
   end
   new[RENEWED], lease = string.format('%d', now), new
+  new[RESTED] = ARGV[8] == '1' and new[RENEWED] or '0'
   for i = 1, #names do fields[2 * i - 1], fields[2 * i] = names[i], lease[i] end
   redis.call('HSET', KEYS[2], unpack(fields))
 end

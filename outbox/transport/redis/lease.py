@@ -23,6 +23,7 @@ class Lease:
         since: The stamp at which it took over from another database, or 0 if there was no lease.
         stamp: The highest stamp that the holder has stored in its database.
         renewed: Time of the last write. Unlike a stamp, it follows a clock that was set back.
+        is_resting: The holder renews rarely, so a disk snapshot is likely to have the highest stamp.
     """
 
     instance: str
@@ -32,6 +33,7 @@ class Lease:
     since: int
     stamp: int
     renewed: int = 0
+    is_resting: bool = False
 
 
 class Leases:
@@ -46,7 +48,8 @@ class Leases:
 
     def write(self, outbox: str, expected: Lease | None, lease: Lease) -> bool:
         """Store `lease` if the stored one is `expected` or has the same holder. Return whether it was stored."""
-        _, found = self._call(outbox, expected.instance if expected else "", *astuple(lease)[:-1])
+        *fields, _renewed, is_resting = astuple(lease)
+        _, found = self._call(outbox, expected.instance if expected else "", *fields, int(is_resting))
         return found is not None and found.instance == lease.instance
 
     def _call(self, outbox: str, *arguments: object) -> tuple[int, Lease | None]:
@@ -57,4 +60,5 @@ class Leases:
         if not fields:
             return now, None
         instance, origin, name = (text.decode(errors="replace") for text in fields[:3])
-        return now, Lease(instance, origin, name, *map(int, fields[3:]))
+        timeline, since, stamp, renewed = map(int, fields[3:7])
+        return now, Lease(instance, origin, name, timeline, since, stamp, renewed, fields[7] == fields[6])

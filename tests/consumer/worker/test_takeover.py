@@ -152,6 +152,7 @@ def test_identical_copy_yields_and_production_gets_the_events_that_it_took(scene
     scene.apply(production, 1)
     scene.age(1)
     copy = scene.database(scene.production.backup())
+    copy.db.execute("UPDATE consumer_checkpoints SET server = NULL")  # as workers of earlier releases leave it
     staging = scene.worker(copy)
     scene.apply(staging, 2, copy)
     check(production)

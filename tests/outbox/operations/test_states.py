@@ -161,7 +161,7 @@ def test_worker_that_changes_its_writer_counts_once(site: Site, monkeypatch: pyt
     monkeypatch.setattr("consumer.worker.restores.checkpoints._CHECKPOINTS_PER_WRITER", 1)
     worker = site.worker(takeover_seconds=3)
     key = f"{site.harness.prefix}{{{TOPIC}}}:checkpoints:wallet"
-    eventually(lambda: worker.run_once() is not None and site.harness.redis.hlen(key) > 2)  # two writers, "verified"
+    eventually(lambda: worker.run_once() is not None and site.harness.redis.hlen(key) > 3)  # a second writer
     assert site.state().workers == 1
 
 

@@ -1,0 +1,82 @@
+"""A worker without work writes nothing, yet still refuses copies and notices restores and other workers."""
+
+from __future__ import annotations
+
+import pytest
+
+from outbox.scheduler import QUIET_SECONDS
+from tests.support.clocks import advance_clock
+from tests.support.restores import actions, back_up_then_apply, refusal
+
+TAKEOVER = 4
+
+
+def _run(worker, seconds):
+    for _ in range(round(seconds)):
+        advance_clock(worker, 1)
+        worker.run_once()
+
+
+def _rest(scene, worker):
+    scene.redis.hset(scene.key, "changed", 0)  # the server's clock does not advance with the worker's
+    _run(worker, QUIET_SECONDS + TAKEOVER)
+
+
+def _checkpoints(scene):
+    return scene.production.db.execute("SELECT writer, seq FROM consumer_checkpoints ORDER BY 1").fetchall()
+
+
+@pytest.fixture
+def resting(scene):
+    worker = scene.worker(takeover_seconds=TAKEOVER)
+    scene.backup = back_up_then_apply(scene, worker)
+    _rest(scene, worker)
+    return worker
+
+
+def test_resting_worker_stays_active_without_commits(scene, resting):
+    committed = _checkpoints(scene)
+    scene.age()
+    aged = scene.writers()
+    _run(resting, 20)
+    assert _checkpoints(scene) == committed
+    assert scene.writers() != aged
+    scene.apply(resting, 1)
+
+
+def test_copy_with_every_checkpoint_is_refused(scene, resting):
+    copy = scene.database(scene.production.backup())
+    newcomer = scene.worker(copy)
+    scene.publish(1)
+    assert not refusal(newcomer).is_copy
+    scene.apply(resting, 0)
+    assert refusal(newcomer).is_copy
+    assert len(copy.effects()) == len(scene.ids) - 1
+
+
+def test_copy_replaces_a_stopped_database_without_a_gap(scene, resting):
+    resting.close()
+    moved = scene.database(scene.production.backup())
+    scene.apply(scene.worker(moved), 1, moved)
+    assert "restored" not in moved.gaps()
+
+
+def test_worker_on_the_same_database_joins_at_once_and_wakes_the_other(scene, resting, caplog):
+    [(writer, seq)] = _checkpoints(scene)
+    scene.worker().run_once()
+    _run(resting, TAKEOVER)
+    assert dict(_checkpoints(scene))[writer] > seq
+    assert actions(caplog) == set()
+
+
+def test_restore_is_found_within_the_takeover_period(scene, resting):
+    scene.production.restore(scene.backup)
+    _run(resting, TAKEOVER)
+    assert "restored" in scene.production.gaps()
+    scene.apply(resting, 1)
+
+
+def test_lost_checkpoint_is_saved_again_within_the_takeover_period(scene, resting):
+    scene.redis.delete(scene.key)
+    _run(resting, TAKEOVER)
+    assert len(scene.writers()) == 1
