@@ -51,6 +51,16 @@ _FUNCTIONS: Final = {
             "After each failover, run `outbox new-epoch` before a relay starts (docs/operations/failover.md).",
         ),
         _Functions(("pg_control_system()",), "the relay cannot distinguish clusters by their system identifier"),
+        _Functions(
+            (
+                "pg_try_advisory_lock(bigint)",
+                "pg_advisory_unlock_all()",
+                "pg_try_advisory_xact_lock_shared(bigint)",
+                "pg_notification_queue_usage()",
+                "pg_notify(text, text)",
+            ),
+            "an idle relay finds new events only at its next poll",
+        ),
     ),
     "consumer": (*_COMMON, _Functions(("pg_relation_size(regclass)",), "retention cleanup fails")),
 }

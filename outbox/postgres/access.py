@@ -17,7 +17,7 @@ from psycopg import sql
 from outbox.postgres.schema import Branch, do_block
 
 #: Partitions and sequences are found through their tables.
-_FUNCTIONS: Final = {"outbox": ["outbox_record", "outbox_json", "outbox_rules"], "consumer": []}
+_FUNCTIONS: Final = {"outbox": ["outbox_record", "outbox_json", "outbox_rules", "outbox_wake"], "consumer": []}
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
 #: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges.

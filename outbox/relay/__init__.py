@@ -5,6 +5,7 @@ batch number stands by and retries later.
 
 * `loop`: `Relay`, which runs the other components in order.
 * `sealer`, `publisher`: sealing and publishing new events.
+* `sleep`: waking an idle relay at commit.
 * `catch_up`: republishing to streams that are behind.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
 * `epochs`, `lost_events`: failovers, restores and moves.

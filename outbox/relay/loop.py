@@ -32,6 +32,7 @@ from outbox.relay.maintenance import OutboxMaintenance
 from outbox.relay.publisher import Publisher
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import Sealer
+from outbox.relay.sleep import Sleeper
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
@@ -48,6 +49,9 @@ T = TypeVar("T")
 #: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
 #: to the time between events.
 _POLL_FRACTION = 0.1
+
+#: Idle time after which the relay asks for a notification. Under a steady flow, NOTIFY would slow the producers.
+_QUIET_SECONDS = 0.1
 
 #: Batches sealed while the previous ones are being published. They are then sent together.
 _SEAL_AHEAD = 2
@@ -84,6 +88,8 @@ class Relay:
         self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up, delayed)
         self._backfills = BackfillServer(context, streams, epochs, delayed)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
+        self._sleeper = Sleeper(context, self._sealer)
+        self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False
         self._was_standing_by = False
@@ -118,10 +124,22 @@ class Relay:
                 interval = min(
                     max((now - idle_since) * _POLL_FRACTION, settings.poll_min_seconds), settings.poll_max_seconds
                 )
-                self._context.stopping.wait(settings.check_seconds if counts.standing_by else interval)
+                if self._loaded and now - idle_since >= _QUIET_SECONDS:  # a standby relay is not loaded
+                    self._sleep(interval)
+                else:
+                    self._context.stopping.wait(settings.check_seconds if counts.standing_by else interval)
             self._lease.end_rest()
         finally:
             self.close()
+
+    def _sleep(self, seconds: float) -> None:
+        """Sleep until the next poll or commit. An error fails the next iteration, so that the relay reloads."""
+        try:
+            connection = self._context.connect()
+            with self._context.restores.translating_errors(connection), moves.fenced():
+                self._sleeper.sleep(connection, seconds)
+        except (psycopg.Error, OutboxError) as error:
+            self._sleep_error = error
 
     def stop(self) -> None:
         """Make `run` return after the batches in flight. Safe to call from a signal handler or another thread."""
@@ -163,7 +181,10 @@ class Relay:
             SchemaError, SettingsError: See `run`.
         """
         counts = Counts()
+        sleep_error, self._sleep_error = self._sleep_error, None
         try:
+            if sleep_error is not None:
+                raise sleep_error
             with self._context.restores.translating_errors(self._context.connect()), moves.fenced():
                 self._iterate(counts)
         except AlreadySealed:

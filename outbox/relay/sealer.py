@@ -50,6 +50,14 @@ class Sealer:
             sealed.append(following)
         return sealed
 
+    def has_new_events(self) -> bool:
+        """Return whether there may be events to seal, without moving the cursor."""
+        if self.window.open:
+            return True
+        context = self._context
+        _, rows, _ = context.store.windows.poll(context.connect(), self.window, 1, context.settings.batch_bytes)
+        return bool(rows)
+
     def _seal_next(self) -> EncodedBatch | None:
         """Read the next page of the outbox and seal it; None if nothing is new."""
         connection, settings = self._context.connect(), self._context.settings

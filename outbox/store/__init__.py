@@ -2,6 +2,7 @@
 
 * `inserts`: counting the rows that the writer inserted.
 * `windows`: reading new and sealed events.
+* `wakeups`: asking producers for a notification.
 * `batches`: sealing and looking up batches.
 * `groups`, `pauses`: consumer group progress and paused streams.
 * `delayed`: copies of long-delayed jobs.

@@ -171,13 +171,14 @@ def unused_slots(connection: Connection) -> list[str]:
 def may_partition(connection: Connection, schema: str, table: str) -> bool:
     """Return whether the current role can create and drop partitions of a table.
 
-    This requires ownership, CREATE on the schema and EXECUTE on the trigger functions.
+    This requires ownership, CREATE on the schema and EXECUTE on the row triggers' functions, which partitions inherit.
     """
     row = connection.execute(
         """
         SELECT bool_and(pg_has_role(c.relowner, 'USAGE') AND has_schema_privilege(n.oid, 'CREATE') AND NOT EXISTS (
             SELECT FROM pg_catalog.pg_trigger t
-            WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND NOT has_function_privilege(t.tgfoid, 'EXECUTE')))
+            WHERE t.tgrelid = c.oid AND NOT t.tgisinternal AND t.tgtype & 1 = 1
+                AND NOT has_function_privilege(t.tgfoid, 'EXECUTE')))
         FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = %s AND c.relname IN (%s, %s)
         """,

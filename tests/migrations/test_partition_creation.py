@@ -59,7 +59,8 @@ def test_too_many_rows_to_move_stay_where_they_are(database: psycopg.Connection[
 
 def test_partitions_are_like_their_parent(database: psycopg.Connection[Any]) -> None:
     Store().partitions.create(database, 1000, 1)
-    query = "SELECT tgname, tgtype, tgfoid FROM pg_trigger WHERE tgrelid = %s::regclass ORDER BY 1"
+    # Partitions inherit only row triggers.
+    query = "SELECT tgname, tgtype, tgfoid FROM pg_trigger WHERE tgrelid = %s::regclass AND tgtype & 1 = 1 ORDER BY 1"
     names = {t: database.execute(query, (t,)).fetchall() for t in ("outbox", "outbox_0_1000")}
     assert names["outbox"] == names["outbox_0_1000"] != []
     assert len(database.execute("SELECT 1 FROM pg_indexes WHERE tablename = 'outbox_0_1000'").fetchall()) == 2

@@ -133,4 +133,4 @@ def test_grants_that_outlive_their_default_privileges_are_found(site: Site) -> N
     site.apply_roles()
     site.create_partitions(0)
     assert (site.accessible(anon), site.accessible(analyst)) == (set(), {"outbox_events"})
-    assert site.accessible("public") == {"outbox_record", "outbox_json", "outbox_rules"}
+    assert site.accessible("public") == {"outbox_record", "outbox_json", "outbox_rules", "outbox_wake"}

@@ -1,0 +1,243 @@
+"""A commit wakes an idle relay, and producers never depend on the notification."""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import psycopg
+import pytest
+
+from outbox.embedded import PostgresServer
+from outbox.postgres import schema as schemas
+from outbox.relay import Counts, Relay
+from outbox.store import wakeups
+from outbox.telemetry import Measurement, RoundFailed
+from tests.support.bouncer import Bouncer
+from tests.support.relay_harness import RelayHarness, drain
+from tests.support.waiting import eventually
+
+#: Longer than any test, so that only a notification or a stop can end a sleep.
+FOREVER = 3600.0
+HOLDERS = """
+    SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'
+        AND (classid::bigint << 32 | objid::bigint) = hashtextextended('public', 14)
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+"""
+INSERT = "INSERT INTO {}.outbox (event_id, topic, type, data) VALUES (gen_random_uuid(), 'a', 'b', '1')"
+
+
+@contextmanager
+def running(relay: Relay, interval: float = FOREVER) -> Iterator[threading.Event]:
+    """Run a relay whose sleeps last `interval`. The event is set when it waits for a notification."""
+    asleep, sleep, wait = threading.Event(), relay._sleep, relay._sleeper._wait_for_input
+
+    def announce_and_wait(*arguments: Any) -> None:
+        asleep.set()
+        wait(*arguments)
+
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
+        patch.setattr(relay, "_sleep", lambda _: sleep(interval))
+        patch.setattr(relay._sleeper, "_wait_for_input", announce_and_wait)
+        result = pool.submit(relay.run)
+        try:
+            yield asleep
+        finally:
+            relay.stop()
+            result.result(30)
+
+
+def listener(harness: RelayHarness) -> psycopg.Connection[Any]:
+    connection = harness.connect(autocommit=True)
+    connection.execute(f"LISTEN outbox_wake_{harness.one('SELECT to_hex(hashtextextended(%s, 14))', 'public')}")
+    connection.execute("LISTEN done")
+    return connection
+
+
+def notifications(harness: RelayHarness, connection: psycopg.Connection[Any]) -> int:
+    """Count the notifications committed so far, which arrive in commit order."""
+    harness.db.execute("NOTIFY done")
+    channels: list[str] = []
+    while "done" not in channels:
+        channels += [each.channel for each in connection.notifies(stop_after=1)]
+    return channels.index("done")
+
+
+def test_commit_wakes_the_relay_and_rollback_does_not(harness: RelayHarness) -> None:
+    heard, producer = listener(harness), harness.connect()
+    with running(harness.relay()) as asleep:
+        assert asleep.wait(30)
+        harness.write(1, producer)
+        producer.rollback()
+        assert notifications(harness, heard) == 0
+        ids = harness.write(2)
+        eventually(lambda: harness.ids() == ids, 20)
+        assert notifications(harness, heard) == 1
+
+
+def test_stop_ends_the_sleep(harness: RelayHarness) -> None:
+    with running(harness.relay()) as asleep:
+        assert asleep.wait(30)
+        assert harness.one(HOLDERS)
+    assert not harness.one(HOLDERS)
+
+
+def test_relay_that_is_awake_is_not_notified(harness: RelayHarness) -> None:
+    heard, relay = listener(harness), harness.relay()
+    drain(relay)
+    relay._sleep(0.01)
+    harness.write()
+    assert notifications(harness, heard) == 0
+    session = relay._context.connect().execute(
+        "SELECT current_setting('idle_session_timeout'), (SELECT count(*) FROM pg_listening_channels())"
+    )
+    assert session.fetchone() == ("0", 0)
+
+
+def test_commit_just_before_the_lock_prevents_the_sleep(harness: RelayHarness) -> None:
+    relay = harness.relay()
+    drain(relay)
+    harness.write()
+    relay._sleep(FOREVER)
+    assert relay.run_once() == Counts(sealed=1, published=1)
+
+
+def test_commit_during_the_last_poll_prevents_the_sleep(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    relay = harness.relay()
+    drain(relay)
+
+    def miss_a_commit() -> bool:
+        harness.write()
+        eventually(lambda: relay._context.connect().execute("SELECT") and relay._sleeper._notified)
+        return False
+
+    monkeypatch.setattr(relay._sealer, "has_new_events", miss_a_commit)
+    relay._sleep(FOREVER)
+    assert relay.run_once().published == 1
+
+
+def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayHarness) -> None:
+    producer = harness.connect()
+    ids = harness.write(1, producer)
+    with running(harness.relay(), 0.05) as asleep:
+        assert asleep.wait(30)
+        assert not harness.one(HOLDERS)
+        producer.commit()
+        eventually(lambda: harness.ids() == ids)
+
+
+def test_lost_notification_is_covered_by_polling(harness: RelayHarness) -> None:
+    harness.db.execute("ALTER TABLE public.outbox DISABLE TRIGGER outbox_wake")
+    with running(harness.relay(), 0.05) as asleep:
+        assert asleep.wait(30)
+        ids = harness.write()
+        eventually(lambda: harness.ids() == ids)
+
+
+def test_connection_lost_during_the_sleep_fails_an_iteration(harness: RelayHarness) -> None:
+    seen: list[Measurement] = []
+    with running(harness.relay(observer=seen.append)) as asleep:
+        assert asleep.wait(30)
+        asleep.clear()
+        harness.one("SELECT pg_terminate_backend(%s)", harness.one(HOLDERS))
+        assert asleep.wait(30)
+        assert any(isinstance(each, RoundFailed) for each in seen)
+        ids = harness.write()
+        eventually(lambda: harness.ids() == ids, 20)
+
+
+def test_frozen_relay_loses_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wakeups, "_GRACE_SECONDS", 0.5)
+    relay, ids = harness.relay(), list[str]()
+    drain(relay)
+
+    def write_until_unlocked() -> bool:
+        ids.extend(harness.write())
+        return not harness.one(HOLDERS)
+
+    monkeypatch.setattr(relay._sleeper, "_wait_for_input", lambda *_: eventually(write_until_unlocked, 20))
+    relay._sleep(0.01)
+    with pytest.raises(psycopg.OperationalError):
+        relay.run_once()
+    drain(relay)
+    assert harness.ids() == ids != []
+
+
+def test_schemas_have_their_own_lock_and_channel(harness: RelayHarness) -> None:
+    schemas.upgrade(harness.database_url, "outbox", schema="Other")
+    heard = listener(harness)
+    other = harness.relay(schema_name="Other", key_prefix=f"{harness.prefix}other:")
+    with running(harness.relay()) as asleep, running(other) as other_asleep:
+        assert asleep.wait(30)
+        assert other_asleep.wait(30)
+        harness.db.execute(INSERT.format('"Other"'))
+        eventually(lambda: harness.redis.xlen(f"{harness.prefix}other:{{a}}"), 20)
+        assert notifications(harness, heard) == 0
+
+
+def test_standby_relay_does_not_sleep_on_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.relay.loop._QUIET_SECONDS", 0)
+    first, second = harness.relay(), harness.relay(check_seconds=60, trim_seconds=60)
+    drain(first), drain(second)
+    harness.write()
+    drain(first)
+    monkeypatch.setattr(second, "_sleep", lambda _: pytest.fail("a standby relay took the lock"))
+    monkeypatch.setattr(second._context.stopping, "wait", lambda _: second.stop())
+    second.run()
+    assert second._was_standing_by
+
+
+def test_relay_behind_a_pooler_does_not_take_the_lock(
+    harness: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str
+) -> None:
+    relay = harness.relay(database_url=own_bouncer(postgres_url).through(harness.database_url))
+    with running(relay, 0.05) as asleep:
+        eventually(lambda: relay._sleeper._connection)
+        ids = harness.write()
+        eventually(lambda: harness.ids() == ids)
+    assert not asleep.is_set()
+
+
+def test_producers_can_prepare_transactions(
+    own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
+) -> None:
+    url = own_postgres(settings={"max_prepared_transactions": "2"}).url
+    schemas.upgrade(url, "outbox")
+    with RelayHarness(url, redis_url, prefix) as harness, running(relay := harness.relay(), 0.05) as asleep:
+        eventually(lambda: relay._sleeper._connection)
+        harness.db.execute(f"BEGIN; {INSERT.format('public')}; PREPARE TRANSACTION 'one'")
+        harness.db.execute("COMMIT PREPARED 'one'")
+        eventually(lambda: harness.length("a") == 1)
+        assert not asleep.is_set()
+
+
+@pytest.mark.parametrize("function", ["pg_try_advisory_xact_lock_shared(bigint)", "pg_notify", "public.outbox_wake"])
+def test_producer_needs_no_privilege_on_functions(harness: RelayHarness, function: str) -> None:
+    role, producer = f"writer_{secrets.token_hex(4)}", harness.connect()
+    harness.db.execute("SELECT pg_advisory_lock(hashtextextended('public', 14))")
+    producer.execute(f"""
+        CREATE ROLE {role}; GRANT USAGE ON SCHEMA public TO {role}; GRANT INSERT ON public.outbox TO {role};
+        REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC; SET LOCAL ROLE {role}
+    """)
+    assert producer.execute(INSERT.format("public")).rowcount == 1
+    producer.rollback()
+
+
+def test_producers_stop_notifying_when_the_queue_fills(
+    own_postgres: Callable[..., PostgresServer], redis_url: str
+) -> None:
+    url = own_postgres().url
+    schemas.upgrade(url, "outbox")
+    with RelayHarness(url, redis_url) as harness:
+        stuck = harness.connect(autocommit=True)
+        stuck.execute("LISTEN filler")
+        stuck.execute("BEGIN")  # a session in a transaction reads no notifications
+        harness.db.execute("SELECT pg_notify('filler', i || repeat('x', 7900)) FROM generate_series(1, 1200) i")
+        heard = listener(harness)
+        harness.connect(autocommit=True).execute("SELECT pg_advisory_lock(hashtextextended('public', 14))")
+        harness.write()
+        assert notifications(harness, heard) == 0
