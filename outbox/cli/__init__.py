@@ -1,5 +1,7 @@
 """The ``outbox`` command. URLs come only from the environment, to keep passwords out of process listings.
 
+Each command imports what it uses when it runs, so that ``--help`` loads neither the drivers nor the settings.
+
 - `options`: options and settings shared by the ``outbox`` commands.
 - `status_text`: text output of ``status`` and ``queues``.
 - `setup`: the commands ``migrate``, ``roles`` and ``acl``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import gc
 import importlib.metadata
@@ -21,23 +22,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
-import psycopg
 import typer
 
-from outbox.doctor import Finding, check_grants
-from outbox.doctor.preflight import examine as examine_at_start
-from outbox.doctor.preflight import startup_checks
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
-from outbox.postgres import connections
-from outbox.postgres import schema as schemas
-from outbox.postgres.roles import Role
-from outbox.retry import Stop, is_supervised
-from outbox.settings import (
-    Settings,
-    check_schema,
-    database_url_from_environment,
-    unknown_variables,
-)
+from outbox.settings import check_schema
 from outbox.settings.env_file import load_environment
 from outbox.telemetry.logs import print_error, print_exception, redact_standard_error
 from outbox.text.counts import format_count
@@ -45,7 +33,11 @@ from outbox.text.formatting import one_line
 from outbox.text.redaction import redact
 
 if TYPE_CHECKING:
+    from outbox.doctor import Finding
     from outbox.metrics import Metrics
+    from outbox.postgres import schema as schemas
+    from outbox.postgres.roles import Role
+    from outbox.settings import Settings
 
 _log = logging.getLogger("outbox")
 #: Interval between progress lines.
@@ -193,6 +185,8 @@ def with_progress(
 
 def warn_of_unknown_variables(*read: type[Settings]) -> None:
     """Warn about `outbox.settings.unknown_variables`, on standard error if logging is not configured."""
+    from outbox.settings import unknown_variables
+
     for name, suggestion in unknown_variables(*read).items():
         _log.warning(
             "unknown environment variable %s%s",
@@ -204,6 +198,11 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
 
 def run_migrate(branch: schemas.Branch, roles: Mapping[str, Role], schema: str, sql: bool, as_json: bool) -> None:
     """Run ``outbox migrate`` or ``consumer migrate``, and warn about grants from default privileges."""
+    from outbox.doctor import check_grants
+    from outbox.postgres import connections
+    from outbox.postgres import schema as schemas
+    from outbox.settings import database_url_from_environment
+
     check_schema(schema)
     if sql:
         sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
@@ -251,6 +250,7 @@ def report(findings: Sequence[Finding], *, as_json: bool, strict: bool, everythi
 
 def stop_on_signals(stop: Callable[[], None]) -> None:
     """Stop gracefully on the first SIGTERM or SIGINT, and exit immediately on the second."""
+    from outbox.retry import is_supervised
 
     def second(signum: int, _frame: object) -> None:
         if not is_supervised():
@@ -269,6 +269,9 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
 
 def preflight_exit_code(check: Callable[[], list[Finding]], *, strict: bool) -> int:
     """Run the `outbox.doctor.preflight` checks in a dedicated process and return its exit code."""
+    from outbox.doctor.preflight import examine as examine_at_start
+    from outbox.retry import Stop
+
     try:
         examine_at_start(check, strict=strict, stopping=Stop())
     except NotStarted as error:
@@ -280,6 +283,9 @@ def preflight_exit_code(check: Callable[[], list[Finding]], *, strict: bool) -> 
 @contextmanager
 def service_lifecycle(stop: Callable[[], None], check: Callable[[], list[Finding]], *, strict: bool) -> Iterator[None]:
     """Wrap a long-running command with signal handling and the `outbox.doctor.preflight` checks."""
+    from outbox.doctor.preflight import startup_checks
+    from outbox.retry import Stop
+
     stopping = Stop()
 
     def both() -> None:
@@ -298,6 +304,7 @@ def tune_gc() -> None:
     trigger a collection about every 100 events.
     """
     gc.freeze()
+    atexit.register(gc.freeze)  # for the modules that the command imports
     gc.set_threshold(10_000)
 
 
@@ -313,6 +320,8 @@ def run_app(application: typer.Typer) -> None:
     try:
         application(_env_files_first(sys.argv[1:]))
     except Exception as error:
+        import psycopg
+
         sqlalchemy = sys.modules.get("sqlalchemy.exc")  # already imported if it raised the error
         databases = (psycopg.Error, sqlalchemy.SQLAlchemyError) if sqlalchemy else (psycopg.Error,)
         expected = isinstance(error, (OutboxError, *databases))
@@ -350,6 +359,8 @@ def _env_files_first(arguments: Sequence[str]) -> list[str]:
 
 def _remedy(error: BaseException) -> str:
     """Return a remedy to append to a server or driver error message."""
+    import psycopg
+
     if isinstance(error, psycopg.OperationalError) and error.sqlstate is None:  # the connection failed or was lost
         return "; check that PostgreSQL is running, and the host, role, password and database in DATABASE_URL"
     if isinstance(error, psycopg.errors.InsufficientPrivilege):

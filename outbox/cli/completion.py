@@ -11,19 +11,24 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from threading import Thread
+from typing import TYPE_CHECKING
 
 from outbox.envelope import TOPIC_PATTERN, is_queue
-from outbox.extension import consumer_extension
-from outbox.postgres import connections
-from outbox.settings import check_schema, database_url_from_environment
-from outbox.store import Connection, Store
-from outbox.transport import queue_of, topic_of
+from outbox.settings import check_schema
+
+if TYPE_CHECKING:
+    from outbox.store import Connection, Store
 
 _SECONDS = 1.0
 
 
 def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable[[str], list[str]]:
     def complete(incomplete: str) -> list[str]:
+        # Imported before the time limit starts.
+        from outbox.postgres import connections
+        from outbox.settings import database_url_from_environment
+        from outbox.store import Store
+
         found: list[str] = []
 
         def query() -> None:
@@ -43,15 +48,25 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
 
 
 def _consumers(_store: Store, connection: Connection) -> Iterable[str]:
+    from outbox.extension import consumer_extension
+
     schema = check_schema(os.environ.get("CONSUMER_SCHEMA") or "public")
     return [consumer for consumer, _, _ in consumer_extension().subscriptions(connection, schema) or ()]
 
 
-topics = _completing(lambda store, connection: [topic_of(head.stream) for head in store.batches.heads(connection)])
-queues = _completing(
-    lambda store, connection: [
-        queue_of(head.stream) for head in store.batches.heads(connection) if is_queue(head.stream)
-    ]
-)
+def _topics(store: Store, connection: Connection) -> Iterable[str]:
+    from outbox.transport import topic_of
+
+    return [topic_of(head.stream) for head in store.batches.heads(connection)]
+
+
+def _queues(store: Store, connection: Connection) -> Iterable[str]:
+    from outbox.transport import queue_of
+
+    return [queue_of(head.stream) for head in store.batches.heads(connection) if is_queue(head.stream)]
+
+
+topics = _completing(_topics)
+queues = _completing(_queues)
 groups = _completing(lambda store, connection: [group.name for group in store.groups.all(connection)])
 consumers = _completing(_consumers)

@@ -9,23 +9,18 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
-import psycopg
 import typer
 
-from outbox.cli.children import ChildCommand, wait_for_exit
 from outbox.cli.commands import stop_on_signals
 from outbox.cli.options import consumer_schema_name
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
-from outbox.postgres import schema as schemas
-from outbox.retry import Stop
-from outbox.settings import RelaySettings
-from outbox.settings.credentials import callback_variable
-from outbox.settings.environment import OVERRIDES, is_address_set
 from outbox.text.formatting import one_line
 
 if TYPE_CHECKING:
+    from outbox.cli.children import ChildCommand
     from outbox.embedded import EmbeddedServer
+    from outbox.postgres import schema as schemas
 
 #: Default ports: stable across runs, and distinct from those of installed servers.
 _POSTGRES_PORT, _VALKEY_PORT = 25432, 26379
@@ -61,7 +56,10 @@ def dev(
 
     Example: outbox dev myapp.handlers:wallet
     """
+    from outbox.cli.children import wait_for_exit
     from outbox.embedded import EmbeddedServerError
+    from outbox.retry import Stop
+    from outbox.settings.environment import is_address_set
 
     for target in targets or ():
         split_target(target)
@@ -133,6 +131,9 @@ def _database_url(url: str) -> str:
 
 def _use_servers(urls: Mapping[str, str], external: Sequence[str]) -> None:
     """Point this process and its children at the embedded servers, and report which variables apply."""
+    from outbox.settings.credentials import callback_variable
+    from outbox.settings.environment import OVERRIDES, is_address_set
+
     if external:
         _note(f"Using {' and '.join(external)} from the environment. Add --embedded to use embedded servers instead.")
     for name, url in urls.items():
@@ -144,6 +145,11 @@ def _use_servers(urls: Mapping[str, str], external: Sequence[str]) -> None:
 
 
 def _migrate(*, is_external: bool) -> None:
+    import psycopg
+
+    from outbox.postgres import schema as schemas
+    from outbox.settings import RelaySettings
+
     settings = RelaySettings()
     branches: dict[schemas.Branch, str] = {"outbox": settings.schema_name, "consumer": consumer_schema_name()}
     for branch, schema in branches.items():
@@ -178,6 +184,8 @@ def _env_file(urls: Mapping[str, str]) -> Iterator[None]:
 
 
 def _start_children(targets: Sequence[str], *, reload: bool) -> Iterator[ChildCommand]:
+    from outbox.cli.children import ChildCommand
+
     if reload and find_spec("watchfiles") is None:
         reload = False
         _note("To restart consumers when a file changes: pip install '/path/to/outbox-consumer[reload]'")

@@ -9,7 +9,6 @@ from typing import Annotated
 
 import typer
 
-from outbox import operations
 from outbox.cli.commands import (
     AsJson,
     Everything,
@@ -18,13 +17,7 @@ from outbox.cli.commands import (
     report,
 )
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
-from outbox.cli.status_text import QUEUE_COLUMNS, check_lines, problem_lines, queue_cells, status_lines, table_lines
-from outbox.doctor import TRANSACTION_SECONDS, Limits, examine
-from outbox.operations import rates as sampling
-from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
-from outbox.operations.problems import DEFAULT_THRESHOLDS, Thresholds, problems
-from outbox.operations.states import consumer_states
-from outbox.transport.reports import SUMMARY_ROWS
+from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING, SUMMARY_ROWS, TRANSACTION_SECONDS
 
 DOCTOR_NOTE = "Failing events and dead letters are not checked here: run `outbox status`."
 
@@ -42,6 +35,8 @@ def doctor(
 
     Example: as a deployment check: outbox doctor --strict
     """
+    from outbox.doctor import Limits, examine
+
     findings = examine(relay_settings(schema), Limits(transaction_seconds=transaction_seconds), consumer_schema_name())
     report(findings, as_json=as_json, strict=strict, everything=everything, note=DOCTOR_NOTE)
 
@@ -54,7 +49,7 @@ def status(
     ] = False,
     max_age: Annotated[
         float, typer.Option("--max-age", min=1, metavar="SECONDS", help="How long an event may wait or keep failing.")
-    ] = DEFAULT_THRESHOLDS.max_age_seconds,
+    ] = MAX_AGE_SECONDS,
     max_failing: Annotated[
         int,
         typer.Option(
@@ -64,7 +59,7 @@ def status(
             metavar="EVENTS",
             help="Failing events at which a consumer is failing.",
         ),
-    ] = DEFAULT_THRESHOLDS.max_failing,
+    ] = MAX_FAILING,
 ) -> None:
     """Show current problems, then each consumer's state and each stream's backlog. Read-only.
 
@@ -74,6 +69,12 @@ def status(
 
     Example: as a monitoring probe: outbox status --check
     """
+    from outbox import operations
+    from outbox.cli.status_text import check_lines, problem_lines, status_lines
+    from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
+    from outbox.operations.problems import Thresholds, problems
+    from outbox.operations.states import consumer_states
+
     settings = relay_settings(schema)
     # A probe waits as long as the relay does, so that one slow reply is not reported as an outage.
     redis_seconds = settings.redis_timeout_seconds if check else REDIS_TIMEOUT_SECONDS
@@ -109,6 +110,10 @@ def top(
 
     Example: outbox top --interval 5
     """
+    from outbox.operations import rates as sampling
+    from outbox.operations.problems import problems
+    from outbox.operations.states import consumer_states
+
     settings, consumer_schema = relay_settings(schema), consumer_schema_name()
     if not as_json:
         from outbox.cli import top_screen as view  # only this command needs the rendering code
@@ -146,6 +151,9 @@ def queues(
 
     Example: outbox queues
     """
+    from outbox import operations
+    from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, table_lines
+
     found = operations.queues(relay_settings(schema), consumer_schema_name())
     if as_json:
         typer.echo(json.dumps([asdict(each) for each in found], indent=2, default=datetime.isoformat))

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from outbox.cli.commands import (
     warn_of_unknown_variables,
 )
-from outbox.settings import (
-    RelaySettings,
-    check_schema,
-)
+from outbox.settings import check_schema
 from outbox.telemetry.logs import LogFormat
+
+if TYPE_CHECKING:
+    from outbox.settings import RelaySettings
 
 Schema = Annotated[
     str | None, typer.Option("--schema", help="Schema of the outbox tables; default: OUTBOX_SCHEMA, else public.")
@@ -31,6 +31,8 @@ def consumer_schema_name() -> str:
 
 
 def relay_settings(schema: str | None, strict: bool = False) -> RelaySettings:
+    from outbox.settings import RelaySettings
+
     warn_of_unknown_variables(RelaySettings)
     overrides: dict[str, Any] = ({"schema_name": schema} if schema else {}) | ({"strict": True} if strict else {})
     return RelaySettings(**overrides)

@@ -12,7 +12,6 @@ from typing import Annotated
 
 import typer
 
-from outbox import operations
 from outbox.cli import completion
 from outbox.cli.commands import (
     Json,
@@ -25,12 +24,9 @@ from outbox.cli.commands import (
     with_progress,
 )
 from outbox.cli.options import Schema, relay_settings
+from outbox.defaults import EVENTS_PER_SECOND
 from outbox.envelope import is_queue
-from outbox.operations import replay as replays
-from outbox.operations import retirement
-from outbox.retry import Stop
 from outbox.text.counts import format_count
-from outbox.transport import replay_stream, streams_of
 
 
 def drop_group(
@@ -51,6 +47,8 @@ def drop_group(
 
     Example: outbox drop-group reports
     """
+    from outbox import operations
+
     reject_json_prompt(as_json and not yes)
     if not (yes or confirmed(f"Drop group {name} and its unacknowledged events?")):
         raise typer.Abort
@@ -73,6 +71,8 @@ def retire(
 
     Example: outbox retire
     """
+    from outbox.operations import retirement
+
     name, topics = retirement.retire(relay_settings(schema), name, force=force)
     message = f"retired {f'outbox {name}' if name else 'the unnamed outbox'} from {', '.join(topics) or 'no topic'}"
     typer.echo(json.dumps({"outbox": name, "topics": topics}) if as_json else message)
@@ -90,6 +90,8 @@ def new_epoch(
 
     Example: outbox new-epoch
     """
+    from outbox import operations
+
     reject_json_prompt(as_json and not yes)
     if not (yes or confirmed("Make this database the only active publisher?")):
         raise typer.Abort
@@ -113,7 +115,7 @@ def replay(
         str | None,
         typer.Option(help="Only for this consumer; default: all consumers.", autocompletion=completion.groups),
     ] = None,
-    rate: Rate = replays.EVENTS_PER_SECOND,
+    rate: Rate = EVENTS_PER_SECOND,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: Json = False,
     schema: Schema = None,
@@ -127,6 +129,11 @@ def replay(
 
     Example: events since noon, for all consumers: outbox replay --since 2026-01-31T12:00:00+03:00
     """
+    from outbox import operations
+    from outbox.operations import replay as replays
+    from outbox.retry import Stop
+    from outbox.transport import replay_stream, streams_of
+
     reject_json_prompt(as_json and not yes)
     settings = relay_settings(schema)
     if group is not None:

@@ -12,17 +12,10 @@ from outbox.cli.commands import (
     StrictStart,
     create_metrics,
     service_lifecycle,
+    tune_gc,
     warn_of_unknown_variables,
 )
 from outbox.cli.options import RelayLogFormat, Schema, consumer_schema_name, relay_settings
-from outbox.doctor import examine
-from outbox.extension import consumer_extension
-from outbox.relay import Relay
-from outbox.settings import (
-    DashboardSettings,
-)
-from outbox.telemetry.endpoint import monitored
-from outbox.telemetry.health import Health
 from outbox.telemetry.logs import LogFormat, configure_logging
 
 
@@ -38,6 +31,13 @@ def relay(
 
     Example: outbox relay --log-format json
     """
+    from outbox.doctor import examine
+    from outbox.extension import consumer_extension
+    from outbox.relay import Relay
+    from outbox.telemetry.endpoint import monitored
+    from outbox.telemetry.health import Health
+
+    tune_gc()  # again, after the imports
     configure_logging(log_level, log_format)
     settings = relay_settings(schema, strict)
     consumer_extension()  # import it here, before the startup check and metrics threads need it
@@ -79,6 +79,9 @@ def dashboard(
 
     Example: outbox dashboard --port 9000 --read-only
     """
+    from outbox.extension import consumer_extension
+    from outbox.settings import DashboardSettings
+
     serve = consumer_extension().load_dashboard()
     configure_logging(log_level, log_format)
     warn_of_unknown_variables(DashboardSettings)

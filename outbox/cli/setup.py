@@ -19,13 +19,6 @@ from outbox.cli.commands import (
 )
 from outbox.cli.options import Schema
 from outbox.envelope import check_topic
-from outbox.postgres.roles import ROLES, script
-from outbox.settings import (
-    RelaySettings,
-    check_prefix,
-    check_role_prefix,
-)
-from outbox.transport.redis.acl import users
 
 
 def migrate(
@@ -39,6 +32,9 @@ def migrate(
 
     Example: for review by a DBA: outbox migrate --sql > outbox.sql
     """
+    from outbox.postgres.roles import ROLES
+    from outbox.settings import RelaySettings
+
     warn_of_unknown_variables(RelaySettings)
     run_migrate("outbox", ROLES, schema or os.environ.get("OUTBOX_SCHEMA") or "public", sql, as_json)
 
@@ -50,6 +46,8 @@ def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = No
 
     Example: outbox roles | psql app
     """
+    from outbox.postgres.roles import ROLES, script
+
     sys.stdout.write(
         script(
             "outbox",
@@ -79,5 +77,8 @@ def acl(
 
     Example: outbox acl payments queue/mail | redis-cli
     """
+    from outbox.settings import check_prefix, check_role_prefix
+    from outbox.transport.redis.acl import users
+
     key_prefix = check_prefix(os.environ.get("OUTBOX_KEY_PREFIX", ""))
     typer.echo("\n".join(users([check_topic(topic) for topic in topics or ()], key_prefix, check_role_prefix(prefix))))

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -20,10 +20,10 @@ from outbox.cli.commands import (
     report_elapsed,
 )
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
-from outbox.cli.status_text import table_lines
-from outbox.operations.trace import Newest, Trace, newest_events
-from outbox.operations.trace import trace as trace_event
 from outbox.text.formatting import plain
+
+if TYPE_CHECKING:
+    from outbox.operations.trace import Newest, Trace
 
 
 def trace(
@@ -54,6 +54,8 @@ def trace(
 
     Example: outbox trace --topic orders --key 9
     """
+    from outbox.operations.trace import newest_events
+
     if (id is None) == (topic is None and key is None):
         raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
     if id is not None:
@@ -66,6 +68,9 @@ def trace(
 
 def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
     """Trace an event. If none has this ID, list the events that have its text as their key."""
+    from outbox.operations.trace import Newest, newest_events
+    from outbox.operations.trace import trace as trace_event
+
     try:
         event_id = uuid.UUID(text)
     except ValueError:
@@ -87,6 +92,8 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_j
 
 
 def _list_events(found: Newest, as_json: bool) -> None:
+    from outbox.cli.status_text import table_lines
+
     if as_json:
         typer.echo(json.dumps([asdict(event) for event in found.events], indent=2, default=str))
     elif found.events:

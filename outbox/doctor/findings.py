@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-Level = Literal["ok", "warning", "error"]
+from outbox.defaults import TRANSACTION_SECONDS as TRANSACTION_SECONDS
 
-#: Age at which an open transaction causes a warning.
-TRANSACTION_SECONDS: Final = 3600.0
+Level = Literal["ok", "warning", "error"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
+from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -19,8 +20,8 @@ class Thresholds:
         max_failing: The number of failing events at which a consumer counts as failing, regardless of their age.
     """
 
-    max_age_seconds: float = 60.0
-    max_failing: int = 10
+    max_age_seconds: float = MAX_AGE_SECONDS
+    max_failing: int = MAX_FAILING
 
 
 DEFAULT_THRESHOLDS: Final = Thresholds()

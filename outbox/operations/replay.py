@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass
 from datetime import datetime
 from itertools import islice
 
+from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
 from outbox.envelope import is_queue, wire
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
 from outbox.relay.lease import refusal_reason
@@ -31,8 +32,6 @@ from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stre
 
 _log = logging.getLogger("outbox.replay")
 
-#: Default rate: under half the throughput of one consumer process, so that new events are not delayed for long.
-EVENTS_PER_SECOND = 2000.0
 #: Maximum events per step.
 _STEP = 500
 #: Number of positions sorted at a time.

@@ -15,13 +15,12 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
+from outbox.defaults import SUMMARY_ROWS as SUMMARY_ROWS
 from outbox.errors import StreamUnusable
 from outbox.transport.redis.servers import Servers, run_command
 
 #: The key, after the prefix. No topic starts with ``@``.
 REPORTS_KEY: Final = "{@consumers}"
-#: Rows per consumer and table that a summary covers.
-SUMMARY_ROWS: Final = 10_000
 #: Dead letters up to this age count as `FailureSummary.recent`.
 RECENT_SECONDS: Final = 300.0
 #: Age up to which a report is current. Workers report about every 5 seconds.

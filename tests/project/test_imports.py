@@ -88,6 +88,31 @@ def test_sqlalchemy_may_be_imported_after_the_first_record(database_url: str) ->
     assert _count_events(database_url) == 5
 
 
+_RUN_COMMAND = """
+from outbox.cli import main
+
+try:
+    main()
+except SystemExit as stopped:
+    assert not stopped.code
+"""
+
+
+def test_help_loads_no_driver_and_no_settings() -> None:
+    assert _loaded_by(_RUN_COMMAND, "--help") & {"psycopg", *_SLOW_LIBRARIES} == {"typer", "rich"}
+
+
+def test_status_does_not_load_other_commands(
+    database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE_URL", database_url)
+    monkeypatch.setenv("REDIS_URL", redis_url)
+    loaded = _loaded_by(_RUN_COMMAND, "status")
+    unused = {"outbox.operations.replay", "outbox.operations.trace", "outbox.telemetry.endpoint", "outbox.cli.children"}
+    assert "outbox.operations.monitoring" in loaded
+    assert loaded & {"sqlalchemy", "alembic", "rich", *unused} == set()
+
+
 def test_lazy_names_resolve() -> None:
     assert all(getattr(settings, name) for name in settings.__all__)
     assert set(settings.__all__) <= set(dir(settings))

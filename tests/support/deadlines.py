@@ -7,7 +7,7 @@ import pytest
 _TIMEOUTS = (
     "outbox.operations.stream_status.REDIS_TIMEOUT_SECONDS",
     "outbox.operations.monitoring.REDIS_TIMEOUT_SECONDS",
-    "outbox.cli.monitoring.REDIS_TIMEOUT_SECONDS",
+    "outbox.operations.connections.REDIS_TIMEOUT_SECONDS",
     "outbox.doctor.examination._POOLER_SECONDS",
 )
 
