@@ -170,7 +170,7 @@ class Worker:
         self._next_verification = every(takeover / CHECKS, self._verify_checkpoints, paced(36))
         every(0, recovery.recover)
         every(0, self._deliveries.acknowledge)
-        self._next_loss_check = every(takeover / CHECKS, self._check_lost_events, paced(12))
+        self._next_loss_check = every(takeover / CHECKS, self._check_lost_events, paced(3))
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.

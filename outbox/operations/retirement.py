@@ -12,6 +12,7 @@ from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT, groups_by_stream
 from outbox.relay.lease import RENEW_SECONDS
 from outbox.relay.streams import is_other_outbox
+from outbox.relay.succession import EXPIRY_SECONDS
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.text.counts import format_count
@@ -62,7 +63,8 @@ def _has_relay(store: Store, connection: Connection, transport: Router) -> bool:
 
 def _holds_lease(transport: Router, identity: str) -> bool:
     now, lease = transport.streams.leases.read(identity)
-    return lease is not None and now - lease.renewed < 3000 * RENEW_SECONDS  # three renewals, in milliseconds
+    seconds = EXPIRY_SECONDS if lease and lease.is_resting else 3 * RENEW_SECONDS
+    return lease is not None and now - lease.renewed < 1000 * seconds
 
 
 def _unfinished(store: Store, connection: Connection, transport: Router) -> Iterator[str]:

@@ -103,7 +103,9 @@ class PublisherLease:
         if refusal := succession.classify(here, record, lease, now, watch[1]):
             conflict = succession.with_conflict(record, lease, now)
             refused = replace(conflict, refused_by=self._target, permanent=refusal.permanent)
-            if refused != record and not record.permanent:
+            # After a restart, a record would also refuse the resting holder. A snapshot lacks its next stamp.
+            may_be_restart = record.refused_at is None and lease and succession.has_last_stamp(here, record, lease)
+            if refused != record and not (record.permanent or may_be_restart):
                 self._store.leases.refuse(connection, here, refused)
             self._watch = watch
             self._log_refusal(refusal)
@@ -143,7 +145,7 @@ class PublisherLease:
             self._require_newest_epoch(connection, outbox, here)
         if found is None:
             lease = _lease(here, 0, 0)
-        elif restarted := (succession.continues(here, record) and record.stamp >= found.stamp):
+        elif restarted := succession.has_last_stamp(here, record, found):
             lease = _lease(here, found.since, found.stamp)
         else:
             lease = _successor(here, found, now)

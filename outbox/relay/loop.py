@@ -223,7 +223,7 @@ class Relay:
         self._registrar.run_due()
         self._backfills.run_due()
         self._maintenance.run_due()
-        if self._context.pace.is_resting and self._streams.are_needed():  # detect data loss as quickly as ever
+        if self._context.pace.is_resting and self._streams.are_needed():  # data loss would now delay events
             self._context.marker_check.trigger(self._context.settings.check_seconds)
             self._inspector.timer.trigger(self._context.settings.trim_seconds)
 

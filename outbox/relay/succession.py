@@ -57,6 +57,11 @@ def continues(here: Database, record: LeaseRecord) -> bool:
     return (record.origin, record.timeline) == (here.origin, here.timeline)
 
 
+def has_last_stamp(here: Database, record: LeaseRecord, lease: Lease) -> bool:
+    """Return whether this database has every renewal of the lease, as after a restart."""
+    return continues(here, record) and record.stamp >= lease.stamp
+
+
 def without_refusal(record: LeaseRecord) -> LeaseRecord:
     """Return the record as if no relay had been refused."""
     return replace(record, refused_by=None, refused_at=None, permanent=False, conflict_ms=0)
@@ -86,7 +91,7 @@ def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int,
         return _judge_after_refusal(here, record, lease, now, watched_since)
     if lease is None:
         return None
-    if continues(here, record) and record.stamp >= lease.stamp:  # a restart, or Redis reverted to an older lease
+    if has_last_stamp(here, record, lease):  # a restart, or Redis reverted to an older lease
         # A resting holder may also be alive, and this database a snapshot of its own.
         is_unsure = lease.is_resting and now - lease.renewed < EXPIRY_SECONDS * 1000
         return Refusal("waiting", lease.name) if is_unsure else None

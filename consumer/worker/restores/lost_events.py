@@ -52,7 +52,7 @@ class LostEventTracker:
         self._queries = LostEvents(self._ledger.consumer, self._ledger.schema)
         self._actions = OperatorActions(self._ledger.consumer, self._ledger.schema)
         self._retention_seconds = context.settings.ledger_retention_days * DAY_SECONDS
-        self._subscription = subscription
+        self._subscription, self._pace = subscription, context.pace
         self._cursors: dict[str, str] = {}
         self._listed_ms: dict[bytes, int] = {}  # when each event was listed by the Redis clock, by its ``id`` field
         self._denial_log = Throttle()
@@ -116,6 +116,7 @@ class LostEventTracker:
             )
 
     def _record(self, lists: LostEntries, stream: str, page: Sequence[LostEntry]) -> None:
+        self._pace.wake()  # so that the dead letters are reported promptly
         first = lists.first_receipt(stream)
         with self._transaction() as connection:
             entries = self._queries.unrecorded(connection, [each.entry for each in page])

@@ -11,7 +11,8 @@
 --          each is deleted if it still has that value.
 -- 'touch'  ARGV[2] writer. Updates `seen` if the writer exists.
 -- 'leave'  Like 'touch', but sets `seen` to 0.
--- 'rest'   Like 'touch', but keeps `changed`. Returns 1 if the writer exists and `changed` is older than ARGV[3] ms.
+-- 'rest'   Updates `seen` and returns 1 if the writer exists and `changed` is older than ARGV[3] milliseconds.
+--          Otherwise returns 0: the worker must commit to stay active.
 
 local call = redis.call
 local clock = call('TIME')
@@ -25,9 +26,9 @@ end
 local stored = call('HMGET', KEYS[1], ARGV[2], 'changed')
 local seq, joined = string.match(stored[1] or '', '^(%d+):(%d+):%d+$')
 if ARGV[1] == 'rest' then
-  if not seq then return 0 end
+  if not seq or math.abs(now - (tonumber(stored[2]) or 0)) <= tonumber(ARGV[3]) then return 0 end
   call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. now)
-  return math.abs(now - (tonumber(stored[2]) or 0)) > tonumber(ARGV[3]) and 1 or 0
+  return 1
 end
 if ARGV[1] ~= 'save' then
   if seq then call('HSET', KEYS[1], ARGV[2], seq .. ':' .. joined .. ':' .. (ARGV[1] == 'leave' and '0' or now)) end

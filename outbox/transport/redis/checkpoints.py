@@ -113,7 +113,7 @@ class CheckpointStore:
         return self._write(group, dict.fromkeys(streams, ("touch", writer.hex)))
 
     def rest(self, group: str, streams: Sequence[str], writer: uuid.UUID, quiet_seconds: float) -> bool:
-        """Like `touch`, but wakes no other worker. Return whether the checkpoints exist and the group is quiet."""
+        """If the group is quiet, keep the writer active without waking the others. Return whether that succeeded."""
         replies = self._run(_WRITE, group, dict.fromkeys(streams, ("rest", writer.hex, round(quiet_seconds * 1000))))
         return all(reply == 1 for reply in replies.values())
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from consumer.ledger.checkpoints import Checkpoints
+from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import QUIET_SECONDS
 from tests.support.clocks import advance_clock
 from tests.support.restores import actions, back_up_then_apply, refusal
@@ -80,3 +82,15 @@ def test_lost_checkpoint_is_saved_again_within_the_takeover_period(scene, restin
     scene.redis.delete(scene.key)
     _run(resting, TAKEOVER)
     assert len(scene.writers()) == 1
+
+
+def test_resting_worker_that_cannot_commit_yields_to_a_successor(scene, resting, monkeypatch):
+    def fail(*_):
+        raise DatabaseUnavailable("the disk hangs")
+
+    successor = scene.worker(scene.database(scene.production.backup()))
+    refusal(successor)
+    monkeypatch.setattr(Checkpoints, "advance", fail)
+    with pytest.raises(DatabaseUnavailable):
+        _run(resting, TAKEOVER)
+    assert not refusal(successor).is_copy

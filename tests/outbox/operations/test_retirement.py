@@ -63,6 +63,16 @@ def test_lease_reveals_a_relay_behind_a_pooler(shards, monkeypatch):
     assert retire(shard.settings()) == ("eu", [])
 
 
+def test_resting_relay_behind_a_pooler_prevents_the_retirement(shards, monkeypatch):
+    shard = shards.add("eu")
+    monkeypatch.setattr("outbox.postgres.poolers.is_pooled", lambda connection: True)
+    monkeypatch.setattr("outbox.operations.retirement.EXPIRY_SECONDS", 600)
+    for key in shard.redis.keys(f"{shard.prefix}*lease*"):
+        shard.redis.hset(key, "rested", shard.redis.hincrby(key, "renewed", -9000))
+    with pytest.raises(SettingsError, match="Stop the relay first"):
+        retire(shard.settings())
+
+
 def test_unfinished_events_prevent_the_retirement(shards):
     shard, worker = shards.add("eu"), shards.worker()
     shards.publish(shard)

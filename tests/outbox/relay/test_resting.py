@@ -60,7 +60,7 @@ def test_data_loss_ends_the_rest_at_the_next_renewal(harness):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("holder", ["continues", "stops", "is unknown"])
+@pytest.mark.parametrize("holder", ["stops", "continues"])
 def test_restart_of_postgresql_is_told_from_a_snapshot(own_postgres, redis_url, prefix, monkeypatch, holder):
     server = own_postgres()
     schemas.upgrade(server.url, "outbox")
@@ -76,9 +76,8 @@ def test_restart_of_postgresql_is_told_from_a_snapshot(own_postgres, redis_url, 
             relay.run()
         server.kill()
         server.start()
-        if holder == "is unknown":  # it may be running on the original of this snapshot
+        if holder == "continues":  # a new relay cannot know that this is no snapshot
             with pytest.raises(RelayRefused):
                 harness.relay().run_once()
-        else:
-            successor = relay if holder == "continues" else harness.relay()
-            eventually(successor.run_once, 5, ignoring=(psycopg.OperationalError,))
+        successor = harness.relay() if holder == "stops" else relay
+        eventually(successor.run_once, 5, ignoring=(psycopg.OperationalError,))
