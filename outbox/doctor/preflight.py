@@ -24,6 +24,10 @@ _INITIAL_DELAY_SECONDS, _MAX_DELAY_SECONDS, _MAX_STRICT_DELAY_SECONDS = 0.5, 30.
 _SHUTDOWN_SECONDS = 0.2
 
 
+class _TooLate(BaseException):
+    """Abandons a check that has outlasted its service. Its log records would hide the error that ended the service."""
+
+
 @contextlib.contextmanager
 def startup_checks(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> Iterator[None]:
     """Run the startup checks once: before the block if `strict`, otherwise concurrently with it.
@@ -40,15 +44,26 @@ def startup_checks(check: Callable[[], list[Finding]], *, strict: bool, stopping
         examine(check, strict=True, stopping=stopping)
         yield
         return
-    thread = threading.Thread(
-        target=examine, args=(check,), kwargs={"strict": False, "stopping": stopping}, name="start-check", daemon=True
-    )
+    ended = threading.Event()
+
+    def check_in_time() -> list[Finding]:
+        findings = check()
+        if ended.is_set():
+            raise _TooLate
+        return findings
+
+    def run() -> None:
+        with contextlib.suppress(_TooLate):
+            examine(check_in_time, strict=False, stopping=stopping)
+
+    thread = threading.Thread(target=run, name="start-check", daemon=True)
     thread.start()
     try:
         yield
     finally:
         stopping.set()
         thread.join(_SHUTDOWN_SECONDS)
+        ended.set()
 
 
 def examine(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop) -> None:

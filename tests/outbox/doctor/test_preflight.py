@@ -281,3 +281,21 @@ def test_accepts_redis_with_a_non_utf8_directory(
         harness.write(1)
         assert harness.relay().run_once().published == 1
         assert len(harness.consume()) == 1
+
+
+def test_check_that_outlasts_the_service_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    """Its records would follow the error that ended the service, which users expect on the last line."""
+    started, ended, threads = threading.Event(), threading.Event(), []
+
+    def check():
+        threads.append(threading.current_thread())
+        started.set()
+        ended.wait(60)
+        return []
+
+    caplog.set_level("INFO", "outbox.startup")
+    with startup_checks(check, strict=False, stopping=Stop()):
+        assert started.wait(60)
+    ended.set()
+    threads[0].join(60)
+    assert [record for record in caplog.records if record.name == "outbox.startup"] == []
