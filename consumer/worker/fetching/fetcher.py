@@ -147,7 +147,9 @@ class Fetcher:
         if not self._subscription.is_open:
             return []
         due = min(self._retries.due_at, self._ticker.due_at)
-        if not self._pace.is_resting:  # otherwise these checks can wait for the read to end
+        if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
+            due = min(due, time.monotonic() + self._settings.claim_seconds / 4)
+        else:
             due = min(due, self._limits.due_at, self._gaps.due_at)
             if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
                 due = min(0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at, due)

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import pytest
 
+from consumer import Consumer, Order
 from consumer.ledger.checkpoints import Checkpoints
 from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import QUIET_SECONDS
+from outbox.transport import Router
 from tests.support.clocks import advance_clock
+from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import actions, back_up_then_apply, refusal
 
 TAKEOVER = 4
+
+ordered = Consumer("ledger", topics=[TOPIC])
+ordered.on("credited", order=Order.KEY)(note)
 
 
 def _run(worker, seconds):
@@ -94,3 +100,24 @@ def test_resting_worker_that_cannot_commit_yields_to_a_successor(scene, resting,
     with pytest.raises(DatabaseUnavailable):
         _run(resting, TAKEOVER)
     assert not refusal(successor).is_copy
+
+
+def test_resting_standby_takes_over_the_lane_of_a_worker_that_leaves(scene):
+    owner, standby = (scene.worker(consumer=ordered, takeover_seconds=TAKEOVER) for _ in range(2))
+    scene.apply(owner, 1)
+    standby.run_once()
+    _rest(scene, standby)
+    owner.close()
+    scene.publish(2)
+    _run(standby, TAKEOVER + 2)
+    applied = scene.production.db.execute("SELECT event_id::text FROM effects ORDER BY number").fetchall()
+    assert [event_id for (event_id,) in applied] == scene.ids
+
+
+def test_resting_read_ends_before_a_short_lease_expires(scene, monkeypatch):
+    waits = []
+    monkeypatch.setattr(Router, "read", lambda *arguments: waits.append(arguments[-1]) or [])
+    worker = scene.worker(consumer=ordered, takeover_seconds=TAKEOVER, claim_seconds=1, block_seconds=1)
+    worker.run_once()
+    _rest(scene, worker)
+    assert 0 < max(waits) <= 1 / 3
