@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import time
 
 import psutil
 import psycopg
@@ -167,15 +166,27 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
 
 @pytest.mark.parametrize("processes", [1, 2])
 def test_worker_drains_when_a_service_manager_signals_every_process(project, processes):
-    project.module("work", "@task\ndef slow():\n    open('started', 'w').close(), time.sleep(3), write('done')")
+    project.module(
+        "work",
+        """
+        @task
+        def slow():
+            open("started", "w").close()
+            while not os.path.exists("finish"):
+                time.sleep(0.01)
+            write("done")
+        """,
+    )
     project.manage("migrate")
     worker = psutil.Process(project.start("outbox_worker", f"--processes={processes}").pid)
     project.shell("from shop.work import slow; slow.enqueue()")
     eventually((project.folder / "started").exists)
+    [consumer] = [child for child in worker.children() if "run" in child.cmdline()]
     for process in worker.children(recursive=True):
         process.terminate()
-    time.sleep(0.2)  # signals that arrive together would merge
-    worker.terminate()
+    eventually(lambda: "`outbox relay` exited" in project.log.read_text())
+    consumer.terminate()  # the worker's own signal might otherwise arrive after the task has finished
+    (project.folder / "finish").touch()
     assert worker.wait(60) == 0
     assert project.effects() == ["done"]
 
