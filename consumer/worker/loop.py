@@ -157,7 +157,8 @@ class Worker:
         """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
         self._scheduler = Scheduler()
         every, inherited = self._scheduler.every, self._state.maintenance_due
-        paced, takeover = self._pace.timer, self._settings.takeover_seconds
+        takeover = self._settings.takeover_seconds
+        paced = self._pace.timer  # takes the factor by which a rest lengthens the interval
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
         self._next_discovery = every(POLL_SECONDS, self._outboxes.discover, paced(2.5))
         every(0, self._subscription.refresh)  # validates the settings before anything is purged

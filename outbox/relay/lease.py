@@ -96,7 +96,7 @@ class PublisherLease:
             raise
         if lease is None:  # Redis has lost data
             self._context.pace.wake()
-        elif lease.instance == self._held:  # this relay was the resting holder, so its database has restarted
+        elif lease.instance == self._held:  # this relay is the holder, so it has no other to wait for
             lease = replace(lease, is_resting=False)
         record = self._record(connection)
         watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
