@@ -1,7 +1,8 @@
 """Latency from the producer's commit to the consumer's commit.
 
 The relay and the consumer run as processes with default settings. Both times are PostgreSQL commit timestamps, so they
-share a clock. Events arrive as a Poisson process. The first measurement has no events and shows the cost of idling.
+share a clock. Events arrive singly after a quiet second, then as a Poisson process. The idle rows count what hosted
+servers bill while the processes rest. Their consumer uses `Order.KEY`, which adds lane leases to that cost.
 """
 
 from __future__ import annotations
@@ -14,23 +15,26 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from typing import Any
 
 import psycopg
 import redis
 
-from benchmarks.measure import Bench, Measurement, value
+from benchmarks.measure import QUIET_EVENTS, QUIET_INTERVAL_SECONDS, Bench, Measurement, value
 from benchmarks.processes import cpu_seconds
-from consumer import Consumer, Envelope, Execute
+from consumer import Consumer, Envelope, Execute, Order
 from outbox import Event, record
 from outbox.postgres import schema
+from outbox.scheduler import QUIET_SECONDS
 
 #: Additional server settings for this suite.
 POSTGRES_SETTINGS = {"track_commit_timestamp": "on"}
 #: Maps events per second to the number of writers. Each writer runs one transaction at a time.
 _RATES = {10: 1, 100: 4, 1000: 16}
-_SECONDS, _IDLE_SECONDS = 10.0, 10.0
+_SECONDS, _IDLE_SECONDS = 10.0, 60.0
+#: Time after the last event by which the processes rest and have made their last frequent checks.
+_REST_SECONDS = 2 * QUIET_SECONDS
 _WARMUP_SECONDS, _STARTUP_SECONDS = 1.0, 2.0
 _ACCOUNTS = 1000
 
@@ -44,38 +48,62 @@ def credit(event: Envelope, _connection: psycopg.Connection[Any]) -> Execute:
     )
 
 
+ordered_wallet = Consumer("wallet", topics=["payments"])
+ordered_wallet.on("payment.received", raw=True, order=Order.KEY)(credit)
+
+
 def run(bench: Bench) -> None:
-    """Measure the idle cost, then the latency at each rate."""
+    """Measure the latency after a quiet second and at each rate, then the idle cost."""
     schema.upgrade(bench.postgres, "outbox")
     schema.upgrade(bench.postgres, "consumer")
-    with psycopg.connect(bench.postgres, autocommit=True) as db, ExitStack() as processes:
+    with psycopg.connect(bench.postgres, autocommit=True) as db, _process(bench, "outbox", "relay") as relay:
         db.execute("CREATE TABLE account (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")  # producer
         db.execute("INSERT INTO account SELECT n::text FROM generate_series(1, %s) n", (_ACCOUNTS,))
         db.execute("CREATE TABLE wallet (LIKE account INCLUDING ALL)")  # consumer
         db.execute("INSERT INTO wallet SELECT * FROM account")
-        relay = processes.enter_context(_process(bench, "outbox", "relay"))
-        consumer = processes.enter_context(_process(bench, "consumer", "run", f"{__name__}:wallet"))
-        _pay(bench, 10, _WARMUP_SECONDS)
+        with _consumer(bench, db, "wallet") as consumer:
+            time.sleep(_STARTUP_SECONDS)  # exclude one-time startup work
+            with _measure_latency(bench, db, "after a quiet second", (50,)) as measurement:
+                measurement.events = _pay_singly(bench)
+            for rate in _RATES:
+                with (
+                    _measure_latency(bench, db, f"{rate:,} events per second", (50, 95, 99)) as measurement,
+                    _cpu_usage(measurement, relay, consumer),
+                ):
+                    measurement.events = _pay(bench, rate, _SECONDS)
+        with _consumer(bench, db, "ordered_wallet") as consumer:
+            _measure_idle_cost(bench, db, relay, consumer)
+
+
+@contextmanager
+def _measure_latency(
+    bench: Bench, db: psycopg.Connection[Any], arrivals: str, percents: tuple[int, ...]
+) -> Iterator[Measurement]:
+    """Measure the latency of the events that the block records."""
+    last = value(db, "SELECT coalesce(max(position), 0) FROM outbox")
+    with bench.measure(f"commit to effect: {arrivals}") as measurement:
+        yield measurement
         _wait_until_applied(db)
-        time.sleep(_STARTUP_SECONDS)  # exclude one-time startup work
-        with bench.measure("idle: PostgreSQL transactions") as measurement, _cpu_usage(measurement, relay, consumer):
-            commands = _commands(bench)
-            before = _transactions(db)
-            time.sleep(_IDLE_SECONDS)
-            measurement.events = _transactions(db) - before
-            measurement.details["valkey_commands_per_second"] = round((_commands(bench) - commands) / _IDLE_SECONDS)
-        for rate in _RATES:
-            last = value(db, "SELECT coalesce(max(position), 0) FROM outbox")
-            with (
-                bench.measure(f"commit to effect: {rate:,} events per second") as measurement,
-                _cpu_usage(measurement, relay, consumer),
-            ):
-                measurement.events = _pay(bench, rate, _SECONDS)
-                _wait_until_applied(db)
-            latencies = [ms for (ms,) in db.execute(_LATENCIES_MS, (last,))]
-            assert len(latencies) == measurement.events
-            percentiles = statistics.quantiles(latencies, n=100, method="inclusive")
-            measurement.details |= {f"p{percent}_ms": round(percentiles[percent - 1], 1) for percent in (50, 95, 99)}
+    latencies = [ms for (ms,) in db.execute(_LATENCIES_MS, (last,))]
+    assert len(latencies) == measurement.events
+    percentiles = statistics.quantiles(latencies, n=100, method="inclusive")
+    measurement.details |= {f"p{percent}_ms": round(percentiles[percent - 1], 1) for percent in percents}
+
+
+def _measure_idle_cost(bench: Bench, db: psycopg.Connection[Any], relay: int, consumer: int) -> None:
+    db.execute("VACUUM ANALYZE")  # an automatic ANALYZE would count as a write transaction
+    time.sleep(_REST_SECONDS)
+    with (
+        redis.Redis.from_url(bench.valkey) as client,
+        bench.measure("idle: Redis commands") as commands,
+        bench.measure("idle: write transactions") as writes,
+        _cpu_usage(commands, relay, consumer),
+    ):
+        writes_before, commands_before = _write_transactions(db), _commands(client)
+        time.sleep(_IDLE_SECONDS)
+        writes.events, commands.events = _write_transactions(db) - writes_before, _commands(client) - commands_before
+    for measurement in writes, commands:
+        measurement.details["per_minute"] = round(60 * measurement.events / _IDLE_SECONDS)
 
 
 _LATENCIES_MS = """
@@ -99,6 +127,15 @@ def _process(bench: Bench, *command: str) -> Iterator[int]:
 
 
 @contextmanager
+def _consumer(bench: Bench, db: psycopg.Connection[Any], name: str) -> Iterator[int]:
+    """Run a consumer of this module and yield its process ID once it has applied events."""
+    with _process(bench, "consumer", "run", f"{__name__}:{name}") as pid:
+        _pay(bench, 10, _WARMUP_SECONDS)
+        _wait_until_applied(db)
+        yield pid
+
+
+@contextmanager
 def _cpu_usage(measurement: Measurement, relay: int, consumer: int) -> Iterator[None]:
     """Record the CPU usage of the relay and the consumer during the block, in percent of one core."""
     started, before = time.perf_counter(), [cpu_seconds(relay), cpu_seconds(consumer)]
@@ -119,16 +156,28 @@ def _pay(bench: Bench, rate: int, seconds: float) -> int:
             until = due + seconds
             while (due := due + rng.expovariate(rate / writers)) < until:
                 time.sleep(max(0.0, due - time.perf_counter()))
-                account = str(rng.randint(1, _ACCOUNTS))
-                connection.execute("UPDATE account SET balance = balance + 5000 WHERE id = %s", (account,))
-                payload = {"amount_halala": 5000, "note": "x" * 160}
-                record(connection, Event(topic="payments", type="payment.received", key=account, payload=payload))
-                connection.commit()
+                _commit_payment(connection, str(rng.randint(1, _ACCOUNTS)))
                 done += 1
         return done
 
     with ThreadPoolExecutor(writers) as pool:
         return sum(pool.map(write, range(writers)))
+
+
+def _pay_singly(bench: Bench) -> int:
+    """Record payments that each follow a quiet second, and return their number."""
+    with psycopg.connect(bench.postgres) as connection:
+        for number in range(QUIET_EVENTS):
+            time.sleep(QUIET_INTERVAL_SECONDS)
+            _commit_payment(connection, str(number + 1))
+    return QUIET_EVENTS
+
+
+def _commit_payment(connection: psycopg.Connection[Any], account: str) -> None:
+    connection.execute("UPDATE account SET balance = balance + 5000 WHERE id = %s", (account,))
+    payload = {"amount_halala": 5000, "note": "x" * 160}
+    record(connection, Event(topic="payments", type="payment.received", key=account, payload=payload))
+    connection.commit()
 
 
 def _wait_until_applied(db: psycopg.Connection[Any]) -> None:
@@ -138,12 +187,10 @@ def _wait_until_applied(db: psycopg.Connection[Any]) -> None:
         time.sleep(0.1)
 
 
-def _transactions(db: psycopg.Connection[Any]) -> int:
-    return int(
-        value(db, "SELECT sum(xact_commit + xact_rollback) FROM pg_stat_database WHERE datname = current_database()")
-    )
+def _write_transactions(db: psycopg.Connection[Any]) -> int:
+    """Return the next transaction ID, which only transactions that write advance."""
+    return int(value(db, "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint"))
 
 
-def _commands(bench: Bench) -> int:
-    with redis.Redis.from_url(bench.valkey) as client:
-        return int(client.info("stats")["total_commands_processed"])
+def _commands(client: redis.Redis) -> int:
+    return int(client.info("stats")["total_commands_processed"])

@@ -28,6 +28,8 @@ POSTGRES_SETTINGS = {"shared_buffers": "512MB", "max_wal_size": "4GB"}
 #: One fsync per second, as the Redis documentation recommends. The default rewrite threshold of 64 MB would trigger an
 #: AOF rewrite during the second variant's measurement.
 VALKEY_SETTINGS = {"appendonly": "yes", "appendfsync": "everysec", "auto-aof-rewrite-min-size": "4gb"}
+#: Events that each follow a quiet second, and their interval. Together they cover the phases of a 1 s or 100 ms poll.
+QUIET_EVENTS, QUIET_INTERVAL_SECONDS = 9, 1 + 1 / 9
 _SAMPLE_SECONDS = 0.1
 _T = TypeVar("_T")
 

@@ -5,8 +5,9 @@
   then checked, and losses and duplicates are reported.
 * Consuming in batches: the same with one statement per batch, for libraries that have batch handlers.
 * Latency: a producer commits an event every 10 ms. Timed from the return of its COMMIT to the UPDATE.
+* Latency after a quiet second: the same processes then receive single events, a little over a second apart.
 
-Each measurement uses a new, vacuumed and analyzed database and an empty Redis. CPU time and memory are those of the
+Each task uses a new, vacuumed and analyzed database and an empty Redis. CPU time and memory are those of the
 library's processes. Requires Linux (/proc).
 
 Each library runs with its defaults and "tuned", which follows its documentation's advice for throughput and uses the
@@ -27,7 +28,7 @@ import psycopg
 import redis
 from psycopg.conninfo import conninfo_to_dict
 
-from benchmarks.measure import Bench, Measurement, value
+from benchmarks.measure import QUIET_EVENTS, QUIET_INTERVAL_SECONDS, Bench, Measurement, value
 from benchmarks.peers.environments import Library, Unavailable, running
 from benchmarks.peers.wallet import AMOUNT, WALLETS, discrepancies, reset_wallets
 
@@ -49,6 +50,7 @@ NODII = Library(
 )
 OMNI_BOX = Library("with_omni_box", ("omni-box[postgres]==0.3.1", "uvloop==0.24.0", *_DRIVERS), python=(3, 12))
 _PER_SECOND, _WARMUP_EVENTS, _LATENCY_EVENTS = 100, 200, 300
+_QUIET_LATENCY = "latency after a quiet second"
 #: A library that makes no progress for this long is considered stalled.
 _STALL_SECONDS = 15.0
 _SETTLE_SECONDS = 1.0
@@ -116,10 +118,12 @@ def run(bench: Bench, variants: tuple[Variant, ...] = VARIANTS) -> None:
             except Unavailable as error:
                 with bench.measure(label, role=role) as measurement:
                     measurement.note = str(error)
-            assert role or not measurement.note, f"{label}: {measurement.note}"
+            for each in bench.measurements:
+                assert each.role or not each.note, f"{each.label}: {each.note}"
             peers += [measurement] * bool(role)
         for best in sorted(peers, key=lambda measurement: (not measurement.note, measurement.rate))[-1:]:
             best.role = "baseline"
+    bench.measurements.sort(key=lambda each: each.label.startswith(_QUIET_LATENCY))  # keep each group's rows together
 
 
 @dataclass(eq=False)
@@ -207,37 +211,46 @@ def _measure_progress(measurement: Measurement, count: Callable[[], int], target
 
 
 def _latency(deployment: _Deployment, label: str, role: str) -> Measurement:
-    with (
-        deployment.running("relay"),
-        deployment.running("consume"),
-        deployment.bench.measure(label, role=role) as measurement,
-    ):
-        for count in (
-            _WARMUP_EVENTS,
-            _WARMUP_EVENTS + deployment.variant.events["latency"],
-        ):  # the first pass absorbs process startup
-            reset_wallets(deployment.db)
-            measurement.restart()
-            committed = json.loads(deployment.call("record", str(count), "--rate", str(_PER_SECOND)))
-            for found, _ in _poll_progress(deployment.applied, count):
-                measurement.events = found
+    """Measure a steady flow, then single events. Return the first measurement."""
+    bench, variant = deployment.bench, deployment.variant
+    with deployment.running("relay"), deployment.running("consume"):
+        with bench.measure(label, role=role) as steady:
+            _send(deployment, _WARMUP_EVENTS, _PER_SECOND)  # absorbs process startup
+            steady.restart()
+            committed = _send(deployment, _WARMUP_EVENTS + variant.events["latency"], _PER_SECOND)
+            _record_latencies(deployment, steady, committed, skip=_WARMUP_EVENTS, percentiles=(50, 99))
+        with bench.measure(f"{_QUIET_LATENCY}: {variant.name}", role=role) as quiet:
+            committed = _send(deployment, 1 + QUIET_EVENTS, 1 / QUIET_INTERVAL_SECONDS)
+            _record_latencies(deployment, quiet, committed, skip=1, percentiles=(50,))
+    return steady
+
+
+def _send(deployment: _Deployment, count: int, per_second: float) -> list[float]:
+    """Commit one event for each of the first `count` wallets, wait for the effects, and return the commit times."""
+    reset_wallets(deployment.db)
+    committed: list[float] = json.loads(deployment.call("record", str(count), "--rate", str(per_second)))
+    for _ in _poll_progress(deployment.applied, count):
+        pass
+    return committed
+
+
+def _record_latencies(
+    deployment: _Deployment, measurement: Measurement, committed: list[float], skip: int, percentiles: tuple[int, ...]
+) -> None:
+    """Record the latency of all but the first `skip` events, and any losses and duplicates."""
     applied = dict(
         deployment.db.execute("SELECT id, extract(epoch FROM last_at)::float FROM wallet WHERE last_at IS NOT NULL")
     )
     latencies = sorted(
         1000 * (applied[wallet] - at)
         for n, at in enumerate(committed)
-        if n >= _WARMUP_EVENTS and (wallet := f"wallet-{n}") in applied
+        if n >= skip and (wallet := f"wallet-{n}") in applied
     )
     if latencies:
-        measurement.events, measurement.seconds = len(latencies), max(applied.values()) - committed[_WARMUP_EVENTS]
-    measurement.details |= {
-        f"p{percentile}_ms": round(latencies[len(latencies) * percentile // 100], 1)
-        for percentile in (50, 99)
-        if latencies
-    }
-    measurement.note = discrepancies(deployment.db, count)
-    return measurement
+        measurement.events, measurement.seconds = len(latencies), max(applied.values()) - committed[skip - 1]
+        for percentile in percentiles:
+            measurement.details[f"p{percentile}_ms"] = round(latencies[len(latencies) * percentile // 100], 1)
+    measurement.note = discrepancies(deployment.db, len(committed))
 
 
 def _poll_progress(count: Callable[[], int], target: int) -> Iterator[tuple[int, float]]:

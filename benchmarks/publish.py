@@ -40,7 +40,7 @@ def draw(variants: list[dict[str, Any]], path: Path) -> None:
     """Plot a suite as bars: events per second with the range over rounds, or latency from p50 to p99."""
     groups: dict[str, list[dict[str, Any]]] = {}
     for variant in variants:
-        if "events_per_second" in variant:
+        if "events_per_second" in variant and "per_minute" not in variant:  # idle costs appear only in the table
             group, _, _ = variant["what"].rpartition(": ")
             groups.setdefault("" if group == "hand-written" else group, []).append(variant)
     heights = [0.9 + len(members) for members in groups.values()]
@@ -50,7 +50,7 @@ def draw(variants: list[dict[str, Any]], path: Path) -> None:
     ):
         is_latency = all("p50_ms" in variant for variant in members)
         rates = [
-            {"median": variant["p50_ms"], "min": variant["p50_ms"], "max": variant["p99_ms"]}
+            {"median": variant["p50_ms"], "min": variant["p50_ms"], "max": variant.get("p99_ms", variant["p50_ms"])}
             if is_latency
             else variant["events_per_second"]
             for variant in members
@@ -61,7 +61,7 @@ def draw(variants: list[dict[str, Any]], path: Path) -> None:
         axes.barh(range(len(members)), medians, xerr=error_bars, color=colors, ecolor=_TEXT, height=0.7)
         for index, (rate, value) in enumerate(zip(rates, medians, strict=True)):
             axes.annotate(
-                f"{value:,} to {rate['max']:,}" if is_latency else f"{value:,}",
+                f"{value:,} to {rate['max']:,}" if is_latency and rate["max"] > value else f"{value:,}",
                 (max(rate["max"], value), index),
                 (5, 0),
                 textcoords="offset points",
@@ -74,8 +74,9 @@ def draw(variants: list[dict[str, Any]], path: Path) -> None:
         )
         axes.invert_yaxis()
         axes.set_xlim(0, 1.12 * max(rate["max"] for rate in rates))
+        percentiles = "p50 to p99" if any("p99_ms" in variant for variant in members) else "p50"
         axes.set_title(
-            f"{group}{': ' * bool(group)}{'ms, p50 to p99' if is_latency else 'per second'}",
+            f"{group}{': ' * bool(group)}{f'ms, {percentiles}' if is_latency else 'per second'}",
             loc="left",
             fontsize=9,
             color=_TEXT,

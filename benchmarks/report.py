@@ -220,6 +220,7 @@ _MANUAL_COLUMNS = ("", "per second", "ratio", "p50", "p99", "note")
 _FURTHER_COLUMNS = {
     "consumer": ("total deadlocks",),
     "relay": ("WAL",),
+    "latency": ("per minute",),
     "dashboard": ("slowest",),
     "waiting_jobs": ("peak resident",),
     "waiting_handlers": ("share of ideal",),

@@ -70,6 +70,7 @@ def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monke
 def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"_SETTLE_SECONDS": 0.1, "_WARMUP_EVENTS": 2, "_STALL_SECONDS": 60}.items():
         monkeypatch.setattr(outboxes, name, value)
+    monkeypatch.setattr(outboxes, "QUIET_INTERVAL_SECONDS", 0.05)
     monkeypatch.setenv("CONSUMER_BATCH_SIZE", "5")  # many commits, so that polling observes partial progress
     absent = environments.Library("with_rq", ("no-such-library",))
     events = {"draining": 500, "consuming": 500, "latency": 10}
@@ -81,6 +82,9 @@ def test_outboxes_measures_draining_consuming_and_latency(bench: Bench, monkeypa
     assert 0 < results["consuming: ours"].events < 500  # the first observed events precede the timed interval
     assert results["latency: ours"].events == 10
     assert 0 < results["latency: ours"].details["p50_ms"] <= results["latency: ours"].details["p99_ms"]
+    quiet = bench.measurements[-1]
+    assert (quiet.label, quiet.events, quiet.note) == ("latency after a quiet second: ours", 9, "")
+    assert quiet.details.keys() == {"p50_ms"}
 
 
 def test_joined_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,18 +113,23 @@ def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypa
 def test_latency_reports_percentiles_for_each_rate(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, seconds in {
         "_SECONDS": 0.6,  # the seeded arrivals must include two events at the lowest rate
+        "QUIET_INTERVAL_SECONDS": 0.05,
+        "_REST_SECONDS": 0,
         "_IDLE_SECONDS": 0.1,
         "_WARMUP_SECONDS": 0.2,
         "_STARTUP_SECONDS": 0,
     }.items():
         monkeypatch.setattr(latency, name, seconds)
     latency.run(bench)
-    assert_labels_match_recorded_results(bench, "latency")
-    idle, *loaded = bench.measurements
-    assert idle.details["valkey_commands_per_second"] > 0
+    quiet, *loaded, writes, commands = bench.measurements
+    assert quiet.events == 9
+    assert quiet.details["p50_ms"] > 0
+    assert writes.details["per_minute"] == 600 * writes.events
+    assert commands.details["per_minute"] == 600 * commands.events > 0
     for result in loaded:
         assert result.events > 0
         assert 0 < result.details["p50_ms"] <= result.details["p95_ms"] <= result.details["p99_ms"]
+    assert_labels_match_recorded_results(bench, "latency")
 
 
 def test_shards_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
