@@ -12,13 +12,14 @@ from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
 from outbox.transport.naming import Namespace, qualified
 from outbox.transport.queue.codec import (
+    encode_outcomes,
     parse_job_state,
     parse_queue_state,
 )
 from outbox.transport.queue.registry import QueueRegistry
 from outbox.transport.queue.scripts import INSPECT, SETTLE, QueueScripts
 from outbox.transport.redis.outboxes import OutboxRegistry
-from outbox.transport.types import JobState, QueueState
+from outbox.transport.types import JobState, QueueState, Settled
 
 
 class JobAdministration:
@@ -48,7 +49,7 @@ class JobAdministration:
         return list(heapq.merge(*pages, key=_listing_time, reverse=status not in ("delayed", "ready", "running")))
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        arguments = ("cancel", self._history_size, job_id, "", "", "", "")
+        arguments = ("cancel", self._history_size, encode_outcomes([(str(job_id), "", Settled("cancelled"))]))
         previous = (self._scripts.on_queue(stream, SETTLE, *arguments) for stream in self._streams(queue))
         return next((status.decode() for status in previous if status), None)
 

@@ -6,7 +6,10 @@ import json
 import uuid
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
+
+import msgspec
 
 from outbox.envelope import Event
 from outbox.telemetry import tracing as otel
@@ -20,14 +23,32 @@ def split_receipt(receipt: str) -> tuple[str, str]:
     return job_id, token
 
 
-def encode_outcome(settled: Settled) -> tuple[str, bytes, str]:
-    return settled.status, settled.result or b"", settled.error or ""
+def encode_outcomes(outcomes: Iterable[tuple[str, str, Settled]]) -> bytes:
+    """Serialize job IDs, claim tokens and outcomes as one argument, because the client's cost is per argument."""
+    items: list[str | msgspec.Raw] = []
+    for job_id, token, settled in outcomes:
+        items += (
+            job_id,
+            token,
+            settled.status,
+            _as_string(settled.result) if settled.result else "",
+            settled.error or "",
+        )
+    return msgspec.msgpack.encode(items)
+
+
+def _as_string(data: bytes) -> msgspec.Raw:
+    """Encode bytes as a MessagePack str32. Redis cannot decode the binary type."""
+    return msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data))
 
 
 def parse_deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
+    """Parse the flat list of jobs that queue_claim.lua returns."""
+    items = iter(jobs)
+    pairs = zip(items, items, strict=True)
     return [
-        Delivery(stream, f"{decode_text(job_id)}:{decode_text(token)}", _wire_fields(fields), count)
-        for job_id, token, count, fields in jobs
+        Delivery(stream, decode_text(receipt), dict(islice(pairs, length // 2)), count)
+        for receipt, count, length in zip(items, items, items, strict=True)
     ]
 
 

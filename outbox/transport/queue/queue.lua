@@ -92,7 +92,8 @@ local function trim(key, max_count)  -- limit a history to its newest IDs and de
   for first = 1, #oldest, 200 do
     local keys = {}
     for each = first, math.min(first + 199, #oldest), 2 do  -- a lost job may have been republished
-      if not is_outstanding(job_fields(oldest[each], ':status')[1]) then keys[#keys + 1] = job .. oldest[each] end
+      local job_key = job .. oldest[each]
+      if not is_outstanding(redis.pcall('HGET', job_key, ':status')) then keys[#keys + 1] = job_key end
     end
     if #keys > 0 then call('DEL', unpack(keys)) end
   end

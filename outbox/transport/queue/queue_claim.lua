@@ -16,8 +16,9 @@
 --          'ready': bytes of field values after which to stop
 -- ARGV[9]  'overdue': start time of the scan ('' for now); jobs claimed since are skipped
 --
--- Returns {jobs, lost, detail}. A job is {id, token, count, flat field list}. `lost` lists IDs that had no data and
--- were moved to :failed. `detail` depends on the mode:
+-- Returns {jobs, lost, detail}. `jobs` is flat, because the server allocates a reply buffer per nested list. It has,
+-- per job, id:token, the count, the number of items that follow, and the names and values of the wire fields.
+-- `lost` lists IDs that had no data and were moved to :failed. `detail` depends on the mode:
 --   'ready'    milliseconds until the next job is due (-1 for none)
 --   'overdue'  start time of the scan ('' if finished)
 --   'reclaim'  number of requeued jobs
@@ -30,17 +31,28 @@ if mode ~= 'reclaim' then
   if owner_error then return owner_error end
 end
 local now, deadline = format_int(time), format_ms(time + claim_ms)
-local jobs, lost, running, deadlines = {}, {}, {}, {}
+local jobs, job_count, lost, running, deadlines = {}, 0, {}, {}, {}
 
 local room = mode == 'ready' and tonumber(ARGV[8]) or 16 * 2 ^ 20  -- READ_BYTES in types.py
 
+local function deliver(id, claim_token, count)
+  local fields, header = call('HGETALL', job .. id), #jobs + 3
+  local last = header
+  for at = 1, #fields, 2 do
+    if string.sub(fields[at], 1, 1) ~= ':' then
+      jobs[last + 1], jobs[last + 2] = fields[at], fields[at + 1]
+      last, room = last + 2, room - #fields[at + 1]
+    end
+  end
+  jobs[header - 2], jobs[header - 1], jobs[header] = id .. ':' .. claim_token, count, last - header
+  job_count = job_count + 1
+end
+
 local function claim_job(id, count)
+  deliver(id, token, count)
   call('HSET', job .. id, ':status', 'running', ':since', now, ':count', count, ':token', token, ':by', process)
   running[#running + 1], running[#running + 2] = id, process
   deadlines[#deadlines + 1], deadlines[#deadlines + 2] = deadline, id
-  local fields = call('HGETALL', job .. id)
-  for at = 2, #fields, 2 do room = room - #fields[at] end
-  jobs[#jobs + 1] = {id, token, count, fields}
 end
 
 local relayed = call('HEXISTS', metadata, 'batch') == 1
@@ -112,8 +124,8 @@ local detail = ''
 if mode == 'ready' then
   promote()
   local scanned, wanted = 0, max_count
-  while #jobs < wanted and room > 0 and ready() > 0 and scanned < wanted + 1000 do
-    max_count = wanted - #jobs
+  while job_count < wanted and room > 0 and ready() > 0 and scanned < wanted + 1000 do
+    max_count = wanted - job_count
     local ids, from = next_ids()
     for at, id in ipairs(ids) do
       if room <= 0 then
@@ -136,9 +148,7 @@ elseif mode == 'left' then
   table.sort(ids)
   for _, id in ipairs(ids) do
     local found = job_fields(id, ':token', ':count', ':status')
-    if found[3] == 'running' and #jobs < max_count then
-      jobs[#jobs + 1] = {id, found[1], tonumber(found[2]), call('HGETALL', job .. id)}
-    end
+    if found[3] == 'running' and job_count < max_count then deliver(id, found[1], tonumber(found[2])) end
   end
 else
   if n.processing > n.claims then  -- recreate missing claims so that their owners can renew them

@@ -3,7 +3,7 @@
 -- KEYS     see queue.lua, which is prepended
 -- ARGV[1]  'ack' (requires the claim token), 'settle' (skips outstanding jobs) or 'cancel'
 -- ARGV[2]  size limit of :completed and of :failed
--- ARGV[3…] per job: ID, token, status, result and error ('' for none)
+-- ARGV[3]  a flat MessagePack list with, per job, the ID, token, status, result and error ('' for none)
 --
 -- 'ack' returns the IDs whose claims were lost. 'cancel' returns the previous status, '' for an unknown job.
 
@@ -19,18 +19,18 @@ end
 local function finish(id, status, result, error, is_update)  -- is_update: the job had already left the queue
   local history = status == 'completed' and completed or failed
   if is_update then call('ZREM', history == failed and completed or failed, id) end
-  local set, unset = {':status', status, ':since', now}, {'data'}
-  for name, value in pairs({[':result'] = result, [':error'] = error}) do
-    if value == '' then unset[#unset + 1] = name else set[#set + 1], set[#set + 2] = name, value end
-  end
-  call('HSET', job .. id, unpack(set))
-  call('HDEL', job .. id, unpack(unset))
+  local key = job .. id
+  call('HSET', key, ':status', status, ':since', now)
+  call('HDEL', key, 'data', ':result', ':error')
+  if result ~= '' then call('HSET', key, ':result', result) end
+  if error ~= '' then call('HSET', key, ':error', error) end
   finished[history][#finished[history] + 1], finished[history][#finished[history] + 2] = now, id
   notify(status, id)
 end
 
-for at = 3, #ARGV, 5 do
-  local id, token, status, result, error = unpack(ARGV, at, at + 4)
+local outcomes = cmsgpack.unpack(ARGV[3])
+for at = 1, #outcomes, 5 do
+  local id, token, status, result, error = unpack(outcomes, at, at + 4)
   local found = job_fields(id, ':status', ':token', 'priority')
   local previous = found[1] or ''
   if mode == 'ack' then

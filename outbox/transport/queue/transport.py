@@ -31,7 +31,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
-from typing import Any, Final
+from typing import Final
 
 import redis
 
@@ -42,7 +42,7 @@ from outbox.transport.naming import Namespace
 from outbox.transport.queue.admin import JobAdministration
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
-    encode_outcome,
+    encode_outcomes,
     job_row,
     parse_stream_state,
     split_receipt,
@@ -169,11 +169,12 @@ class ListTransport(RelayedTransport):
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         """Acknowledge jobs, except those that another worker has since claimed."""
         pairs = zip(deliveries, settled or [_COMPLETED] * len(deliveries), strict=True)
-        calls: dict[str, list[Any]] = {}
+        calls: dict[str, list[tuple[str, str, Settled]]] = {}
         for delivery, outcome in pairs:
-            arguments = calls.setdefault(delivery.stream, ["ack", self._history_size])
-            arguments += [*split_receipt(delivery.receipt), *encode_outcome(outcome)]
-        replies = self._script(SETTLE, [(stream, tuple(arguments)) for stream, arguments in calls.items()])
+            calls.setdefault(delivery.stream, []).append((*split_receipt(delivery.receipt), outcome))
+        replies = self._script(
+            SETTLE, [(stream, ("ack", self._history_size, encode_outcomes(jobs))) for stream, jobs in calls.items()]
+        )
         raise_unless_recoverable(replies)
         for stream, reply in zip(calls, replies, strict=True):
             if not isinstance(reply, TransportError) and reply:
@@ -188,9 +189,9 @@ class ListTransport(RelayedTransport):
                 )
 
     def settle(self, stream: str, ended: Mapping[uuid.UUID, Settled]) -> None:
-        arguments = [part for event_id, outcome in ended.items() for part in (event_id, "", *encode_outcome(outcome))]
-        if arguments:
-            self._scripts.on_queue(stream, SETTLE, "settle", self._history_size, *arguments)
+        if ended:
+            outcomes = encode_outcomes((str(job_id), "", outcome) for job_id, outcome in ended.items())
+            self._scripts.on_queue(stream, SETTLE, "settle", self._history_size, outcomes)
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None

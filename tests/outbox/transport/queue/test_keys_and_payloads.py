@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 from outbox.envelope import uuid7, wire
 from outbox.transport import Delivery, ListTransport, MemoryTransport, Part
+from outbox.transport.types import Settled
 from tests.support.queue_harness import COMPLETED, FAILED, GROUP, MAIL, add, batch, ids, job, keys, overdue, take
 from tests.support.transports import SERVERS, Queue, label, marker
 from tests.support.waiting import eventually
@@ -76,6 +77,22 @@ def test_o_68_o_69_payload_bytes_are_preserved(backend: Queue) -> None:
     held = seen(take(backend))
     seen(transport.left(GROUP, "one", MAIL, 10))
     seen(transport.claim(GROUP, "two", MAIL, 0, 10).deliveries)
+
+
+def test_large_fetch_keeps_each_jobs_fields_and_outcome(backend: Queue) -> None:
+    """Claims and outcomes travel as flat lists. These exceed the 8,000 values that Lua can unpack."""
+    headers = [{f"h{each}": str(number) for each in range(number % 3)} for number in range(2000)]
+    jobs = [job(**each) for each in headers]
+    add(backend, *jobs)
+    held = take(backend, len(jobs))
+    assert ids(held) == ids(jobs)
+    assert [{k.decode(): v.decode() for k, v in d.fields.items() if k.startswith(b"h")} for d in held] == headers
+    statuses = ["completed", "failed"]  # each history retains its half of the jobs
+    outcomes = [Settled(statuses[n % 2], b"\xff\0" * (n % 199) or None, "é" * (n % 3) or None) for n in range(2000)]
+    backend.transport.ack(GROUP, held, outcomes)
+    states = [state for status in statuses for state in backend.transport.jobs("mail", status, 2000)]
+    stored = {state.id: Settled(state.status, state.result, state.error) for state in states}
+    assert [stored[each.id] for each in jobs] == outcomes
 
 
 def test_memory_transport_accepts_job_outcomes(backend: Queue) -> None:
