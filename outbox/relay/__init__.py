@@ -19,7 +19,19 @@ batch number stands by and retries later.
 * `context`, `streams`, `failures`: shared connections and cached stream state.
 """
 
-from outbox.relay.context import Counts
-from outbox.relay.loop import Relay
+from typing import TYPE_CHECKING
 
 __all__ = ["Counts", "Relay"]
+
+if TYPE_CHECKING:
+    from outbox.relay.context import Counts
+    from outbox.relay.loop import Relay
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import on first use, so that ``outbox status`` does not load the whole relay."""
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from outbox.relay import loop
+
+        return getattr(loop, name)

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 from sqlalchemy.orm import Session
 
-from outbox import settings
+from outbox import relay, settings
 from outbox.postgres import drivers
 from tests.support.paths import ROOT
 
@@ -110,15 +110,17 @@ def test_status_does_not_load_other_commands(
     loaded = _loaded_by(_RUN_COMMAND, "status")
     unused = {"outbox.operations.replay", "outbox.operations.trace", "outbox.telemetry.endpoint", "outbox.cli.children"}
     assert "outbox.operations.monitoring" in loaded
-    assert loaded & {"sqlalchemy", "alembic", "rich", *unused} == set()
+    assert loaded & {"sqlalchemy", "alembic", "rich", "outbox.relay.loop", *unused} == set()
 
 
 def test_lazy_names_resolve() -> None:
     assert all(getattr(settings, name) for name in settings.__all__)
     assert set(settings.__all__) <= set(dir(settings))
+    assert [getattr(relay, name).__name__ for name in relay.__all__] == relay.__all__
     assert Session in drivers.SESSIONS
     assert Session in get_args(drivers.Caller)
     assert not hasattr(settings, "missing")
+    assert not hasattr(relay, "missing")
     assert not hasattr(drivers, "missing")
 
 
