@@ -21,6 +21,7 @@ from consumer.worker import Worker
 from outbox import operations
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportUnavailable
 from outbox.operations.problems import consumer_problems
+from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store
 from outbox.store.events import EventQueries
 from outbox.store.windows import BEGINNING
@@ -163,6 +164,39 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     failover.run(worker)
     assert failover.effects() == first + lost + committed
     assert failover.letters() == [(each, "lost_applied") for each in lost]
+
+
+@pytest.mark.parametrize("redis_loses_data", [False, True])
+def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis_loses_data):
+    redis, checkpoints = failover.outbox.redis, f"{failover.outbox.key()}:checkpoints:ledger"
+
+    def run(seconds, *loops):
+        for _ in range(round(seconds)):
+            for loop in loops:
+                advance_clock(loop, 1)
+                loop.run_once()
+
+    def rest():
+        redis.hset(checkpoints, "changed", 0)  # the server's clock does not advance with the worker's
+        run(QUIET_SECONDS + 5, failover.relay, worker)
+        committed = failover.own.db.execute("SELECT writer, seq FROM consumer_checkpoints").fetchall()
+        run(3, failover.relay, worker)
+        assert failover.own.db.execute("SELECT writer, seq FROM consumer_checkpoints").fetchall() == committed
+
+    worker, _ = begin(failover, Order.LATEST)
+    if redis_loses_data:
+        rest()
+        redis.delete(*redis.scan_iter(f"{failover.outbox.prefix}*"))
+        run(11, failover.relay, worker)
+        failover.back_up()
+    (lost,) = failover.publish(Order.LATEST, 2)
+    failover.run(worker)
+    rest()
+    failover.fail_over()
+    run(5, worker)
+    assert failover.letters() == [(lost, "lost_applied")]
+    run(5, worker)  # finding it ended the rest, so the report does not take 25 seconds
+    assert ("error", "events-lost") in [problem[:2] for problem in failover.problems()]
 
 
 def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):

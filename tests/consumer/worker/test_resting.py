@@ -10,7 +10,7 @@ from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport import Router
 from tests.support.clocks import advance_clock
-from tests.support.relay_harness import TOPIC, note
+from tests.support.relay_harness import TOPIC, ledger, note
 from tests.support.restores import actions, back_up_then_apply, refusal
 
 TAKEOVER = 4
@@ -88,6 +88,37 @@ def test_lost_checkpoint_is_saved_again_within_the_takeover_period(scene, restin
     scene.redis.delete(scene.key)
     _run(resting, TAKEOVER)
     assert len(scene.writers()) == 1
+
+
+@pytest.mark.parametrize("is_repaired_first", [True, False])
+@pytest.mark.parametrize("consumer", [ledger, ordered], ids=["unordered", "ordered"])
+def test_redis_loses_its_data_while_the_relay_and_the_worker_rest(scene, consumer, is_repaired_first):
+    def run_both(seconds):
+        for _ in range(seconds):
+            _run(scene.relay, 1)
+            _run(worker, 1)
+
+    scene.relay.close()
+    scene.relay = scene.outbox.relay()  # with the default intervals
+    worker = scene.worker(consumer=consumer, takeover_seconds=TAKEOVER)
+    scene.apply(worker, 2)
+    _rest(scene, worker)
+    _run(scene.relay, 2 * QUIET_SECONDS)
+    committed = _checkpoints(scene)
+    run_both(TAKEOVER)
+    [lease] = scene.redis.keys(f"{scene.outbox.prefix}*lease*")
+    assert scene.redis.hget(lease, "rested") != b"0"
+    assert _checkpoints(scene) == committed
+
+    scene.redis.delete(*scene.redis.scan_iter(f"{scene.outbox.prefix}*"))
+    if is_repaired_first:
+        run_both(11)  # the relay notices at its next lease renewal
+        assert scene.redis.hexists(f"{scene.outbox.key()}:relay", "keep")
+        assert [group["name"] for group in scene.redis.xinfo_groups(scene.outbox.key())] == [b"ledger"]
+        assert len(scene.writers()) == 1
+    scene.ids += scene.outbox.write(1)
+    run_both(2)
+    assert scene.production.effects() == sorted(scene.ids)
 
 
 def test_resting_worker_that_cannot_commit_yields_to_a_successor(scene, resting, monkeypatch):
