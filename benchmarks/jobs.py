@@ -21,7 +21,8 @@ Both variants of a library use the same tables and autovacuum settings.
 
 The other libraries reuse autocommit connections, so a job costs one round trip; RQ's forking worker has to reconnect
 per job. This project runs each job in its own transaction with a ledger row, so a job takes effect once even if its
-worker is killed. The others repeat such a job or, with Celery's defaults, lose it.
+worker is killed. The others repeat such a job or, with Celery's defaults, lose it. In the tuned variant,
+this project's handler returns `Execute`.
 
 Time runs from the first completed job to the last, by PostgreSQL's clock. Workers are warmed up, then blocked by a lock
 on the wallets while the jobs are enqueued. (With SIGSTOP, taskiq jobs sent to a worker whose client times out would
@@ -34,7 +35,7 @@ import os
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import psycopg
@@ -79,8 +80,9 @@ OURS = Variant(
     "with_ours",
     (),
     f"python3 -m consumer run benchmarks.peers.with_ours:jobs --processes {_CORES} --log-level warning",
-    60_000,
+    30_000,
 )
+TUNED = replace(OURS, name="outbox-consumer, tuned", environment={"TUNED": "1"})
 _POOL = f"rq worker-pool jobs --num-workers {2 * _CORES} --logging-level WARNING"
 _PREFORK = f"celery -A benchmarks.peers.with_celery worker --pool prefork --concurrency {_CORES} --loglevel WARNING"
 _PGQ = "pgq run --log-level WARNING"
@@ -143,7 +145,7 @@ PEERS = (
 )
 
 
-def run(bench: Bench, variants: Sequence[Variant] = (OURS, *PEERS)) -> None:
+def run(bench: Bench, variants: Sequence[Variant] = (OURS, TUNED, *PEERS)) -> None:
     """Measure one round. The fastest other library is the baseline.
 
     Raises:
@@ -153,15 +155,16 @@ def run(bench: Bench, variants: Sequence[Variant] = (OURS, *PEERS)) -> None:
     peers = []
     with psycopg.connect(bench.postgres, autocommit=True) as db:
         for variant in bench.order(variants):
+            is_ours = not variant.packages
             try:
                 measurement = _measure(bench, variant, db, max(WALLETS // 10, variant.count * bench.events // 100_000))
             except Unavailable as error:
-                if variant is OURS:
+                if is_ours:
                     raise
                 with bench.measure(variant.name, role="peer") as measurement:
                     measurement.note = str(error)
-            assert variant is not OURS or not measurement.note, measurement.note
-            peers += [measurement] * (variant is not OURS)
+            assert not (is_ours and measurement.note), measurement.note
+            peers += [measurement] * (not is_ours)
     max(peers, key=lambda measurement: (not measurement.note, measurement.rate)).role = "baseline"
 
 
@@ -179,7 +182,7 @@ def _measure(bench: Bench, variant: Variant, db: psycopg.Connection[Any], count:
                 reset_wallets(db)
                 library.call(environment, str(count))
                 measurement = measuring.enter_context(
-                    bench.measure(variant.name, role="" if variant is OURS else "peer")
+                    bench.measure(variant.name, role="peer" if variant.packages else "")
                 )
                 measurement.process = workers
                 measurement.restart()

@@ -50,9 +50,15 @@ else:
 payments.on("wallet.changed", raw=True, order=Order.LATEST)(credit)
 
 
-@jobs.job("credit", raw=True)
 def credit_job(job: Envelope, connection: psycopg.Connection[Any]) -> None:
     connection.execute(wallet.CREDIT, (job.payload["amount_halala"], job.key))
+
+
+def credit_job_deferred(job: Envelope, connection: psycopg.Connection[Any]) -> Execute:
+    return Execute(wallet.CREDIT, (job.payload["amount_halala"], job.key))
+
+
+jobs.job("credit", raw=True)(credit_job_deferred if cli.TUNED else credit_job)
 
 
 def _setup() -> None:

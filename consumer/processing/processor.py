@@ -42,12 +42,13 @@ class Processor:
         schema: The ledger's schema.
         lock_wait_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
         starting: See `Callbacks`.
-        durable_commits: Every commit waits for the disk. The default is True for jobs and False for events.
+        durable_commits: See `Runner`.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
             aborted by then.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
+        call_seconds: The same without the transactions, and without calls that failed.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Processor:
     ) -> None:
         self._on_overdue = on_overdue
         self._consumer, self._engine, self._starting = consumer, engine, starting
-        self._durable = consumer.has_queues if durable_commits is None else durable_commits
+        self._durable = durable_commits
         self._limits, self._lock_wait = limits or ProcessingLimits(), LockWait(lock_wait_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self.gateway = Gateway(engine, self._ledger)
@@ -77,7 +78,7 @@ class Processor:
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
         self._running: Runner | None = None
-        self.handler_seconds = 0.0
+        self.handler_seconds = self.call_seconds = 0.0
 
     def run(
         self,
@@ -127,7 +128,7 @@ class Processor:
             raise
         finally:
             self._running = None
-        self.handler_seconds = runner.single_seconds
+        self.handler_seconds, self.call_seconds = runner.single_seconds, runner.call_seconds
         if locked := [item for item in items if item.outcome is LOCKED]:
             self.reporter.locked(locked)
         else:

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import deque
@@ -53,6 +54,8 @@ _Invocation = Invocation | JoinedInvocation
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05
+#: Shorter jobs share a flush. A longer one may have called another system, and gains little from sharing.
+_SHORT_JOB_SECONDS = 0.002
 #: Immediate retries after a deadlock or serialization failure.
 _MAX_RERUNS = 4
 
@@ -79,10 +82,14 @@ class Callbacks:
 
 
 class Runner:
-    """Processes the items of one fetch. With `durable`, every commit waits for the disk.
+    """Processes the items of one fetch.
+
+    Args:
+        durable: Every commit waits for the disk. If None, those of jobs that are not short do.
 
     Attributes:
         single_seconds: Time spent in the transactions of handlers that take one event.
+        call_seconds: The part of it that was spent in successful calls of those handlers.
     """
 
     def __init__(
@@ -93,10 +100,14 @@ class Runner:
         reporter: Reporter,
         callbacks: Callbacks,
         *,
-        durable: bool,
+        durable: bool | None,
     ) -> None:
         self._consumer, self._transactions, self._bookkeeper = consumer, transactions, bookkeeper
-        self._reporter, self._callbacks, self._durable = reporter, callbacks, durable
+        self._reporter, self._callbacks = reporter, callbacks
+        # A commit waits for the disk if its handler took at least this long.
+        self._durable_seconds = 0.0 if durable else math.inf
+        if durable is None and consumer.has_queues:
+            self._durable_seconds = _SHORT_JOB_SECONDS
         self._is_traced = is_traced()
         self._queue: deque[Unit] = deque()
         self._items: list[Item] = []
@@ -107,7 +118,7 @@ class Runner:
         self._unflushed: list[Item] = []  # outcomes since the last barrier that may not be on disk
         self._needs_barrier = False  # the fetch must end with a barrier
         self._flushed_at = time.monotonic()
-        self.single_seconds = 0.0
+        self.single_seconds = self.call_seconds = 0.0
 
     def run(self, items: list[Item]) -> None:
         """Give each item an outcome, unless asked to stop.
@@ -233,8 +244,11 @@ class Runner:
             return self._after_ledger_error(unit, error)
         self._callbacks.starting(running)
         try:
+            started = time.monotonic()
             self._detachable(unit, self._call, invocation, running)
-            self._commit(outcomes, invocation)
+            seconds = time.monotonic() - started
+            self.call_seconds += seconds if unit[0].is_single else 0.0
+            self._commit(outcomes, invocation, seconds)
         except Exception as error:
             transactions.rollback()
             if invocation.escaped:
@@ -257,12 +271,12 @@ class Runner:
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
-    def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None) -> None:
+    def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None, call_seconds: float = 0.0) -> None:
         has_hooks = invocation is not None and invocation.has_after_commit_hooks
         following = self._queue[0] if self._queue and not self._queue[0][0].needs_direct_call else None
         self._needs_barrier |= self._transactions.always_needs_barrier
         durable = (
-            self._durable
+            call_seconds >= self._durable_seconds
             or next(iter(outcomes)).stage is CALLED  # a lost commit would repeat the call
             or has_hooks  # hooks have external effects, so the commit must not be lost
             or not (following or self._needs_barrier)  # cheaper than a barrier

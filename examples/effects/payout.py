@@ -6,7 +6,7 @@
 * ``check_first`` looks up the payout before sending it. It may pay twice if the first request is still in flight.
 
 Run one of these consumers: ``consumer run examples.effects.payout:at_most_once``. For ``at_least_once``, set
-``CONSUMER_DURABLE_COMMITS=true``, or a PostgreSQL crash can repeat several calls. Job consumers do that by default.
+``CONSUMER_DURABLE_COMMITS=true``, or a PostgreSQL crash can repeat several calls.
 """
 
 from __future__ import annotations

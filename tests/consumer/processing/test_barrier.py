@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,12 +23,14 @@ from consumer.processing.processor import Processor
 from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox import Job
 from outbox.embedded import PostgresServer, postgres_servers
 from outbox.envelope import QUEUE_PREFIX, uuid7
 from outbox.errors import DatabaseUnavailable
+from outbox.jobs import enqueue
 from outbox.postgres import connections as postgres_connections
 from outbox.postgres import schema as schemas
-from outbox.transport import Delivery
+from outbox.transport import Delivery, ListTransport
 from pytest_outbox import missing, started
 from tests.support.cached_postgres import CachedPostgres
 from tests.support.proxy import Proxy, When, port_of, through
@@ -75,11 +78,11 @@ class System:
         for number in numbers:
             self._redis.xadd(self._stream, self.fields(number, type))
 
-    def worker(self) -> Worker:
+    def worker(self, **options: Any) -> Worker:
         """Return a worker that has finished its start-up writes. Call this before `publish`."""
         settings = ConsumerSettings(
             database_url=self.url, redis_url=self._redis_url, key_prefix=self._prefix,
-            block_seconds=0.01, claim_seconds=600, check_seconds=60,
+            block_seconds=0.01, claim_seconds=600, check_seconds=60, **options,
         )  # fmt: skip
         worker = self._stack.enter_context(closing(Worker(self.consumer, settings)))
         assert not worker.run_once()
@@ -322,18 +325,53 @@ def test_every_commit_is_durable(system: System, before: Before, monkeypatch: py
     system.assert_durable(1, 2, 3)
 
 
-@pytest.mark.parametrize(("durable_commits", "lost"), [(None, 0), (False, 2)])
-def test_jobs_commit_durably_by_default(
-    system: System, before: Before, durable_commits: bool | None, lost: int
-) -> None:
+@pytest.mark.parametrize(
+    ("durable_commits", "is_short", "lost"),
+    [(None, False, 0), (None, True, 2), (True, True, 0), (False, False, 2)],
+    ids=["long", "short", "short and durable", "long and not durable"],
+)
+def test_only_short_jobs_share_a_flush_by_default(system, before, monkeypatch, durable_commits, is_short, lost):
+    if is_short:  # no job is reliably short on a busy machine
+        monkeypatch.setattr(runner, "_SHORT_JOB_SECONDS", math.inf)
     consumer = Consumer("clerk", queues=["payouts"])
-    consumer.job("paid")(system.apply)
+
+    @consumer.job("paid")
+    def pay(job, session):
+        time.sleep(0.002)
+        system.apply(job, session)
+
     system.worker()  # creates the ledger's partitions
     jobs = [Delivery(f"{QUEUE_PREFIX}payouts", f"1-{number}", system.fields(number)) for number in (1, 2, 3)]
     before("invocation", system.crash, nth=3)
     engine = postgres_connections.engine(system.url, "test", poolclass=sqlalchemy.NullPool)
     assert Processor(consumer, engine, durable_commits=durable_commits).process(jobs) == [APPLIED] * 3
     assert (system.lost, system.effects()) == ([lost], [1, 2, 3])
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_a_short_job_is_reported_only_once_it_is_durable(system, monkeypatch, redis_url, prefix, concurrency):
+    monkeypatch.setattr(runner, "_SHORT_JOB_SECONDS", math.inf)
+    for name in ("batch_size._PREFETCH_SECONDS", "running.dispatcher._PREFETCH_SECONDS", "running.pool._CHUNK_SECONDS"):
+        monkeypatch.setattr(f"consumer.worker.{name}", 3600)  # jobs are fetched and run together on any machine
+    system.consumer = Consumer("clerk", queues=["payouts"])
+    system.consumer.job("paid")(system.apply)
+    worker = system.worker(concurrency=concurrency)
+    jobs = [Job(queue="payouts", type="paid", payload=n) for n in range(40)]
+    completed, unflushed, commit = [], [], Transactions.commit
+
+    def record_commit(self, last, *, durable, following):
+        unflushed.append(not durable)
+        commit(self, last, durable=durable, following=following)
+
+    monkeypatch.setattr(Transactions, "commit", record_commit)
+    with closing(ListTransport.from_url(redis_url, prefix=prefix)) as queues:
+        enqueue(queues, *jobs)
+        while len(completed) < len(jobs):
+            process_group(worker)
+            completed = [job.payload for job in jobs if queues.job("payouts", job.id).status == "completed"]
+    system.crash()
+    assert any(unflushed)
+    assert sorted(system.effects()) == completed
 
 
 def test_an_after_commit_hook_runs_after_a_durable_commit(system: System) -> None:

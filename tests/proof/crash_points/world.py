@@ -177,6 +177,7 @@ class World:
             self._proxied, handlers.query_outside = True, self.one
             with (  # exchanges must not depend on machine load
                 mock.patch.object(runner, "_FLUSH_SECONDS", math.inf),
+                mock.patch.object(runner, "_SHORT_JOB_SECONDS", math.inf),
                 mock.patch.object(lease, "RENEW_SECONDS", math.inf),
             ):
                 work(self)
