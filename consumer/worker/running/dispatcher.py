@@ -113,7 +113,7 @@ class Dispatcher(DeliveryRunner):
         if self._suspect or (owned and self._deliveries.has(SUSPECT)):  # a suspect starts only when it is alone
             return False
         slots, batch_size = self._slots, self._settings.batch_size
-        ahead = slots * _PREFETCH_SECONDS / max(self._pool.item_seconds, 1e-6)
+        ahead = self._prefetch_seconds() / max(self._pool.item_seconds, 1e-6)
         room = min(slots + min(int(ahead), batch_size) - load, batch_size)
         # Items that wait for their key are not part of the load, but they take memory.
         is_large = len(owned) > slots and bytes_of(owned) >= READ_BYTES
@@ -131,6 +131,13 @@ class Dispatcher(DeliveryRunner):
         if found and self._suspect_lock.is_held:
             self._suspect = found[0]
         return len(found) < room
+
+    def _prefetch_seconds(self) -> float:
+        """Return the handler time to fetch ahead. It does not stretch for jobs, which would delay more urgent ones."""
+        if not self._consumer.is_transactional:
+            return self._slots * _PREFETCH_SECONDS
+        parallelism = self._pool.parallelism
+        return parallelism.limit * _PREFETCH_SECONDS * (1 if self._consumer.has_queues else parallelism.stretch)
 
     def _submit(self) -> None:
         """Make the pool's waiting items match the owned deliveries, which may have been blocked or released."""

@@ -23,6 +23,7 @@ from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import FETCH_BYTES
 from consumer.worker.deliveries import Deliveries
+from consumer.worker.running.parallelism import Parallelism
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.threads import HandlerThreads
 from consumer.worker.running.waiting import Entry, WaitingItems
@@ -33,6 +34,8 @@ from outbox.transport.types import bytes_of
 _CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
 #: Duration of a call after which the other items leave its chunk. Waiting for the GIL must not reach it.
 _SLOW_SECONDS = 0.5
+#: A chunk that has finished no item for this long is waiting, and does not count towards the parallelism.
+_WAITING_SECONDS = 0.03
 #: Chunks that start together also finish together, and then queue for the GIL while their connections are idle. Starts
 #: are therefore spaced by this share of their average interval, up to a limit in seconds.
 _SPACING_SHARE, _MAX_SPACING_SECONDS = 0.85, 0.0025
@@ -47,6 +50,7 @@ class HandlerPool:
 
     Attributes:
         item_seconds: Moving average of the time per item, excluding batch handlers. Infinite until it is measured.
+        parallelism: Limits the chunks of fast handlers.
     """
 
     def __init__(
@@ -64,6 +68,7 @@ class HandlerPool:
         # Calls start from the worker's context, because the task that starts one has often just run another.
         self._context = contextvars.Context()
         self._chunks: dict[Processor, list[Entry]] = {}
+        self._progressed_at: dict[Processor, float] = {}  # per running chunk, by `time.monotonic`
         self._started = 0  # see `_weight`
         self._running = self._busy_threads = 0  # chunks and direct calls; those of them that occupy a thread
         self._finished: list[Item] = []
@@ -71,6 +76,7 @@ class HandlerPool:
         self._is_suspended, self._is_closed, self._is_isolating = True, False, False
         self._last_start = 0.0  # of a chunk, by `time.monotonic`; may be in the future
         self.item_seconds = math.inf
+        self.parallelism = Parallelism(self._connections)
 
     @property
     def is_idle(self) -> bool:
@@ -179,8 +185,7 @@ class HandlerPool:
     def _start_ready(self) -> None:
         waiting, asynchronous = self._waiting, []
         while not (self._is_suspended or self._is_isolating) and self._running < self._concurrency:
-            has_connection = self._idle_processors or len(self._processors) < self._connections
-            heaps = [heap for heap in (waiting.direct, waiting.transactional if has_connection else None) if heap]
+            heaps = [heap for heap in (waiting.direct, waiting.transactional if self._admits_chunk() else None) if heap]
             heap = min(heaps, key=lambda each: each[0], default=None)
             if heap is None or (heap[0].is_isolated and self._running):
                 break
@@ -195,6 +200,7 @@ class HandlerPool:
             self._is_isolating = entries[0].is_isolated
             if heap is waiting.transactional:
                 self._chunks[processor := self._take_processor()] = entries
+                self._progressed_at[processor] = time.monotonic()
                 self._threads.submit(partial(self._run_chunk, entries, processor, self._start_delay()))
             elif needs_thread:
                 self._threads.submit(partial(self._call, entries[0]))
@@ -203,13 +209,21 @@ class HandlerPool:
         if asynchronous:
             handler_loop().call_soon_threadsafe(self._create_tasks, asynchronous, context=self._context.copy())
 
-    def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
-        """Take one connection's share of the ready entries, or as many as fit in a chunk's time and size.
+    def _admits_chunk(self) -> bool:
+        """Return whether a connection is free, and the running chunks leave Python time for another."""
+        if len(self._chunks) >= self._connections:
+            return False
+        since = time.monotonic() - _WAITING_SECONDS
+        return sum(at > since for at in self._progressed_at.values()) < self.parallelism.limit
 
+    def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
+        """Take one chunk's share of the ready entries, or as many as fit in its time and size.
+
+        The share leaves an entry for every other connection, in case the handlers turn out to be slow.
         Entries that join or leave a key's backlog are followed by the next ones of that key instead.
         """
-        limit = min(math.ceil(len(heap) / self._connections), self._batch_size)
-        first = heapq.heappop(heap)
+        limit = min(math.ceil((len(heap) - self._connections + 1) / self.parallelism.limit), self._batch_size)
+        first, seconds = heapq.heappop(heap), _CHUNK_SECONDS * self.parallelism.stretch
         is_parking = first.item.stage is SET_ASIDE
         source: list[Entry] | deque[Entry] = heap
         if first.item.ordering_key and (is_parking or first.item.leased_retry) and self._waiting.successors(first):
@@ -218,7 +232,7 @@ class HandlerPool:
         while source and len(chunk) < limit and not (first.is_isolated or source[0].is_isolated):
             item = source[0].item
             singles, size = singles + item.is_single, size + bytes_of([item.delivery])
-            is_long = singles * self.item_seconds > _CHUNK_SECONDS and not (is_parking or item.outcome)
+            is_long = singles * self.item_seconds > seconds and not (is_parking or item.outcome)
             if size > FETCH_BYTES or is_long or (item.stage is SET_ASIDE) != is_parking:
                 break
             chunk.append(heapq.heappop(heap) if isinstance(source, list) else source.popleft())
@@ -260,18 +274,21 @@ class HandlerPool:
     def _run_chunk(self, entries: list[Entry], processor: Processor, delay: float) -> None:
         if delay:
             threading.Event().wait(delay)  # time.sleep fails under libfaketime
-        deadline, started = math.inf, time.monotonic()
+        deadline, started, cpu_started = math.inf, time.monotonic(), time.thread_time()
 
         def after_unit() -> None:  # the first unit always runs, however long the connection takes
             nonlocal deadline
-            deadline = started + _MAX_CHUNK_SECONDS
+            deadline = started + _MAX_CHUNK_SECONDS * self.parallelism.stretch
+            self._progressed_at[processor] = time.monotonic()
 
         def should_stop() -> bool:
             return self._is_suspended or time.monotonic() > deadline
 
         error = _error_of(processor.run_items, [entry.item for entry in entries], should_stop, after_unit)
+        seconds, cpu_seconds = time.monotonic() - started, time.thread_time() - cpu_started
         with self._changed:
-            del self._chunks[processor]
+            del self._chunks[processor], self._progressed_at[processor]
+            self.parallelism.record(seconds, processor.call_seconds, cpu_seconds, len(self._chunks))
             self._idle_processors.append(processor)
             self._busy_threads -= 1
             self._finish(entries, processor.handler_seconds, error)

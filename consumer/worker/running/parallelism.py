@@ -1,0 +1,41 @@
+"""Estimate how many transactional handlers can usefully run at once.
+
+Python runs one thread at a time. Once fast handlers keep it busy, more of them only add thread switches, which can
+double their CPU time. Fewer and longer chunks then do more work.
+"""
+
+from __future__ import annotations
+
+#: A handler is fast if its call takes less than this share of its transaction. Waiting for the GIL prolongs both, so
+#: the share tells fast handlers from waiting ones at any concurrency, which a duration would not.
+_FAST_SHARE = 0.75
+#: Chunks per chunk that would keep Python busy if their waits never coincided.
+_HEADROOM = 1.5
+_MAX_STRETCH = 5.0
+#: Weight of the latest chunk in the moving average.
+_LATEST_WEIGHT = 0.25
+
+
+class Parallelism:
+    """A moving average of the useful number of chunks, at most `maximum`. Only one thread at a time may `record`."""
+
+    def __init__(self, maximum: int) -> None:
+        self._maximum = maximum
+        self._average = float(maximum)
+
+    @property
+    def limit(self) -> int:
+        return min(round(self._average), self._maximum)
+
+    @property
+    def stretch(self) -> float:
+        """The factor by which chunks grow, because fewer of them run."""
+        return min(self._maximum / self.limit, _MAX_STRETCH)
+
+    def record(self, seconds: float, call_seconds: float, cpu_seconds: float, others: int) -> None:
+        """Record a chunk's duration, its time in handlers and its CPU time. It ran beside `others` chunks."""
+        useful = _HEADROOM * self._maximum
+        if 0 < call_seconds < _FAST_SHARE * seconds and cpu_seconds > 0:
+            alone_seconds = max(seconds - others * cpu_seconds, cpu_seconds)  # less the waits for the GIL
+            useful = min(_HEADROOM * alone_seconds / cpu_seconds, useful)
+        self._average += _LATEST_WEIGHT * (useful - self._average)

@@ -1,0 +1,74 @@
+"""Fast handlers run a few at a time, and handlers that wait get the whole concurrency."""
+
+import pytest
+from sqlalchemy import text
+
+from consumer import Consumer
+from consumer.worker.running.parallelism import Parallelism
+from tests.support.waiting import eventually
+
+
+def settled(call_ms, overhead_ms, cpu_ms, maximum=20, parallelism=None):
+    """Feed the estimate with the times of a process whose chunks queue for the GIL."""
+    parallelism = parallelism or Parallelism(maximum)
+    for _ in range(40):
+        alone, running = call_ms + overhead_ms, parallelism.limit
+        seconds = max(alone, running * cpu_ms / 0.9)
+        parallelism.record(seconds, seconds * call_ms / alone, cpu_ms, running - 1)
+    return parallelism
+
+
+@pytest.mark.parametrize("maximum", [4, 20, 200])
+def test_fast_handlers_run_a_few_at_a_time_in_longer_chunks(maximum):
+    parallelism = settled(0.6, 0.6, 0.9, maximum)
+    assert parallelism.limit == 2
+    assert parallelism.stretch == min(maximum / 2, 5)
+
+
+def test_a_distant_database_gets_enough_handlers_to_hide_its_latency():
+    assert 10 <= settled(10, 10, 1).limit < 20
+
+
+@pytest.mark.parametrize(
+    ("call_ms", "cpu_ms"), [(50, 1), (50, 4), (50, 50), (0, 1)], ids=["waits", "busy", "computes", "batch or failure"]
+)
+def test_other_handlers_are_not_limited(call_ms, cpu_ms):
+    parallelism = settled(call_ms, 1, cpu_ms, parallelism=settled(0.6, 0.6, 0.9))
+    assert (parallelism.limit, parallelism.stretch) == (20, 1)
+
+
+@pytest.fixture
+def limited(monkeypatch):
+    """The estimate says that the handlers are fast, whatever the machine."""
+    monkeypatch.setattr(Parallelism, "limit", 2)
+
+
+def crediting(gate):
+    consumer = Consumer("ledger", topics=["accounts"])
+
+    @consumer.on("credited")
+    def credit(event, session):
+        gate.hold(event)
+        session.execute(text("INSERT INTO effects (event_id) VALUES (:id)"), {"id": event.id})
+
+    return consumer
+
+
+def test_the_limit_holds_while_handlers_make_progress(harness, limited, monkeypatch):
+    monkeypatch.setattr("consumer.worker.running.pool._WAITING_SECONDS", 3600)
+    gate = harness.gate()
+    harness.events(100)
+    harness.start(crediting(gate), concurrency=8)
+    eventually(lambda: gate.inside >= 2 and harness.pending() == 8)
+    gate.open()
+    harness.applied(100)
+    assert (gate.peak, harness.effects, set(gate.calls.values())) == (2, 100, {1})
+
+
+def test_handlers_that_start_to_wait_get_the_whole_concurrency(harness, limited):
+    gate = harness.gate()
+    harness.events(8)
+    harness.start(crediting(gate), concurrency=8)
+    eventually(lambda: gate.inside == 8)
+    gate.open()
+    harness.applied(8)
