@@ -78,11 +78,11 @@ class System:
         for number in numbers:
             self._redis.xadd(self._stream, self.fields(number, type))
 
-    def worker(self, **options: Any) -> Worker:
+    def worker(self) -> Worker:
         """Return a worker that has finished its start-up writes. Call this before `publish`."""
         settings = ConsumerSettings(
             database_url=self.url, redis_url=self._redis_url, key_prefix=self._prefix,
-            block_seconds=0.01, claim_seconds=600, check_seconds=60, **options,
+            block_seconds=0.01, claim_seconds=600, check_seconds=60,
         )  # fmt: skip
         worker = self._stack.enter_context(closing(Worker(self.consumer, settings)))
         assert not worker.run_once()
@@ -348,30 +348,20 @@ def test_only_short_jobs_share_a_flush_by_default(system, before, monkeypatch, d
     assert (system.lost, system.effects()) == ([lost], [1, 2, 3])
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
-def test_a_short_job_is_reported_only_once_it_is_durable(system, monkeypatch, redis_url, prefix, concurrency):
+def test_a_short_job_is_reported_only_once_it_is_durable(system, before, monkeypatch, redis_url, prefix):
     monkeypatch.setattr(runner, "_SHORT_JOB_SECONDS", math.inf)
-    for name in ("batch_size._PREFETCH_SECONDS", "running.dispatcher._PREFETCH_SECONDS", "running.pool._CHUNK_SECONDS"):
-        monkeypatch.setattr(f"consumer.worker.{name}", 3600)  # jobs are fetched and run together on any machine
+    for name in ("_PREFETCH_SECONDS", "_BATCH_SECONDS", "_OVERRUN_SECONDS"):  # jobs run together on any machine
+        monkeypatch.setattr(f"consumer.worker.batch_size.{name}", 3600)
     system.consumer = Consumer("clerk", queues=["payouts"])
     system.consumer.job("paid")(system.apply)
-    worker = system.worker(concurrency=concurrency)
-    jobs = [Job(queue="payouts", type="paid", payload=n) for n in range(40)]
-    completed, unflushed, commit = [], [], Transactions.commit
-
-    def record_commit(self, last, *, durable, following):
-        unflushed.append(not durable)
-        commit(self, last, durable=durable, following=following)
-
-    monkeypatch.setattr(Transactions, "commit", record_commit)
+    worker, jobs = system.worker(), [Job(queue="payouts", type="paid", payload=number) for number in range(5)]
+    before("barrier", system.crash)
     with closing(ListTransport.from_url(redis_url, prefix=prefix)) as queues:
         enqueue(queues, *jobs)
-        while len(completed) < len(jobs):
+        while any(queues.job("payouts", job.id).status != "completed" for job in jobs):
             process_group(worker)
-            completed = [job.payload for job in jobs if queues.job("payouts", job.id).status == "completed"]
     system.crash()
-    assert any(unflushed)
-    assert sorted(system.effects()) == completed
+    assert (system.lost, system.effects()) == ([4, 0], [0, 1, 2, 3, 4])
 
 
 def test_an_after_commit_hook_runs_after_a_durable_commit(system: System) -> None:
