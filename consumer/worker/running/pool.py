@@ -30,7 +30,7 @@ from consumer.worker.running.waiting import Entry, WaitingItems
 from outbox.transport import Delivery
 from outbox.transport.types import bytes_of
 
-#: Target duration of a chunk, and the duration after which it starts no further item.
+#: Target duration of a chunk, and the duration after which it starts no further item. See `Parallelism.stretch`.
 _CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
 #: Duration of a call after which the other items leave its chunk. Waiting for the GIL must not reach it.
 _SLOW_SECONDS = 0.5
@@ -213,8 +213,10 @@ class HandlerPool:
         """Return whether a connection is free, and the running chunks leave Python time for another."""
         if len(self._chunks) >= self._connections:
             return False
-        since = time.monotonic() - _WAITING_SECONDS
-        return sum(at > since for at in self._progressed_at.values()) < self.parallelism.limit
+        since, limit = time.monotonic() - _WAITING_SECONDS, self.parallelism.limit
+        waiting = sum(at <= since for at in self._progressed_at.values())
+        is_outdated = waiting >= limit  # the handlers are no longer fast
+        return is_outdated or len(self._chunks) - waiting < limit
 
     def _take_chunk(self, heap: list[Entry]) -> list[Entry]:
         """Take one chunk's share of the ready entries, or as many as fit in its time and size.

@@ -1,5 +1,8 @@
 """Fast handlers run a few at a time, and handlers that wait get the whole concurrency."""
 
+import time
+from types import SimpleNamespace
+
 import pytest
 from sqlalchemy import text
 
@@ -65,10 +68,14 @@ def test_the_limit_holds_while_handlers_make_progress(harness, limited, monkeypa
     assert (gate.peak, harness.effects, set(gate.calls.values())) == (2, 100, {1})
 
 
-def test_handlers_that_start_to_wait_get_the_whole_concurrency(harness, limited):
+def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, limited, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0.0, thread_time=time.thread_time)
+    monkeypatch.setattr("consumer.worker.running.pool.time", clock)
     gate = harness.gate()
     harness.events(8)
     harness.start(crediting(gate), concurrency=8)
+    eventually(lambda: gate.inside == 2)
+    clock.monotonic = lambda: 0.1  # only the first two have waited
     eventually(lambda: gate.inside == 8)
     gate.open()
     harness.applied(8)
