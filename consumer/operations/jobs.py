@@ -324,9 +324,11 @@ def _suggest(name: str, names: Sequence[str]) -> str:
 
 
 def status_of(job: JobDetails) -> str:
-    """Return a job's status. PostgreSQL takes precedence over Redis."""
+    """Return a job's status. PostgreSQL takes precedence over Redis, once its commit is known to be durable."""
     if job.waiting or job.dead:
         return "waiting" if job.waiting else "failed"
+    if job.state and job.state.status == "running" and "applied" in job.outcomes.values():
+        return "running"  # not acknowledged, so a short job's flush may be outstanding
     final = next(
         (JOB_STATUS.get(outcome, "completed") for outcome in job.outcomes.values() if outcome != "waiting"), None
     )

@@ -17,6 +17,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Reject
+from consumer.operations.jobs import open_job_admin, status_of
 from consumer.processing import runner
 from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
 from consumer.processing.processor import Processor
@@ -355,11 +356,19 @@ def test_a_short_job_is_reported_only_once_it_is_durable(system, before, monkeyp
     system.consumer = Consumer("clerk", queues=["payouts"])
     system.consumer.job("paid")(system.apply)
     worker, jobs = system.worker(), [Job(queue="payouts", type="paid", payload=number) for number in range(5)]
-    before("barrier", system.crash)
+    at_crash = []
+
+    def statuses():
+        """Return each job's status, as the command line and the dashboard show it."""
+        settings = ConsumerSettings(database_url=system.url, redis_url=redis_url, key_prefix=prefix)
+        with open_job_admin(settings, "public") as admin:
+            return list(map(status_of, admin.find_jobs([str(job.id) for job in jobs], ["clerk"], ["payouts"])))
+
+    before("barrier", lambda: (at_crash.extend(statuses()), system.crash()))
     with closing(ListTransport.from_url(redis_url, prefix=prefix)) as queues:
         enqueue(queues, *jobs)
-        while any(queues.job("payouts", job.id).status != "completed" for job in jobs):
-            process_group(worker)
+    assert process_group(worker) + process_group(worker) == {APPLIED: 5}  # the first fetch has one job
+    assert (at_crash, statuses()) == (["completed"] + ["running"] * 4, ["completed"] * 5)
     system.crash()
     assert (system.lost, system.effects()) == ([4, 0], [0, 1, 2, 3, 4])
 

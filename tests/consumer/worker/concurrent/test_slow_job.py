@@ -61,7 +61,9 @@ def check_both_sides(harness, gate, calls, consumer, jobs):
 
 
 @pytest.mark.parametrize("kind", ["session", "no transaction", "async"])
-@pytest.mark.parametrize("settings", [{}, {"durable_commits": False}, {"concurrency": 2}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{"durable_commits": False}, {"durable_commits": True}, {"concurrency": 2}], ids=str
+)
 def test_other_jobs_complete(harness, kind, settings):
     gate, calls, jobs = harness.gate(), [], harness.jobs(60)
     consumer = mailer(gate, calls, kind)
