@@ -28,8 +28,8 @@ from outbox import Event, record
 from outbox.postgres import schema
 from outbox.scheduler import QUIET_SECONDS
 
-#: Additional server settings for this suite.
-POSTGRES_SETTINGS = {"track_commit_timestamp": "on"}
+#: Additional server settings for this suite. An automatic ANALYZE in any database would count as an idle write.
+POSTGRES_SETTINGS = {"track_commit_timestamp": "on", "autovacuum": "off"}
 #: Maps events per second to the number of writers. Each writer runs one transaction at a time.
 _RATES = {10: 1, 100: 4, 1000: 16}
 _SECONDS, _IDLE_SECONDS = 10.0, 60.0
@@ -91,7 +91,6 @@ def _measure_latency(
 
 
 def _measure_idle_cost(bench: Bench, db: psycopg.Connection[Any], relay: int, consumer: int) -> None:
-    db.execute("VACUUM ANALYZE")  # an automatic ANALYZE would count as a write transaction
     time.sleep(_REST_SECONDS)
     with (
         redis.Redis.from_url(bench.valkey) as client,
