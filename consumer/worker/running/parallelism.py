@@ -12,8 +12,9 @@ _FAST_SHARE = 0.75
 #: Chunks per chunk that would keep Python busy if their waits never coincided.
 _HEADROOM = 1.5
 _MAX_STRETCH = 5.0
-#: Weight of the latest chunk in the moving average.
-_LATEST_WEIGHT = 0.25
+#: Weight of the latest chunk in the moving average. A fast chunk that suggests more threads has less: it may only have
+#: waited for a core or the disk, which more threads would prolong.
+_LATEST_WEIGHT, _DELAYED_WEIGHT = 0.25, 0.03
 
 
 class Parallelism:
@@ -34,8 +35,9 @@ class Parallelism:
 
     def record(self, seconds: float, call_seconds: float, cpu_seconds: float, others: int) -> None:
         """Record a chunk's duration, its time in handlers and its CPU time. It ran beside `others` chunks."""
-        useful = _HEADROOM * self._maximum
+        useful, weight = _HEADROOM * self._maximum, _LATEST_WEIGHT
         if 0 < call_seconds < _FAST_SHARE * seconds and cpu_seconds > 0:
             alone_seconds = max(seconds - others * cpu_seconds, cpu_seconds)  # less the waits for the GIL
             useful = min(_HEADROOM * alone_seconds / cpu_seconds, useful)
-        self._average += _LATEST_WEIGHT * (useful - self._average)
+            weight = _DELAYED_WEIGHT if useful > self._average else weight
+        self._average += weight * (useful - self._average)

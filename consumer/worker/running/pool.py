@@ -35,7 +35,7 @@ _CHUNK_SECONDS, _MAX_CHUNK_SECONDS = 0.05, 0.1
 #: Duration of a call after which the other items leave its chunk. Waiting for the GIL must not reach it.
 _SLOW_SECONDS = 0.5
 #: A chunk that has finished no item for this long is waiting, and does not count towards the parallelism.
-_WAITING_SECONDS = 0.03
+_WAITING_SECONDS = 0.1
 #: Chunks that start together also finish together, and then queue for the GIL while their connections are idle. Starts
 #: are therefore spaced by this share of their average interval, up to a limit in seconds.
 _SPACING_SHARE, _MAX_SPACING_SECONDS = 0.85, 0.0025

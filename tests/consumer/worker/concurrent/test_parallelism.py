@@ -28,6 +28,13 @@ def test_fast_handlers_run_a_few_at_a_time_in_longer_chunks(maximum):
     assert parallelism.stretch == min(maximum / 2, 5)
 
 
+def test_delays_of_a_busy_machine_hardly_raise_the_limit():
+    parallelism = settled(0.6, 0.6, 0.9)
+    for seconds in (3, 3, 12) * 20:
+        parallelism.record(seconds, seconds / 2, 1, 2)
+    assert parallelism.limit <= 3
+
+
 def test_a_distant_database_gets_enough_handlers_to_hide_its_latency():
     assert 10 <= settled(10, 10, 1).limit < 20
 
@@ -75,7 +82,7 @@ def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, 
     harness.events(8)
     harness.start(crediting(gate), concurrency=8)
     eventually(lambda: gate.inside == 2)
-    clock.monotonic = lambda: 0.1  # only the first two have waited
+    clock.monotonic = lambda: 0.2  # only the first two have waited
     eventually(lambda: gate.inside == 8)
     gate.open()
     harness.applied(8)
