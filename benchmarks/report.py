@@ -302,11 +302,11 @@ def first(results: dict[str, Any]) -> Iterator[str]:
     paced = {
         variant["what"].removeprefix("commit to effect: "): variant for variant in results["suites"]["latency"]["sides"]
     }
-    latencies = (
-        f"at {rate} {paced[rate]['p50_ms']:g} ms (median) and {paced[rate]['p99_ms']:g} ms (p99)"
-        for rate in ("100 events per second", "1,000 events per second")
+    steady, quiet = paced["100 events per second"], paced["after a quiet second"]
+    yield (
+        f"\nLatency from commit to effect: {steady['p50_ms']:g} ms (median) and {steady['p99_ms']:g} ms (p99) at 100 "
+        f"events per second, and {quiet['p50_ms']:g} ms (median) after a quiet second."
     )
-    yield f"\nLatency from commit to effect: {', '.join(latencies)}."
 
 
 def setting(results: dict[str, Any]) -> Iterator[str]:
