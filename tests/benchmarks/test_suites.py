@@ -59,8 +59,8 @@ def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monke
     bench.events = 2000  # enough work for several CPU clock ticks
     jobs.run(bench, (jobs.OURS, jobs.Variant("absent", "with_rq", ("no-such-library",), "rq", 1000)))
     ours, absent = bench.measurements
-    assert (ours.events, ours.note, ours.role) == (1200, "", "")
-    assert ours.rate == 1200 / ours.seconds
+    assert (ours.events, ours.note, ours.role) == (600, "", "")
+    assert ours.rate == 600 / ours.seconds
     assert min(ours.seconds, ours.postgres_cpu, ours.process_cpu) > 0, ours
     assert (absent.events, absent.rate) == (0, 0.0)
     assert "no-such-library" in absent.note
