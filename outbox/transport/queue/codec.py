@@ -14,6 +14,7 @@ import msgspec
 from outbox.envelope import Event
 from outbox.telemetry import tracing as otel
 from outbox.transport.naming import outbox_of, queue_of
+from outbox.transport.redis.scripts import msgpack_string
 from outbox.transport.types import Delivery, GroupState, JobState, Marker, QueueState, Settled, StreamState
 
 
@@ -27,19 +28,8 @@ def encode_outcomes(outcomes: Iterable[tuple[str, str, Settled]]) -> bytes:
     """Serialize job IDs, claim tokens and outcomes as one argument, because the client's cost is per argument."""
     items: list[str | msgspec.Raw] = []
     for job_id, token, settled in outcomes:
-        items += (
-            job_id,
-            token,
-            settled.status,
-            _as_string(settled.result) if settled.result else "",
-            settled.error or "",
-        )
+        items += job_id, token, settled.status, msgpack_string(settled.result or b""), settled.error or ""
     return msgspec.msgpack.encode(items)
-
-
-def _as_string(data: bytes) -> msgspec.Raw:
-    """Encode bytes as a MessagePack str32. Redis cannot decode the binary type."""
-    return msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data))
 
 
 def parse_deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:

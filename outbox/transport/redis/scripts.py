@@ -66,5 +66,10 @@ def packed(runs: Sequence[Run]) -> bytes:
 def _strings(payloads: Sequence[bytes]) -> Sequence[str | msgspec.Raw]:
     try:
         return list(map(bytes.decode, payloads))
-    except UnicodeDecodeError:  # encode as str32 directly, with a four-byte length
-        return [msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data)) for data in payloads]
+    except UnicodeDecodeError:
+        return list(map(msgpack_string, payloads))
+
+
+def msgpack_string(data: bytes) -> msgspec.Raw:
+    """Encode bytes as a MessagePack str32, because Redis cannot decode the binary type."""
+    return msgspec.Raw(b"\xdb%b%b" % (len(data).to_bytes(4), data))
