@@ -7,7 +7,9 @@ import pytest
 from sqlalchemy import text
 
 from consumer import Consumer
+from consumer.processing.processor import Processor
 from consumer.worker.running.parallelism import Parallelism
+from consumer.worker.running.pool import HandlerPool
 from tests.support.waiting import eventually
 
 
@@ -86,3 +88,43 @@ def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, 
     eventually(lambda: gate.inside == 8)
     gate.open()
     harness.applied(8)
+
+
+def test_the_estimate_gets_the_times_of_each_chunk(harness, monkeypatch):
+    recorded = []
+    monkeypatch.setattr(Parallelism, "record", lambda _, *times: recorded.append(times))
+    consumer = Consumer("ledger", topics=["accounts"])
+    consumer.on("credited")(lambda event, session: time.sleep(0.05))
+    harness.events(1)
+    harness.start(consumer, concurrency=2)
+    [(seconds, call_seconds, cpu_seconds, others)] = eventually(lambda: recorded)
+    assert 0.05 <= call_seconds < seconds
+    assert 0 < cpu_seconds < seconds
+    assert others == 0
+
+
+@pytest.mark.parametrize(("is_job", "ahead", "chunk"), [(False, 102, 25), (True, 25, 13)], ids=["events", "jobs"])
+def test_chunks_grow_but_jobs_are_fetched_no_further_ahead(harness, limited, monkeypatch, is_job, ahead, chunk):
+    """Two of eight handlers run 128 items a second each. Chunks last 200 ms; the fetch covers 400 or 100 ms."""
+    for name in ("pool._WAITING_SECONDS", "pool._SLOW_SECONDS", "dispatcher.RELEASE_SECONDS"):
+        monkeypatch.setattr(f"consumer.worker.running.{name}", 3600)
+    monkeypatch.setattr(HandlerPool, "item_seconds", property(lambda _: 1 / 128, lambda *_: None), raising=False)
+    gate, sizes, run_items = harness.gate(), [], Processor.run_items
+
+    def record_size(processor, items, *arguments):
+        sizes.append(len(items))
+        run_items(processor, items, *arguments)
+
+    monkeypatch.setattr(Processor, "run_items", record_size)
+    if is_job:
+        consumer, jobs = Consumer("ledger", queues=["mail"]), harness.jobs(200)
+        consumer.job("send")(lambda job, session: gate.hold(job))
+    else:
+        consumer = crediting(gate)
+        harness.events(200)
+    harness.start(consumer, concurrency=8)
+    eventually(lambda: gate.inside == 2)
+    assert (harness.statuses(jobs)["running"] if is_job else harness.pending()) == 8 + ahead
+    assert max(sizes) == chunk
+    gate.open()
+    eventually(lambda: harness.outcomes() == {"applied": 200})
