@@ -74,7 +74,7 @@ audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
 bench: $(READY)  ## compare speed with hand-written code; writes benchmarks/results.json (minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (1 hour)
+bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (hours)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
 bench-failures: $(READY)  ## compare failure behaviour with other outbox libraries (10 minutes)

@@ -85,7 +85,8 @@ class Runner:
     """Processes the items of one fetch.
 
     Args:
-        durable: Every commit waits for the disk. If None, those of jobs that are not short do.
+        durable: Whether every commit waits for the disk. None means True for jobs that take `_SHORT_JOB_SECONDS` or
+            longer, and False otherwise.
 
     Attributes:
         single_seconds: Time spent in the transactions of handlers that take one event.

@@ -133,7 +133,7 @@ class Dispatcher(DeliveryRunner):
         return len(found) < room
 
     def _prefetch_seconds(self) -> float:
-        """Return the handler time to fetch ahead. It does not stretch for jobs, which would delay more urgent ones."""
+        """Return the handler time to fetch ahead. Jobs get no stretch: an urgent job cannot overtake fetched ones."""
         if not self._consumer.is_transactional:
             return self._slots * _PREFETCH_SECONDS
         parallelism = self._pool.parallelism

@@ -9,11 +9,12 @@ from __future__ import annotations
 #: A handler is fast if its call takes less than this share of its transaction. Waiting for the GIL prolongs both, so
 #: the share tells fast handlers from waiting ones at any concurrency, which a duration would not.
 _FAST_SHARE = 0.75
-#: Chunks per chunk that would keep Python busy if their waits never coincided.
+#: Margin over the number of chunks that would just keep Python busy, because they sometimes all wait at once.
 _HEADROOM = 1.5
+#: Bounds a chunk's duration, which delays the acknowledgement of its items.
 _MAX_STRETCH = 5.0
-#: Weight of the latest chunk in the moving average. A fast chunk that suggests more threads has less: it may only have
-#: waited for a core or the disk, which more threads would prolong.
+#: Weight of the latest chunk in the moving average. The lower one applies if fast handlers suggest a higher limit: they
+#: may only have waited for a core or the disk, which more threads would prolong.
 _LATEST_WEIGHT, _DELAYED_WEIGHT = 0.25, 0.03
 
 
