@@ -30,7 +30,7 @@ import outbox.errors
 import outbox.metrics
 import outbox.settings
 import outbox.tables
-from benchmarks import capacity, report
+from benchmarks import capacity, manual
 from benchmarks.__main__ import SUITES
 
 ROOT = Path(__file__).parents[2]
@@ -345,10 +345,10 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "evidence": evidence,
     "evidence-matrix": configurations,
     "evidence-sabotage": sabotages,
-    "benchmarks-first": lambda: report.first(BENCHMARKS),
+    "benchmarks-first": lambda: manual.first(BENCHMARKS),
     "benchmarks-capacity": lambda: capacity.markdown(BENCHMARKS),
-    "benchmarks-setting": lambda: report.setting(BENCHMARKS),
-    **{f"benchmarks-{suite}": partial(report.markdown, BENCHMARKS, suite) for suite in SUITES},
+    "benchmarks-setting": lambda: manual.setting(BENCHMARKS),
+    **{f"benchmarks-{suite}": partial(manual.markdown, BENCHMARKS, suite) for suite in SUITES},
 }
 
 

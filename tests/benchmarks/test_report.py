@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from benchmarks import backlog, report
+from benchmarks import backlog, manual, report
 from benchmarks.measure import Measurement
 from benchmarks.report import summary, table
 from tests.support.paths import ROOT
@@ -39,11 +39,30 @@ def test_manual_omits_resource_columns_and_the_range_of_a_compared_rate() -> Non
     ]
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     results = published | {"suites": {"writer": {"sides": summary(rounds), "rounds": 2, "date": "2026-01-31"}}}
-    assert "\n".join(report.markdown(results, "writer")).splitlines()[:4] == [
+    assert "\n".join(manual.markdown(results, "writer")).splitlines()[:4] == [
         "|  | per second | ratio |",
         "|---|---|---|",
         "| hand-written | 75 | 1 |",
         "| ours | 200 | 3 (2 to 4) |",
+    ]
+
+
+def test_manual_compares_outbox_libraries_in_one_column_per_task() -> None:
+    measurements = [
+        Measurement("draining: ours", "", 100, 0.5),
+        Measurement("draining: peer", "baseline", 100, 1.0, note="3 lost"),
+        Measurement("draining: absent", "peer", note="cannot be installed"),
+        Measurement("latency: ours, tuned", "", 100, 1.0, details={"p50_ms": 2.5, "p99_ms": 9}),
+    ]
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    suite = {"sides": summary([measurements]), "rounds": 1, "date": "2026-01-31"}
+    assert "\n".join(manual.markdown(published | {"suites": {"outboxes": suite}}, "outboxes")).splitlines()[:6] == [
+        "|  | draining | latency |",
+        "|---|---|---|",
+        "| ours | 200; 2 |  |",
+        "| ours, tuned |  | 2.5 ms; 9 ms |",
+        "| peer | 100; 1; 3 lost |  |",
+        "| absent | cannot be installed |  |",
     ]
 
 
@@ -52,9 +71,9 @@ def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     suite = published["suites"]["writer"]
     results = published | {"machine": published["machine"] | {"cores": 64}, "suites": {"key_order": suite}}
     merged = report.merge(published, results)
-    assert list(report.setting(merged)) == list(report.setting(published))
-    assert list(report.markdown(merged, "relay")) == list(report.markdown(published, "relay"))
-    assert " with 64 cores" in list(report.markdown(merged, "key_order"))[-1]
+    assert list(manual.setting(merged)) == list(manual.setting(published))
+    assert list(manual.markdown(merged, "relay")) == list(manual.markdown(published, "relay"))
+    assert " with 64 cores" in list(manual.markdown(merged, "key_order"))[-1]
     assert report.merge(published, results | {"suites": published["suites"]})["machine"]["cores"] == 64
 
 
