@@ -50,8 +50,8 @@ def metadata(schema: str = "public") -> MetaData:
             Text,
             nullable=False,
             server_default=text("'applied'"),
-            doc="`applied`, `stale` (superseded version), `waiting` (see `message_failures`), `dead` (see "
-            "`dead_letters`) or `cancelled`",
+            doc="`applied`, `stale` (a superseded version, or a superseded or expired job), `waiting` (see "
+            "`message_failures`), `dead` (see `dead_letters`) or `cancelled`",
         ),
         Column("processed_at", time, nullable=False, server_default=text("now()"), doc="when the outcome was set"),
         PrimaryKeyConstraint("consumer", "event_id"),
@@ -400,5 +400,19 @@ def metadata(schema: str = "public") -> MetaData:
         Column("last_job_id", Uuid, doc="the ID of that job"),
         PrimaryKeyConstraint("consumer", "type"),
         info={"doc": "The progress of each periodic job's schedule."},
+    )
+    Table(
+        "consumer_task_calls",
+        meta,
+        Column("consumer", Text, nullable=False, doc="the consumer"),
+        Column("job_id", Uuid, nullable=False, doc="the job ID"),
+        Column("position", BigInteger, Identity(always=True), nullable=False, doc="orders the calls of a key"),
+        Column("type", Text, nullable=False, doc="the job type"),
+        Column("key", Text, nullable=False, doc="the value of `unique`"),
+        Column("expires_at", time, doc="when the job expires; NULL for never"),
+        Column("started", Boolean, nullable=False, server_default=text("false"), doc="whether a worker started it"),
+        PrimaryKeyConstraint("consumer", "job_id", "position"),
+        Index("consumer_task_calls_waiting", "consumer", "type", "key", "position", postgresql_where="NOT started"),
+        info={"doc": "The calls of tasks with `unique`, inserted with their jobs and purged once those finish."},
     )
     return meta

@@ -44,6 +44,7 @@ TABLES = (
     "consumer_lanes",
     "consumer_outboxes",
     "consumer_schedules",
+    "consumer_task_calls",
 )
 
 

@@ -1,0 +1,157 @@
+"""SQL for ``consumer_task_calls``, and the admission of jobs that are unique or expire.
+
+A unique call has a row, which its producer inserts in the job's transaction. It is *waiting* until it starts or the
+ledger has a final outcome for it.
+
+Invariants:
+
+* A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts after
+  every call that it replaces has committed. No clocks are compared.
+* A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data.
+* Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
+"""
+
+from __future__ import annotations
+
+import logging
+from datetime import datetime
+from typing import Final
+
+from consumer.ledger.key_backlog import lock_id
+from consumer.ledger.statements import Connection, ConsumerQueries, qualify
+from outbox.envelope import Envelope, is_queue
+from outbox.envelope.validation import to_utc
+from outbox.errors import InvalidEvent
+from outbox.telemetry.repeats import SECONDS, Throttle
+
+_log = logging.getLogger("consumer.worker")
+
+#: Job headers: the key of a unique call, and the expiry time in RFC 3339.
+UNIQUE: Final = "taskunique"
+EXPIRES: Final = "taskexpires"
+
+
+def needs_admission(event: Envelope) -> bool:
+    """Return whether `TaskCalls.admit` must precede every call of this job's handler."""
+    return (UNIQUE in event.headers or EXPIRES in event.headers) and is_queue(event.topic)
+
+
+def insert_call(schema: str) -> str:
+    """Return a producer's statement for a unique call. It runs on any driver, takes only text, and locks nothing."""
+    statement = """
+        INSERT INTO {consumer_task_calls} (consumer, type, key, job_id, expires_at)
+        VALUES (%(consumer)s, %(type)s, %(key)s, (%(id)s)::text::uuid, (%(expires)s)::text::timestamptz) RETURNING 1
+    """
+    return qualify(schema, statement)
+
+
+class TaskCalls(ConsumerQueries):
+    """The calls of one consumer's tasks. Every method is idempotent, and needs a connection in autocommit mode."""
+
+    # The lock has its own statement, so that the snapshot of the next includes the previous holder's decision.
+    _ADMIT = """
+        SELECT pg_advisory_xact_lock(%(lock)s::bigint);
+        WITH waiting AS NOT MATERIALIZED (
+            SELECT job_id, position, expires_at FROM {consumer_task_calls} c
+            WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND NOT started
+                AND NOT EXISTS (  -- a job ID that was enqueued again is not another call
+                    SELECT FROM {consumer_task_calls} same
+                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id
+                        AND (same.started OR same.position < c.position))
+                AND NOT EXISTS (
+                    SELECT FROM {processed_messages} p
+                    WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
+        ), decided AS MATERIALIZED (
+            SELECT CASE
+                WHEN outcome <> 'waiting' THEN 'finished'
+                WHEN %(expires)s::timestamptz <= clock_timestamp() THEN 'expired'
+                WHEN own.position IS NULL THEN 'runs'
+                WHEN %(debounces)s AND EXISTS (
+                    SELECT FROM waiting
+                    WHERE position > own.position AND coalesce(expires_at > clock_timestamp(), true)) THEN 'superseded'
+                ELSE 'starts'
+            END AS decision, outcome
+            FROM (SELECT) AS job
+                LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
+                LEFT JOIN waiting own ON own.job_id = %(id)s
+        ), dropped AS MATERIALIZED (
+            SELECT %(id)s::uuid AS job_id FROM decided WHERE decision IN ('expired', 'superseded')
+            UNION ALL
+            SELECT job_id FROM waiting WHERE job_id <> %(id)s AND (SELECT decision = 'starts' FROM decided)
+        ), recorded AS (
+            INSERT INTO {processed_messages} AS p (consumer, event_id, outcome)
+            SELECT %(consumer)s, job_id, 'stale' FROM dropped ORDER BY job_id
+            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'stale', processed_at = now()
+            WHERE p.outcome = 'waiting'
+        ), deleted AS (
+            DELETE FROM {consumer_task_calls}
+            WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM dropped))
+        ), marked AS (
+            UPDATE {consumer_task_calls} SET started = true
+            WHERE consumer = %(consumer)s AND job_id = %(id)s AND (SELECT decision = 'starts' FROM decided)
+        )
+        -- A requeued dead letter has a ledger row, and its call's row may have been purged.
+        SELECT decision, outcome IS NOT NULL OR EXISTS (
+            SELECT FROM {consumer_task_calls} WHERE consumer = %(consumer)s AND job_id = %(id)s)
+        FROM decided
+    """
+
+    def __init__(self, consumer: str, schema: str = "public") -> None:
+        super().__init__(consumer, schema)
+        self._warnings = Throttle(SECONDS)
+
+    def admit(self, connection: Connection, event: Envelope) -> bool:
+        """Return whether to call the job's handler now. If not, the job is finished in the ledger.
+
+        An expired job becomes stale. So does a waiting call with ``run_at`` if a later call of its key is waiting. Any
+        other waiting call starts, and the rest of its key's become stale. A call that has started only runs again.
+
+        Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys and
+        consumer_task_calls_waiting.
+        """
+        key = event.headers.get(UNIQUE)
+        # Keys of `Order.KEY` belong to topics, so they do not share these locks: a consumer has topics or queues.
+        lock = lock_id(self.schema, self.consumer, (event.type, key or event.id.hex))
+        [(decision, is_known)] = self._transact(
+            connection,
+            self._ADMIT,
+            lock=str(lock),
+            id=event.id,
+            type=event.type,
+            key=key,
+            expires=_expiry(event),
+            debounces=event.run_at is not None,
+        )
+        if decision == "expired":
+            _log.warning(
+                "job %s (%s) expired at %s and will not run", event.id, event.type, event.headers[EXPIRES],
+                extra={"action": "job_expired", "event_id": str(event.id), "type": event.type},
+            )  # fmt: skip
+        elif decision == "runs" and key and not is_known and self._warnings.allows(event.type):
+            _log.warning(
+                "job %s (%s) runs without regard to `unique`, because schema %r has no record of its call. "
+                "Enqueue it in the consumer's database, with the worker's CONSUMER_SCHEMA",
+                event.id, event.type, self.schema,
+                extra={"action": "unique_call_missing", "event_id": str(event.id), "type": event.type},
+            )  # fmt: skip
+        return decision in ("starts", "runs")
+
+    def purge(self, connection: Connection, limit: int) -> int:
+        """Delete up to `limit` rows of finished jobs. Scans the consumer's rows, and skips locked ones."""
+        statement = """
+            DELETE FROM {consumer_task_calls} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {consumer_task_calls} c
+                WHERE consumer = %s AND EXISTS (
+                    SELECT FROM {processed_messages} p
+                    WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
+                LIMIT %s FOR UPDATE SKIP LOCKED))
+        """
+        return self._run(connection, statement, (self.consumer, limit)).rowcount
+
+
+def _expiry(event: Envelope) -> datetime | None:
+    """Return the job's expiry time. A malformed one is ignored, so that it cannot lose the job."""
+    try:
+        return to_utc(EXPIRES, datetime.fromisoformat(event.headers[EXPIRES]))
+    except (KeyError, ValueError, InvalidEvent):
+        return None
