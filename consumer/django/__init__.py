@@ -3,8 +3,9 @@
 - `apps`, `checks`: the app's start-up, the migration of the outbox and consumer tables, and the system checks.
 - `configuration`: the ``OUTBOX`` setting.
 - `discovery`: the consumers that ``manage.py outbox_worker`` runs. The commands are in `management`.
-- `backend`, `execution`: enqueueing and running the tasks of ``django.tasks``, through `framework`.
-- `results`, `attempts`, `models`, `migrations`: the tasks' results.
+- `backend`, `options`: enqueueing the tasks of ``django.tasks``, through `framework`.
+- `execution`, `calls`, `own_locks`: running them.
+- `results`, `models`, `migrations`: the tasks' results.
 - `orm`: `orm_on`, which does not need the app.
 """
 

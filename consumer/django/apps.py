@@ -7,7 +7,7 @@ from typing import Any
 from django.apps import AppConfig
 from django.core import checks
 from django.db import connections, transaction
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
@@ -23,6 +23,7 @@ class OutboxConfig(AppConfig):
         checks.register(check_setting)
         checks.register(check_driver)
         pre_migrate.connect(_migrate_tables, sender=self)
+        post_migrate.connect(_create_result_tables, sender=self)
 
 
 def _migrate_tables(using: str, **_: Any) -> None:
@@ -39,3 +40,16 @@ def _migrate_tables(using: str, **_: Any) -> None:
                 connections[using].cursor().execute("SET LOCAL lock_timeout = '2s'")
             migrate(connections[using], "outbox", schema=configuration.schema("OUTBOX_SCHEMA"))
             migrate(connections[using], "consumer", schema=configuration.schema("CONSUMER_SCHEMA"))
+
+
+def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:
+    """Create the models' tables in tests that disable migrations, where Django skips unmanaged models."""
+    from django.db.migrations.loader import MigrationLoader
+
+    if using != configuration.database() or MigrationLoader.migrations_module(app_config.label)[0] is not None:
+        return
+    existing = connections[using].introspection.table_names()
+    if missing := [model for model in app_config.get_models() if model._meta.db_table not in existing]:
+        with connections[using].schema_editor() as editor:
+            for model in missing:
+                editor.create_model(model)

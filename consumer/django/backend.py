@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 class TaskBackend(BaseTaskBackend):
     """Records each call as a job, in the caller's transaction if there is one.
 
-    Its ``OPTIONS`` are ``RETRY``, a dictionary of the arguments of `consumer.Retry`, and ``TIMEOUT_SECONDS``.
+    Its ``OPTIONS`` are ``TRANSACTION``; ``RETRY``, a dictionary of the arguments of `consumer.Retry`;
+    ``TIMEOUT_SECONDS``; and ``TASKS``, which overrides those three for the tasks whose import paths are its keys.
     """
 
     supports_async_task = supports_defer = supports_get_result = supports_priority = True
@@ -90,8 +91,15 @@ class TaskBackend(BaseTaskBackend):
             return [
                 checks.Error("TaskBackend requires 'consumer.django' in INSTALLED_APPS.", id="outbox_consumer.E004")
             ]
+        from consumer.django.options import check_paths
+
+        if (alias := configuration.database()) in connections and not configuration.has_result_tables(alias):
+            message = f"DATABASE_ROUTERS keep the tables of the app 'outbox_consumer' out of the database {alias!r}."
+            hint = "Allow them there, or set OUTBOX['DATABASE'] to the alias that has them."
+            return [checks.Error(message, hint, id="outbox_consumer.E006")]
         try:
             self.queue_consumers()
+            check_paths(self.options)
         except OutboxError as error:
             return [checks.Error(f"TASKS[{self.alias!r}]: {error}", id="outbox_consumer.E005")]
         return []

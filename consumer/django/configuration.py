@@ -6,12 +6,16 @@ import os
 import sys
 from typing import Any
 
+from django.apps import apps
 from django.conf import settings
-from django.db import DEFAULT_DB_ALIAS, connections
+from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.utils.module_loading import import_string
 
 from outbox.errors import SettingsError
 from outbox.settings import check_schema
 from outbox.settings.values import clean
+
+_LABEL = "outbox_consumer"
 
 
 def setting() -> Any:
@@ -19,8 +23,25 @@ def setting() -> Any:
 
 
 def database() -> str:
-    """Return the alias of the database that has the outbox and consumer tables."""
-    return str(setting().get("DATABASE", DEFAULT_DB_ALIAS))
+    """Return the alias of the database that has the outbox and consumer tables.
+
+    Unless it is set, it is the default alias, or the routers' choice if they keep the tasks' tables out of that.
+    """
+    if "DATABASE" in setting():
+        return str(setting()["DATABASE"])
+    if has_result_tables(DEFAULT_DB_ALIAS) or not _has_task_backend():
+        return DEFAULT_DB_ALIAS
+    return router.db_for_write(apps.get_model(_LABEL, "TaskCall"))
+
+
+def has_result_tables(alias: str) -> bool:
+    """Return whether ``migrate`` can create the tables of the tasks' results in a database."""
+    return bool(connections[alias].vendor != "unknown" and router.allow_migrate(alias, _LABEL, model_name="taskcall"))
+
+
+def _has_task_backend() -> bool:
+    backends = (import_string(each["BACKEND"]) for each in getattr(settings, "TASKS", {}).values())
+    return any(hasattr(backend, "queue_consumers") for backend in backends)
 
 
 def variables() -> dict[str, str]:

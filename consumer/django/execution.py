@@ -2,23 +2,35 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Collection, Mapping
+import logging
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
-from django.db import transaction
+import msgspec
 from django.utils import timezone
 
-from consumer.django import attempts, configuration
-from consumer.django.framework import TaskContext, TaskResult, normalize_json, signals
-from consumer.django.models import TaskAttempt, TaskCall
-from consumer.django.results import CONSUMER_PREFIX, attempts_of, find_call, task_of, task_result
-from consumer.handlers import Consumer, FailureDetails, Retry
-from consumer.handlers.table import CATCH_ALL
+from consumer.django import configuration
+from consumer.django.calls import Call, read_calls
+from consumer.django.framework import Task
+from consumer.django.models import TaskCall
+from consumer.django.options import parse_options
+from consumer.django.own_locks import watch_connections
+from consumer.django.results import CONSUMER_PREFIX, task_of
+from consumer.handlers import Consumer
+from consumer.ledger import Ledger
+from consumer.processing.errors import brief
+from consumer.processing.gateway import Gateway
+from consumer.processing.journal import JournaledConsumer
+from consumer.processing.outcomes import Item
+from consumer.processing.wrapper import Contained
 from consumer.settings import ConsumerSettings
 from outbox.envelope import QUEUE_PREFIX, Envelope
 from outbox.errors import Reject, SettingsError
+from outbox.postgres import connections
+from outbox.telemetry.repeats import SECONDS, Throttle
+
+_log = logging.getLogger("consumer.django")
 
 _DELETION_ROWS = 1000
 
@@ -31,68 +43,67 @@ def queue_consumers(queues: Collection[str], options: Mapping[str, Any]) -> list
     """
     if not queues:
         raise SettingsError("QUEUES is empty: list the queues, so that workers can read them")
-    if unknown := options.keys() - {"RETRY", "TIMEOUT_SECONDS"}:
-        raise SettingsError(f"OPTIONS accepts RETRY and TIMEOUT_SECONDS, not {', '.join(sorted(unknown))}")
-    try:
-        retry = Retry(**options.get("RETRY", {}))
-    except TypeError as error:
-        raise SettingsError(f"RETRY must be a dictionary of the arguments of consumer.Retry: {error}") from None
-    consumers = []
-    for queue in sorted(queues):
-        consumer = Consumer(CONSUMER_PREFIX + queue, queues=[queue], retry=retry, database=configuration.database())
-        consumer.job(CATCH_ALL, transaction=True, timeout_seconds=options.get("TIMEOUT_SECONDS"))(_run)
-        consumer.on_dead(_mark_failed)
-        consumer.periodic(every=timedelta(minutes=5), type="delete_expired_results")(_delete_expired)
-        consumers.append(consumer)
-    return consumers
+    return [_QueueConsumer(queue, options) for queue in sorted(queues)]
 
 
-def _run(job: Envelope) -> None:
-    """Run a call. The function and arguments come from PostgreSQL, so a message in Redis cannot cause an import."""
-    call = find_call(job.id)
-    if call is None:
-        raise Reject("the job was not enqueued by TaskBackend on this database")
-    history = [*attempts_of(call), attempts.start(call)]  # the transaction's snapshot may not show the new one
-    try:
-        call.return_value = _call(task_result(task_of(call), call, history))
-    except BaseException as error:
-        attempts.fail(history[-1], error)
-        raise
-    _finish(call, history)
+class _QueueConsumer(JournaledConsumer):
+    """Runs one queue. Tasks and arguments come from PostgreSQL, so a message in Redis cannot cause an import."""
 
+    def __init__(self, queue: str, options: Mapping[str, Any]) -> None:
+        default, by_path = parse_options(options)
+        super().__init__(
+            CONSUMER_PREFIX + queue, queues=[queue], retry=default["retry"], database=configuration.database()
+        )
+        for path, own in {"*": default, **by_path}.items():
+            self.job(path, **own)(self._run)
+        every = timedelta(minutes=5)
+        self.periodic(every=every, type="delete_expired_results", transaction=default["transaction"])(_delete_expired)
+        self.lifespan(self._connect)
+        self._warnings = Throttle(SECONDS)
 
-def _call(result: TaskResult[Any, Any]) -> str:
-    """Call the task, and return its value as JSON."""
-    task = result.task
-    signals.task_started.send(type(task.get_backend()), task_result=result)
-    context: list[object] = [TaskContext(task_result=result)] if task.takes_context else []
-    value = task.call(*context, *result.args, **result.kwargs)
-    try:
-        return json.dumps(normalize_json(value))
-    except (TypeError, ValueError) as error:  # a retry would only repeat the task's external effects
-        raise Reject(f"the task's return value is not JSON: {error}") from error
+    def _connect(self) -> Iterator[None]:
+        """Provide a connection with Django's login. It is never used while a task's transaction is open."""
+        url, options = configuration.database_url(), {"prepare_threshold": "direct"}
+        engine = connections.engine(url, f"consumer {self.name} calls", options, pool_size=1, max_overflow=0)
+        self._gateway = Gateway(engine, Ledger(self.name))
+        yield
+        engine.dispose()
 
+    def load(self, items: Sequence[Item], ledger: Ledger) -> None:
+        calls = self._gateway.query(read_calls, [item.event.id for item in items if item.event])
+        missing: set[str] = set()  # importing them again would only fail again
+        for item in items:
+            if item.event is None or item.event.id not in calls:
+                continue
+            row, attempts = calls[item.event.id]
+            task = None if row.path in missing else self._import(row)
+            if task is None:
+                missing.add(row.path)
+            item.handler = self.handler(row.path) if task else None
+            item.entry = Call(item, row, list(attempts), task, ledger)
+            item.event = msgspec.structs.replace(item.event, type=row.path, payload=item.entry)
+        if self.transactional_functions:
+            watch_connections()
 
-def _mark_failed(job: Envelope, failure: FailureDetails) -> None:
-    if call := find_call(job.id):
-        history = attempts_of(call)
-        if history and (last := history[-1]).error_class is None:  # its process died, or its commit failed
-            last.error_class, last.traceback = "outbox.errors.OutboxError", failure.error
-            last.save(using=configuration.database())
-        call.failed_after = len(history)
-        _finish(call, history)
+    def _import(self, row: TaskCall) -> Task[Any, Any] | None:
+        """Return the task of a call, or None if it may belong to another release of the application."""
+        try:
+            with Contained():
+                return task_of(row)
+        except Exception as error:
+            if self._warnings.allows(row.path):
+                _log.warning(
+                    "cannot import task %s, so its calls wait for a worker that can: %s", row.path, brief(error),
+                    extra={"action": "task_not_imported"},
+                )  # fmt: skip
+            return None
 
-
-def _finish(call: TaskCall, history: list[TaskAttempt]) -> None:
-    """Store the outcome, and send ``task_finished`` once it has committed."""
-
-    def send() -> None:
-        task = task_of(call)
-        signals.task_finished.send(type(task.get_backend()), task_result=task_result(task, call, history))
-
-    call.finished_at = timezone.now()
-    call.save(using=configuration.database(), update_fields=["finished_at", "return_value", "failed_after"])
-    transaction.on_commit(send, using=configuration.database())
+    def _run(self, job: Envelope) -> None:
+        if not isinstance(job.payload, Call):
+            raise Reject("the job was not enqueued by TaskBackend on this database")
+        handler = self.handler(job.type)
+        assert handler is not None
+        job.payload.run(handler, self._gateway)
 
 
 def _delete_expired(job: Envelope) -> None:

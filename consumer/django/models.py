@@ -1,9 +1,30 @@
 """The results of ``django.tasks``. JSON is stored as text, because jsonb reorders keys and rejects NUL characters."""
 
+from typing import Any, ClassVar, Self
+
 from django.db import models
 
 
-class TaskCall(models.Model):
+class _NoRows(models.Manager[Any]):
+    def get_queryset(self) -> models.QuerySet[Any]:
+        return super().get_queryset().none()
+
+
+class _JobRecord(models.Model):
+    """A row that is useless without its job, and so, like the job, is neither dumped nor flushed.
+
+    ``dumpdata`` reads the first manager, and ``flush`` skips unmanaged models.
+    """
+
+    dumped = _NoRows()
+    objects: ClassVar[models.Manager[Self]] = models.Manager()
+
+    class Meta:
+        abstract = True
+        managed = False
+
+
+class TaskCall(_JobRecord):
     """One call of a task. It commits with its job. Its outcome commits with the task's writes or the dead letter."""
 
     id = models.UUIDField(primary_key=True)  # of the job
@@ -19,7 +40,7 @@ class TaskCall(models.Model):
     failed_after = models.IntegerField(null=True)  # the number of attempts when it was last dead-lettered
 
 
-class TaskAttempt(models.Model):
+class TaskAttempt(_JobRecord):
     """One start of a call. It commits outside the task's transaction.
 
     As a column of `TaskCall`, it would conflict with the outcome above READ COMMITTED.

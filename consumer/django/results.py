@@ -41,8 +41,10 @@ def attempts_of(call: TaskCall) -> list[TaskAttempt]:
 
 def task_of(call: TaskCall) -> Task[Any, Any]:
     """Return the declared task, with the options of the call."""
-    options = {name: getattr(call, name) for name in ("backend", "queue_name", "priority", "run_after")}
-    return replace(declared_task(call.path), **options)
+    task = declared_task(call.path)
+    names = "backend", "queue_name", "priority", "run_after"
+    changes = {name: getattr(call, name) for name in names if getattr(call, name) != getattr(task, name)}
+    return replace(task, **changes) if changes else task
 
 
 def read_result(call: TaskCall) -> TaskResult[Any, Any]:

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from outbox.errors import SettingsError
+from outbox.errors import Reject, SettingsError
 
 #: The minimum ledger retention.
 DAY_SECONDS = 86_400
@@ -59,6 +59,8 @@ class Retry:
         retry_on: Transient exceptions, such as a service outage. They are retried indefinitely, do not count as
             attempts, and take precedence over `reject_on`. Deadlocks and serialization failures are always transient.
             Lost database connections always count separately, up to CONSUMER_MAX_DELIVERIES.
+        only_on: If given, only these exceptions are retried up to `attempts`. Any other that is not transient
+            dead-letters the event immediately.
     """
 
     attempts: int = 8
@@ -66,6 +68,7 @@ class Retry:
     longest_seconds: float = 600.0
     reject_on: tuple[type[Exception], ...] = ()
     retry_on: tuple[type[Exception], ...] = ()
+    only_on: tuple[type[Exception], ...] = ()
 
     def __post_init__(self) -> None:
         if type(self.attempts) is not int or not 1 <= self.attempts <= 10_000:
@@ -78,10 +81,14 @@ class Retry:
             raise SettingsError(
                 f"Retry: first_seconds is {self.first_seconds}, longer than longest_seconds, {self.longest_seconds}"
             )
-        for name in ("reject_on", "retry_on"):
+        for name in ("reject_on", "retry_on", "only_on"):
             kinds = getattr(self, name)
             if not isinstance(kinds, tuple) or not all(isinstance(k, type) and issubclass(k, Exception) for k in kinds):
                 raise SettingsError(f"Retry: {name} must be a tuple of exception classes, got {kinds!r}")
+
+    def rejects(self, error: BaseException) -> bool:
+        """Return whether an error that is not transient rules out further attempts. Internal."""
+        return isinstance(error, (Reject, *self.reject_on)) or not isinstance(error, self.only_on or BaseException)
 
     def pause_seconds(self, tries: int) -> float:
         """Return the backoff delay after `tries` consecutive failures."""

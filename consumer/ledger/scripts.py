@@ -36,14 +36,23 @@ class InsertScripts:
     def script(self, first: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
         self._length += 1
-        statement, values = first
+        return [*self.statement(first), between, *self.statement((_STORED_RESULT, []))]
+
+    def statement(self, insert: Insert) -> list[str]:
+        """Return the SQL that executes a statement in the current chain."""
         if not (self.may_prepare and self._length > _PREPARE_AFTER):
-            literals = {str(n): value for n, value in enumerate(values, 1)}
-            return [with_literals(_template(statement), literals), between, _STORED_RESULT]
-        missing = [each for each in (statement, _STORED_RESULT) if each not in self._prepared]
-        self._prepared.update(missing)
-        insert = with_literals(f"EXECUTE {_name(statement)}({', '.join(['%s'] * len(values))})", values)
-        return [*map(_prepare, missing), insert, between, f"EXECUTE {_name(_STORED_RESULT)}"]
+            return [with_literals(*with_names(insert))]
+        statement, values = insert
+        preparation = [] if statement in self._prepared else [_prepare(statement)]
+        self._prepared.add(statement)
+        arguments = with_literals(f"({', '.join(['%s'] * len(values))})", values) if values else ""
+        return [*preparation, f"EXECUTE {_name(statement)}{arguments}"]
+
+
+def with_names(insert: Insert) -> tuple[str, dict[str, str]]:
+    """Return a statement with psycopg's named placeholders, and its parameters."""
+    statement, values = insert
+    return _template(statement), {str(n): value for n, value in enumerate(values, 1)}
 
 
 @lru_cache(maxsize=64)

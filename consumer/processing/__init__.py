@@ -14,6 +14,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `planning`, `runner`, `key_order`: divide a fetch into units, run them, and recover from failed transactions.
 * `transactions`, `pipeline`: the transactions of a fetch, and several statements per round trip.
 * `bookkeeping`, `on_dead`: write ledger rows, versions, retries and dead letters.
+* `journal`: a consumer's own record of each job.
 * `errors`, `outcomes`, `reporting`, `advice`: classify a failure, choose between retry and dead letter, and log it.
 * `calls`, `wrapper`, `containment`, `aio`, `session`: one handler call.
 * `joined`: the counterparts of `transactions` and `calls` on the application's connection (``database=``).

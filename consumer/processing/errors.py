@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import PurePath
 from traceback import walk_tb
@@ -26,6 +27,8 @@ _RERUNNABLE: Final = ("40", "26000")
 _VALUES: Final = ("22", "23", "54")
 #: In the resource class (53), but caused by one query: it exceeded temp_file_limit.
 _QUERY_LIMIT: Final = "53400"
+#: idle_in_transaction_session_timeout and transaction_timeout.
+_TRANSACTION_LIMITS: Final = ("25P03", "25P04")
 _LIBRARY_PACKAGES: Final = sys.stdlib_module_names | {"consumer", "outbox"}
 
 
@@ -77,6 +80,11 @@ def ends_session(error: BaseException) -> bool:
     return sqlstate(error).startswith("57P")
 
 
+def exceeded_transaction_limit(error: BaseException) -> bool:
+    """Whether the server ended the session because its transaction took too long. Later errors may have followed."""
+    return any(sqlstate(one) in _TRANSACTION_LIMITS for one in _chain(error))
+
+
 def is_transient(error: BaseException) -> bool:
     """Whether a handler's error is unrelated to its event, and so does not count as an attempt."""
     original, state = unwrap(error), sqlstate(error)
@@ -97,13 +105,19 @@ def may_be_caused_by_settings(error: BaseException) -> bool:
 
 def clear_tracebacks(error: BaseException) -> None:
     """Drop the tracebacks of an error and its chain. Their reference cycles would keep a whole batch in memory."""
+    for one in _chain(error):
+        with suppress(Exception):  # frozen dataclasses reject assignment
+            one.__traceback__ = None
+
+
+def _chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield an error, and its causes, contexts and members."""
     left, seen = [error], set[int]()
     while left:
         one = left.pop()
         if id(one) not in seen:
             seen.add(id(one))
-            with suppress(Exception):  # frozen dataclasses reject assignment
-                one.__traceback__ = None
+            yield one
             left += [behind for behind in (one.__cause__, one.__context__) if behind is not None]
             if isinstance(one, BaseExceptionGroup):
                 left += one.exceptions

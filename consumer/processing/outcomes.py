@@ -5,7 +5,9 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal
+from typing import Final, Literal, Protocol
+
+import msgspec
 
 from consumer.handlers import Consumer, Order, Registered, Retry
 from consumer.handlers.dead_callback import DeadCallback
@@ -21,10 +23,12 @@ from consumer.ledger import (
     size,
 )
 from consumer.ledger.dead_letters import stored_dead_letter
+from consumer.ledger.processed import Insert
 from consumer.ledger.retries import POSTPONED
+from consumer.ledger.task_calls import needs_admission
 from consumer.processing.errors import class_name, is_transient, location
 from outbox.envelope import Envelope
-from outbox.errors import PayloadMismatch, Reject, UndecodableEntry
+from outbox.errors import PayloadMismatch, UndecodableEntry
 from outbox.text.exceptions import SafeError, storable
 from outbox.text.redaction import redact
 from outbox.transport import Delivery, Settled
@@ -43,6 +47,7 @@ _EXPIRED = {
 JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
     "dead": "failed",
     "cancelled": "cancelled",
+    "stale": "cancelled",  # it expired, or another call with its ``unique`` key replaced it
 }
 
 
@@ -133,6 +138,19 @@ class Stage(enum.Enum):
 READY, CALLED, SET_ASIDE, INVALID, FAILED = Stage
 
 
+class Entry(Protocol):
+    """A job's record in a `consumer.processing.journal`. Its statements may be repeated or rolled back."""
+
+    def start(self) -> list[Insert]:
+        """Return the statements that record the start of an attempt."""
+
+    def end(self, item: Item, outcome: Outcome) -> list[Insert]:
+        """Return the statements that record an outcome."""
+
+    def announce(self, item: Item) -> None:
+        """Tell the application if the job has finished. Only the first call has an effect."""
+
+
 @dataclass(slots=True, eq=False)
 class Item:
     """A delivery and its processing state.
@@ -150,6 +168,7 @@ class Item:
         reruns: Immediate retries after a deadlock or serialization failure.
         reconnected: It has had its one immediate retry on a new connection.
         leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
+        entry: The consumer's own record of the job, if it keeps one.
     """
 
     delivery: Delivery
@@ -168,6 +187,7 @@ class Item:
     reruns: int = 0
     reconnected: bool = False
     on_dead: DeadCallback | None = None
+    entry: Entry | None = None
     leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -225,6 +245,11 @@ class Item:
         return self.is_direct and self.stage is READY and self.outcome is None
 
     @property
+    def needs_admission(self) -> bool:
+        """Whether the ledger decides just before the call if it runs, because it is unique or expires."""
+        return self.event is not None and self.handler is not None and needs_admission(self.event)
+
+    @property
     def was_called(self) -> bool:
         """Whether its handler has run without a transaction."""
         return self.stage in (CALLED, FAILED) and self.is_direct
@@ -250,6 +275,8 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
         event = item.event = delivery.event()
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
+    if item.leased_retry:
+        event = item.event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
     handler = item.handler = consumer.handler(event.type)
     if event.key is not None and _keeps_key_order(item, event, consumer):
         item.ordering_key = event.topic, event.key
@@ -312,7 +339,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     causes, traceback = safe.causes(), safe.traceback(skip=lambda module: module.startswith("consumer.processing."))
     if size(item.delivery) > MAX_EVENT_BYTES:
         reason = "too_large"
-    elif counted and isinstance(failure.error, (Reject, *retry.reject_on)):
+    elif counted and retry.rejects(failure.error):
         reason = "rejected"
     elif counted and attempts >= retry.attempts:
         reason = "attempts"

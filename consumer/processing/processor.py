@@ -21,10 +21,12 @@ from consumer.processing.gateway import Gateway
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.journal import JournaledConsumer
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions
+from consumer.processing.wrapper import Contained
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
 
@@ -73,7 +75,7 @@ class Processor:
         self._database: Database | None = None
         self._is_checked = consumer.database is None
         self._transactions = self._new_transactions()
-        self.direct = DirectCaller(consumer, self._exit_overdue, self._request)
+        self.direct = DirectCaller(consumer, self._exit_overdue, self._request, self._admit)
         self.reporter = Reporter(consumer, self._limits)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
@@ -98,8 +100,10 @@ class Processor:
             SettingsError: The engine or this thread cannot be used.
         """
         check_thread(self._consumer)
-        resumed, self._interrupted = self._interrupted, {}
-        items = [resumed.get(id(each)) or self.decode(each) for each in deliveries]
+        resumed = self._interrupted
+        decoded = iter(self.decode([each for each in deliveries if id(each) not in resumed]))
+        items = [resumed.get(id(each)) or next(decoded) for each in deliveries]
+        self._interrupted = {}
         try:
             self.run_items(items, stopping, progress)
         except DatabaseUnavailable:
@@ -107,8 +111,11 @@ class Processor:
             raise
         return items
 
-    def decode(self, delivery: Delivery) -> Item:
-        return decode(delivery, self._consumer, self._limits)
+    def decode(self, deliveries: Sequence[Delivery]) -> list[Item]:
+        items = [decode(delivery, self._consumer, self._limits) for delivery in deliveries]
+        if items and isinstance(self._consumer, JournaledConsumer):
+            self._consumer.load(items, self._ledger)
+        return items
 
     def run_items(
         self,
@@ -117,7 +124,7 @@ class Processor:
         progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Like `run`. Detached items are removed from the list. After DatabaseUnavailable, pass the list again."""
-        callbacks = Callbacks(stopping, progress, self._starting, self._exit_overdue, self._call_directly)
+        callbacks = Callbacks(stopping, progress, self._starting, self._exit_overdue, self._call_directly, self._admit)
         runner = self._running = self._runner(self._transactions, callbacks)
         try:
             runner.run(items)
@@ -129,10 +136,20 @@ class Processor:
         finally:
             self._running = None
         self.handler_seconds, self.call_seconds = runner.single_seconds, runner.call_seconds
+        self._announce(items)
         if locked := [item for item in items if item.outcome is LOCKED]:
             self.reporter.locked(locked)
         else:
             self._lock_wait.lengthen()
+
+    def _announce(self, items: Sequence[Item]) -> None:
+        for item in items:
+            if item.entry:
+                try:
+                    with Contained():
+                        item.entry.announce(item)
+                except Exception as error:
+                    self.reporter.hook_failed(item, error)
 
     def detach(self, seconds: float) -> list[Item] | None:
         """From another thread: see `Runner.detach`."""
@@ -148,6 +165,13 @@ class Processor:
         if item.needs_direct_call:
             self.direct.call(item, self._starting)
 
+    def _admit(self, item: Item) -> bool:
+        assert item.event is not None
+        is_admitted = self.gateway.query(self._ledger.task_calls.admit, item.event)
+        if not is_admitted:
+            item.ledger_outcome = "stale"  # for a retry, which the barrier does not look up
+        return is_admitted
+
     def skip_duplicates(self, items: Sequence[Item]) -> None:
         """Mark as DUPLICATE each job that the ledger shows as finished, cancelled or scheduled elsewhere."""
         if not (ids := {item: item.event.id for item in items if item.event}):
@@ -160,7 +184,8 @@ class Processor:
                 raise unavailable(error) from error
         for item, event_id in ids.items():
             outcome = stored.get(event_id)
-            if outcome and not (item.leased_retry and outcome == "waiting"):
+            # A retry that is refused admission still needs the transaction that deletes its row.
+            if outcome and not (item.leased_retry and (outcome == "waiting" or item.needs_admission)):
                 item.outcome, item.ledger_outcome = Outcome.DUPLICATE, outcome
 
     def for_another_thread(self, starting: Callable[[Sequence[Item]], None]) -> Processor:
@@ -215,9 +240,10 @@ class Processor:
 
     def record_crash(self, delivery: Delivery) -> Item:
         """Record that a process died while handling this delivery."""
-        item = self.decode(delivery)
+        [item] = self.decode([delivery])
         item.fail(ProcessDied("process died while handling this event"), Cause.PROCESS)
         self._runner(self._transactions, Callbacks()).run([item])
+        self._announce([item])
         return item
 
     def abort(self) -> None:
@@ -237,6 +263,7 @@ class Processor:
             if len(items) == 1:  # in a batch the cause is unknown; delivery counts isolate it later
                 timeout = HandlerTimeout("the handler could not be interrupted, and its worker was stopped")
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
+                item.entry = items[0].entry
                 item.fail(timeout, Cause.EVENT)
                 self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
                 if item.outcome is LOCKED:

@@ -38,6 +38,7 @@ from consumer.processing.outcomes import (
     DUPLICATE,
     IGNORED,
     LOCKED,
+    READY,
     STALE,
     Cause,
     Item,
@@ -72,6 +73,7 @@ class Callbacks:
         overdue: Called from another thread with the items of a handler that cannot be interrupted.
         call_directly: Calls a job's handler without a transaction. The job is recorded before the next one starts, so
             that a crash repeats at most one call.
+        admit: Called with an item that `Item.needs_admission`, while no transaction is open.
     """
 
     stopping: Callable[[], bool] = lambda: False
@@ -79,6 +81,7 @@ class Callbacks:
     starting: Callable[[Sequence[Item]], None] = lambda _: None
     overdue: Callable[[Sequence[Item]], None] = lambda _: None
     call_directly: Callable[[Item], None] | None = None
+    admit: Callable[[Item], object] = lambda _: None
 
 
 class Runner:
@@ -223,6 +226,9 @@ class Runner:
             for item in unit:
                 item.outcome = outcome
             return []
+        if unit[0].stage is READY and unit[0].needs_admission:
+            transactions.rollback()
+            self._callbacks.admit(unit[0])  # if it must not run, the ledger insert finds a duplicate
         try:
             inserted = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, inserted)
@@ -274,7 +280,9 @@ class Runner:
 
     def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None, call_seconds: float = 0.0) -> None:
         has_hooks = invocation is not None and invocation.has_after_commit_hooks
-        following = self._queue[0] if self._queue and not self._queue[0][0].needs_direct_call else None
+        following = self._queue[0] if self._queue else None
+        if following and (following[0].needs_direct_call or following[0].needs_admission):
+            following = None
         self._needs_barrier |= self._transactions.always_needs_barrier
         durable = (
             call_seconds >= self._durable_seconds
@@ -286,7 +294,10 @@ class Runner:
         )
         try:
             last = invocation.returned if invocation else None
-            self._transactions.commit(last, durable=durable, following=None if has_hooks else following)
+            journal = [
+                each for item, outcome in outcomes.items() if item.entry for each in item.entry.end(item, outcome)
+            ]
+            self._transactions.commit(last, journal, durable=durable, following=None if has_hooks else following)
         except psycopg.Error as error:
             if not self._transactions.is_connected:
                 for item, outcome in outcomes.items():
@@ -358,6 +369,8 @@ class Runner:
                 member.fail(error, Cause.TRANSIENT)
             return [unit]
         lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
+        if lost and self._consumer.has_queues and errors.exceeded_transaction_limit(error):
+            lost, item.reconnected = False, True  # the job's own duration is the cause
         if _take_rerun(item, error):
             return [unit]
         # A lost connection or an earlier handler's settings say nothing about this event, unless it fails again.

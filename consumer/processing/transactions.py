@@ -128,15 +128,18 @@ class Transactions:
         """Run one unit. See `JoinedTransactions.repeat`."""
         run_next()
 
-    def commit(self, last: Statement | None, *, durable: bool, following: Unit | None) -> None:
-        """Execute `last`, commit, and begin the transaction of `following` where possible, all in one round trip.
+    def commit(
+        self, last: Statement | None, journal: Sequence[Insert], *, durable: bool, following: Unit | None
+    ) -> None:
+        """Execute `last` and `journal`, commit, and begin the transaction of `following`, all in one round trip.
 
         Raises:
             psycopg.Error: This transaction failed, or the connection was lost and it may have committed. An error in
                 the following transaction is raised by its `begin`.
         """
         assert self._connection is not None
-        closing = [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
+        closing = [self._encode(*statement) for statement in journal]
+        closing += [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
         opening = self._opening(following) if following and self._is_unmodified(self._connection) else []
         results, error = self._pipeline.execute(closing + opening)
         if error and len(results) < len(closing):

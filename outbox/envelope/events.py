@@ -208,6 +208,7 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
         delivery_count: Number of deliveries to this consumer, starting at 1.
         run_at: A job's scheduled time, or None if it was not delayed.
         outbox: The ``OUTBOX_NAME`` of the outbox that published it, or None if it came from an unnamed stream.
+        attempt: One more than the failures that count towards `consumer.Retry`'s ``attempts``.
     """
 
     id: uuid.UUID
@@ -224,6 +225,7 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
     delivery_count: int = 1
     run_at: datetime | None = None
     outbox: str | None = None
+    attempt: int = 1
 
     def derived_id(self, name: str) -> uuid.UUID:
         """Return a deterministic ID for a follow-up event: the UUIDv5 (RFC 9562, section 5.5) of `id` and `name`.

@@ -18,10 +18,13 @@ _TABLES = """
     SELECT relname, oid::regclass::text FROM pg_class
     WHERE relkind IN ('r', 'p') AND NOT relispartition AND has_table_privilege(oid, 'DELETE') AND relnamespace IN (
         SELECT relnamespace FROM pg_class WHERE relname IN ('outbox_schema_version', 'consumer_schema_version')
+        UNION SELECT relnamespace FROM pg_class WHERE oid = to_regclass('outbox_consumer_taskcall')
     )
 """
 #: Tables that the migrations fill.
 _PRESERVED = "outbox_schema_version", "consumer_schema_version", "outbox_epoch"
+#: The tables of the Django app, which are deleted with their jobs.
+_TASK_RESULTS = ["outbox_consumer_taskcall", "outbox_consumer_taskattempt"]
 
 
 def extend_flush_in_tests(django: Any) -> None:
@@ -53,5 +56,5 @@ def _deletions(django: Any) -> list[str]:
         return [
             f"DELETE FROM {quoted}"  # noqa: S608 - quoted by PostgreSQL
             for name, quoted in cursor.fetchall()
-            if not include_object(None, name, "table") and name not in _PRESERVED
+            if name in _TASK_RESULTS or not (include_object(None, name, "table") or name in _PRESERVED)
         ]

@@ -22,11 +22,12 @@ CallListener = Callable[[Sequence[Item]], None]
 
 
 class DirectCaller:
-    """Calls such handlers, and leaves each item CALLED or FAILED. Thread-safe.
+    """Calls such handlers, and leaves each item CALLED or FAILED. Thread-safe. Admission may raise DatabaseUnavailable.
 
     Args:
         overdue: Called from another thread with the item of a handler that cannot be interrupted.
         request: Returns the application's context for a call.
+        admit: Returns whether to call an item that `Item.needs_admission`. If not, it is recorded as a duplicate.
     """
 
     def __init__(
@@ -34,8 +35,9 @@ class DirectCaller:
         consumer: Consumer,
         overdue: Callable[[Sequence[Item]], None],
         request: Callable[[], AbstractContextManager[object]],
+        admit: Callable[[Item], bool],
     ) -> None:
-        self._consumer, self._overdue, self._request = consumer, overdue, request
+        self._consumer, self._overdue, self._request, self._admit = consumer, overdue, request, admit
 
     def call(self, item: Item, listener: CallListener) -> None:
         """Call the handler and wait for it."""
@@ -43,6 +45,9 @@ class DirectCaller:
         assert item.event is not None
         if item.handler.asynchronous:
             asyncio.run_coroutine_threadsafe(self.call_async(item, listener), handler_loop()).result()
+            return
+        if item.needs_admission and not self._admit(item):
+            item.advance(CALLED)
             return
         listener([item])
         try:
@@ -59,6 +64,9 @@ class DirectCaller:
         """Call an async handler. Runs on the handlers' event loop."""
         assert item.handler is not None
         assert item.event is not None
+        if item.needs_admission and not await asyncio.to_thread(self._admit, item):
+            item.advance(CALLED)
+            return
         listener([item])
         try:
             with self._span(item), self._request():

@@ -293,6 +293,12 @@ def interrupt(thread: int) -> bool:
     return True
 
 
+def is_waiting_for_thread(thread: int) -> bool:
+    """Return whether a thread is blocked in `threading`, as it is while it waits for a thread, a future or a queue."""
+    frame = _inspect_threads(sys._current_frames).get(thread)
+    return frame is not None and frame.f_code.co_filename == threading.__file__
+
+
 def discard_interrupt() -> None:
     """Clear this thread's pending interrupt, and release the logging locks that an earlier one left held."""
     _raise_in(threading.get_ident(), None)

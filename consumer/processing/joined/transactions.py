@@ -21,6 +21,7 @@ import sqlalchemy
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
@@ -32,6 +33,7 @@ from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
 from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
+from consumer.processing.outcomes import READY
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -87,9 +89,12 @@ class JoinedTransactions:
         begun, self._begun = self._begun, None
         if not self._can_chain:
             self._query(READ_COMMITTED)
-        elif not begun and (opening := self._opening(unit)):
-            self._call(self._driver.begin)
-            begun = unit, self._call(self._driver.send, *opening)
+        elif not begun:
+            starting, opening = self._starting(unit), self._opening(unit)
+            if starting or opening:
+                self._call(self._driver.begin)
+                rows = self._call(self._driver.send, *starting, *opening)
+                begun = (unit, rows) if opening else None
         self._ends_with_savepoint = begun is not None
         return InsertResult(b"%d" % begun[1]) if begun else None
 
@@ -133,8 +138,8 @@ class JoinedTransactions:
         else:
             run_next()
 
-    def commit(self, last: object, *, durable: bool, following: Unit | None) -> None:
-        """Commit, and begin the transaction of `following` where possible, in the same round trip.
+    def commit(self, last: object, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
+        """Execute `journal`, commit, and begin the transaction of `following` where possible, in one round trip.
 
         Raises:
             psycopg.Error: The transaction failed, or the connection was lost and it may have committed.
@@ -144,10 +149,12 @@ class JoinedTransactions:
         if self._aborted:
             raise psycopg.OperationalError("this process is exiting and cannot commit")
         statements = invocation.loan.savepoints.closing if invocation else []
+        statements += [sql for each in journal for sql in self._scripts.statement(each)]
         statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
         chains = self._can_chain and following is not None and _has_handler(following)
         # If these fail, this unit runs again as a duplicate, which must not fail in the same way.
-        opening = self._opening(following) if chains and following and invocation else []
+        # An attempt's start is never recorded in advance, because the worker may stop before it.
+        opening = self._opening(following) if chains and following and invocation and not following[0].entry else []
         if not all(map(str.isascii, opening)):  # an encoding error would reject the whole script, with this commit
             opening = []
             self._scripts.end_chain()
@@ -244,6 +251,12 @@ class JoinedTransactions:
         if driver:
             self._is_lost = discard or driver.is_closed
             driver.release(self._is_lost)
+
+    def _starting(self, unit: Unit) -> list[str]:
+        """Return the statements that commit the start of an attempt, if the consumer records it."""
+        if (entry := unit[0].entry) is None or unit[0].stage is not READY:
+            return []
+        return [*(sql for each in entry.start() for sql in self._scripts.statement(each)), "COMMIT AND CHAIN"]
 
     def _opening(self, unit: Unit) -> list[str]:
         """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""

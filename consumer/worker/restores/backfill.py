@@ -140,7 +140,8 @@ class Backfiller:
         with isolation.transaction(connection):
             inserted = self._ledger.processed.insert(connection, letters, _LOCK_TIMEOUT_SECONDS) if letters else set()
             # The on_dead callback needs a handler's transaction, so a worker stores those dead letters later.
-            pending = [i for i in letters if i in inserted and letters[i].event and self._consumer.dead_callback]
+            is_observed = self._consumer.observes_dead_letters
+            pending = [i for i in letters if i in inserted and letters[i].event and is_observed]
             dead = [i for i in letters if i in inserted and i not in pending]
             self._ledger.processed.mark(connection, dead, "dead")
             self._ledger.dead_letters.insert(connection, [letters[i] for i in dead])

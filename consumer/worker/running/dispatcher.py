@@ -147,7 +147,7 @@ class Dispatcher(DeliveryRunner):
             self._suspect_lock.release()
         if self._items.keys() - owned.keys():
             self._forget(self._pool.withdraw(lambda item: id(item.delivery) not in owned))
-        items = [self._processor.decode(delivery) for number, delivery in owned.items() if number not in self._items]
+        items = self._processor.decode([delivery for number, delivery in owned.items() if number not in self._items])
         if any(item.needs_direct_call for item in items):
             items = self._without_running_jobs(items)
             self._processor.skip_duplicates([item for item in items if item.needs_direct_call])

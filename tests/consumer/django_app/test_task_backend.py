@@ -156,7 +156,7 @@ def test_dead_task_is_failed_until_it_is_requeued(site):
         result = finished(flaky.enqueue(3))
         show(result.id, result.status, len(result.errors), result.finished_at is not None)
         result = finished(unserializable.enqueue())
-        show(result.status, result.attempts, "not JSON" in result.errors[0].traceback)
+        show(result.status, result.attempts, result.errors[0].exception_class is TypeError)
     """)
     assert (failed, unserializable, site.effects()) == (["FAILED", 3, True], ["FAILED", 1, True], [])
     assert _signals(site, result_id)[-1] == "task_finished FAILED"
@@ -196,6 +196,7 @@ def test_priority_delay_and_cancellation(site):
 
 
 def test_only_declared_tasks_run(site):
+    site.configure("OUTBOX['CONSUMER_NO_HANDLER_SECONDS'] = 0")
     site.module("trap", "open('imported', 'w').close()")
     site.sql("""SELECT outbox_record('queue/default', 'shop.trap.run', '{"args": [], "kwargs": {}}')""")
     [refused, _] = site.shell("""

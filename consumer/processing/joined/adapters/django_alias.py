@@ -6,6 +6,8 @@ in autocommit mode.
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, partial
@@ -51,7 +53,11 @@ class DjangoDatabase(Database):
     def url(self) -> str:
         if self._driver_class is Sqlite:
             raise SettingsError("database: must be PostgreSQL; only a Rehearsal can use SQLite")
-        parameters = connections[self._alias].get_connection_params()
+        wrapper = connections[self._alias]
+        parameters = wrapper.get_connection_params()
+        if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
+            escaped = re.sub(r"[\s\\]", r"\\\g<0>", role)
+            parameters["options"] = f"{parameters.get('options', os.environ.get('PGOPTIONS', ''))} -c role={escaped}"
         return make_conninfo(**{name: value for name, value in parameters.items() if name in _LIBPQ_OPTIONS})
 
     def check_out(self) -> Driver:

@@ -1,0 +1,229 @@
+"""One call of a task in a worker: load it, run it, and record its attempts and its outcome.
+
+The worker executes the statements; see `consumer.processing.journal`. They use the primary keys and the index of
+``call_id``.
+
+Invariants:
+
+* An attempt is identified by its call and start time, so recording it again changes nothing.
+* A call's outcome commits with its job's ledger row.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import json
+import os
+import socket
+import uuid
+from collections.abc import Sequence
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from inspect import iscoroutinefunction
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.utils import timezone
+
+from consumer.django.framework import Task, TaskContext, normalize_json, signals
+from consumer.django.models import TaskAttempt, TaskCall
+from consumer.django.own_locks import failing_on_own_lock
+from consumer.django.results import task_result
+from consumer.handlers import Registered
+from consumer.ledger import Connection, Ledger
+from consumer.ledger.processed import Insert
+from consumer.ledger.scripts import with_names
+from consumer.ledger.statements import execute, qualify, uuid_array
+from consumer.processing.gateway import Gateway
+from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
+from consumer.processing.session.django_orm import RequestCycle
+from outbox.errors import HandlerTimeout, OutboxError, Reject
+from outbox.text.exceptions import SafeError
+
+#: A duplicate starts nothing. The commit does not wait for the disk, because that of the outcome flushes it.
+_START = """
+    INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker)
+    SELECT $1::uuid, $2::timestamptz, $3::text
+    WHERE NOT EXISTS (SELECT FROM outbox_consumer_taskattempt WHERE call_id = $1 AND started_at = $2)
+        AND NOT EXISTS (
+            SELECT FROM {processed_messages} WHERE consumer = $4::text AND event_id = $1 AND outcome <> $5::text)
+    RETURNING set_config('synchronous_commit', 'off', true)
+"""
+_ERROR = """
+    UPDATE outbox_consumer_taskattempt SET error_class = $3::text, traceback = $4::text
+    WHERE call_id = $1::uuid AND started_at = $2::timestamptz
+"""
+#: For a call that is dead-lettered without having started.
+_ADD = (
+    "INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker) VALUES ($1::uuid, $2::timestamptz, $3::text)"
+)
+_SUCCEEDED = (
+    "UPDATE outbox_consumer_taskcall SET finished_at = $2::timestamptz, return_value = $3::text WHERE id = $1::uuid"
+)
+_FAILED = """
+    UPDATE outbox_consumer_taskcall SET finished_at = $2::timestamptz,
+        failed_after = (SELECT count(*) FROM outbox_consumer_taskattempt WHERE call_id = $1)
+    WHERE id = $1::uuid
+"""
+
+
+def read_calls(connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, tuple[TaskCall, list[TaskAttempt]]]:
+    """Return the calls and their attempts. Unlike the ORM, this needs no new connection for each fetch."""
+    statement = """
+        SELECT c.id, path, backend, queue_name, priority, run_after, arguments, enqueued_at,
+               a.id, c.id, worker, started_at, error_class, traceback
+        FROM outbox_consumer_taskcall c LEFT JOIN outbox_consumer_taskattempt a ON call_id = c.id
+        WHERE c.id = ANY (%s::uuid[]) ORDER BY a.id
+    """
+    calls: dict[uuid.UUID, tuple[TaskCall, list[TaskAttempt]]] = {}
+    for row in execute(connection, statement, [uuid_array(ids)], binary=True):
+        values = [_as_in_orm(value) if isinstance(value, datetime) else value for value in row]
+        _, attempts = calls.setdefault(row[0], (TaskCall(*values[:8]), []))
+        if row[8] is not None:
+            attempts.append(TaskAttempt(*values[8:]))
+    return calls
+
+
+class Call:
+    """The `consumer.processing.outcomes.Entry` of a task's job.
+
+    Attributes:
+        task: None if this process cannot import it.
+    """
+
+    def __init__(
+        self, item: Item, row: TaskCall, attempts: list[TaskAttempt], task: Task[Any, Any] | None, ledger: Ledger
+    ) -> None:
+        self.task, self._row, self._attempts, self._ledger = task, row, attempts, ledger
+        self._is_retry = item.leased_retry is not None
+        self._next: TaskAttempt | None = None  # recorded by `start`, until the task is called
+        self._own: list[TaskAttempt] = []  # the attempts in which this object has called the task
+        self._error: BaseException | None = None  # of the last of those
+        self._return_value = "null"
+        self._context = contextvars.Context()
+        self._is_announced = False
+
+    def start(self) -> list[Insert]:
+        attempt = self._next = self._next or _new_attempt()
+        values = [*self._key(attempt), attempt.worker, self._ledger.consumer, "waiting" if self._is_retry else ""]
+        return [*self._errors(self._own), (qualify(self._ledger.schema, _START), values)]
+
+    def run(self, handler: Registered, gateway: Gateway) -> None:
+        """Call the task as Django's immediate backend does."""
+        self._error = None
+        if not handler.transactional:
+            for statement in self.start():
+                gateway.query(execute, *with_names(statement))
+        assert self.task is not None
+        assert self._next is not None
+        attempt, self._next = self._next, None
+        self._attempts.append(attempt)
+        self._own.append(attempt)
+        try:
+            with failing_on_own_lock() if handler.transactional else nullcontext():
+                value = self._call(self.task, handler.timeout_seconds)
+        except BaseException as error:
+            self._fail(attempt, error)
+            raise
+        finally:
+            self._context = contextvars.copy_context()
+        try:
+            self._return_value = json.dumps(normalize_json(value))
+        except (TypeError, ValueError) as error:  # a retry would only repeat the task's external effects
+            self._fail(attempt, error)
+            raise Reject(f"the task's return value is not JSON: {error}") from error
+
+    def end(self, item: Item, outcome: Outcome) -> list[Insert]:
+        if outcome is DUPLICATE:
+            return []
+        error = item.failure.error if item.failure else None
+        if error and self._own and (self._own[-1].error_class is None or isinstance(error, HandlerTimeout)):
+            self._fail(self._own[-1], error)  # the task returned, or was interrupted
+        statements = self._errors(self._own)
+        self._row.finished_at = timezone.now()
+        finished = [str(self._row.id), _text(self._row.finished_at)]
+        if outcome is APPLIED:
+            statements.append((_SUCCEEDED, [*finished, self._return_value]))
+        elif outcome is DEAD:
+            statements += [*self._explain(item), (_FAILED, finished)]
+        return statements
+
+    def announce(self, item: Item) -> None:
+        if self._is_announced or self.task is None or item.outcome not in (APPLIED, DEAD):
+            return
+        self._is_announced = True
+        if item.outcome is APPLIED:
+            self._row.return_value = self._return_value
+        else:
+            self._row.failed_after = len(self._attempts)
+        with RequestCycle():
+            self._context.run(
+                self._send_finished, self.task, _dead_letter_error(item) if item.outcome is DEAD else None
+            )
+
+    def _send_finished(self, task: Task[Any, Any], error: BaseException | None) -> None:
+        result = task_result(task, self._row, self._attempts)
+        if error is None:
+            signals.task_finished.send(type(task.get_backend()), task_result=result)
+            return
+        try:
+            raise self._error or error
+        except BaseException:  # receivers, including Django's own, read sys.exc_info()
+            signals.task_finished.send(type(task.get_backend()), task_result=result)
+
+    def _call(self, task: Task[Any, Any], timeout_seconds: float | None) -> object:
+        result = task_result(task, self._row, self._attempts)
+        signals.task_started.send(type(task.get_backend()), task_result=result)
+        args = [TaskContext(task_result=result), *result.args] if task.takes_context else result.args
+        if timeout_seconds is None or not iscoroutinefunction(task.func):
+            return task.call(*args, **result.kwargs)
+
+        async def call() -> object:  # the worker's time-out interrupts this thread, which only waits for the loop
+            async with asyncio.timeout(timeout_seconds):
+                return await task.acall(*args, **result.kwargs)
+
+        return async_to_sync(call)()
+
+    def _fail(self, attempt: TaskAttempt, error: BaseException) -> None:
+        self._error = error
+        attempt.error_class = f"{type(error).__module__}.{type(error).__qualname__}"
+        attempt.traceback = SafeError(error).traceback() + "\n"
+
+    def _explain(self, item: Item) -> list[Insert]:
+        """Give a dead call an error if it has none, because its process died or it never started."""
+        if not self._attempts:
+            self._attempts.append(_new_attempt())
+        last = self._attempts[-1]
+        if last.error_class is None:
+            self._fail(last, _dead_letter_error(item))
+        is_stored = last.pk is not None or any(last is each for each in self._own)
+        return [*([] if is_stored else [(_ADD, [*self._key(last), last.worker])]), *self._errors([last])]
+
+    def _errors(self, attempts: Sequence[TaskAttempt]) -> list[Insert]:
+        return [
+            (_ERROR, [*self._key(each), each.error_class, each.traceback or ""])
+            for each in attempts
+            if each.error_class
+        ]
+
+    def _key(self, attempt: TaskAttempt) -> list[str]:
+        return [str(self._row.id), _text(attempt.started_at)]
+
+
+def _dead_letter_error(item: Item) -> OutboxError:
+    assert item.dead_letter is not None
+    return OutboxError(item.dead_letter.error)
+
+
+def _new_attempt() -> TaskAttempt:
+    return TaskAttempt(worker=f"{socket.gethostname()}-{os.getpid()}", started_at=timezone.now())
+
+
+def _text(time: datetime) -> str:
+    return time.astimezone(UTC).isoformat()  # without USE_TZ, it is naive local time
+
+
+def _as_in_orm(time: datetime) -> datetime:
+    return time.astimezone(UTC) if settings.USE_TZ else time.astimezone().replace(tzinfo=None)

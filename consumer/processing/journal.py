@@ -1,0 +1,36 @@
+"""The interface of a consumer that keeps its own record of each job, as Django's task results require.
+
+The record needs no second connection while a task's transaction is open::
+
+    `JournaledConsumer.load`    once per fetch, before any transaction
+    `Entry.start`               committed just before the task's transaction, on the same connection
+    `Entry.end`                 in the transaction that stores the job's outcome
+    `Entry.announce`            when that outcome is durable
+
+A handler without a transaction executes `Entry.start` itself.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+
+from consumer.handlers import Consumer
+from consumer.ledger import Ledger
+from consumer.processing.outcomes import Item
+
+
+class JournaledConsumer(Consumer, ABC):
+    """A consumer of queues whose jobs have a `consumer.processing.outcomes.Entry`."""
+
+    @property
+    def observes_dead_letters(self) -> bool:
+        return True
+
+    @abstractmethod
+    def load(self, items: Sequence[Item], ledger: Ledger) -> None:
+        """Give each item its ``entry``, and remove the ``handler`` of those that this process cannot run.
+
+        Raises:
+            DatabaseUnavailable: PostgreSQL failed.
+        """
