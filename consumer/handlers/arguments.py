@@ -1,20 +1,32 @@
-"""A task's arguments as the payload of a job: a JSON object with one member per argument that the caller passed."""
+"""A task's arguments as the payload of a job: a JSON object with one member per argument that the caller passed.
+
+An argument is plain JSON if its annotation restores it from that. Any other is written with `tags`, and listed in the
+member ``$tagged``. No parameter can have this name, so plain data is never read as a tag, and a worker that does not
+know tags dead-letters the job.
+"""
 
 from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
+from types import UnionType
 from typing import Any
 
 import msgspec
 
-from consumer.handlers.payloads import Payload, value_reader
+from consumer.handlers.payloads import Payload, value_converter, value_reader
 from consumer.handlers.signatures import resolve_annotation, signature_of
+from consumer.handlers.tags import TEXT_TYPES, tag, untag
+from outbox.envelope import Job, decode_json, encode_json
+from outbox.envelope.size import check_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
+_TAGGED = "$tagged"
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_NAMES = msgspec.json.Decoder(set[str])
 _FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
 
 
@@ -30,21 +42,40 @@ class Arguments(Payload):
         parameters = self._signature.parameters.values()
         variadic = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
         self._required = {each.name for each in parameters if each.default is each.empty and each.kind not in variadic}
-        self._readers: dict[str, Callable[[bytes], Any]] = {}
+        self._readers: dict[str, _Reader] = {}
         for parameter in parameters:
             try:
-                self._readers[parameter.name] = _reader(function, parameter)
+                self._readers[parameter.name] = _Reader(function, parameter)
             except SettingsError:
-                if parameter.name in self._required:  # any other, such as a client, is for direct calls only
+                if hasattr(function, "__wrapped__"):  # the decorator may build the value from what the caller passes
+                    self._readers[parameter.name] = _Reader(function, parameter.replace(annotation=Any))
+                elif parameter.name in self._required:  # any other, such as a client, is for direct calls only
                     raise
 
     def by_name(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the payload for a call. Defaults are omitted, so that the worker's version of them applies.
+        """Return the arguments of a call by name. Defaults are omitted, so that the worker's version of them applies.
 
         Raises:
             TypeError: The function does not take these arguments.
         """
         return self._signature.bind(*args, **kwargs).arguments
+
+    def job(self, given: Mapping[str, Any], **fields: Any) -> Job:
+        """Return a job with these fields that carries the arguments from `by_name`.
+
+        Raises:
+            InvalidEvent: A field is invalid, a value cannot be encoded, or as for `check`.
+        """
+        with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below
+            job = Job(payload=given, **fields)
+            self.check(given, job.data)
+            return job
+        check_size(given, "payload")
+        names = [name for name, value in given.items() if not self._is_plain(name, value)]
+        tagged = {name: tag(given[name], f"payload.{name}") for name in names}
+        job = Job(payload={**given, **tagged, _TAGGED: names}, **fields)
+        self.check(given, job.data)
+        return job
 
     def check(self, given: Mapping[str, Any], data: bytes) -> None:
         """Verify that a worker would decode `data`, the encoding of `given`, to equal values.
@@ -57,23 +88,29 @@ class Arguments(Payload):
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, error.rule) from None
         for name, value in given.items():
-            if not _is_preserved(value, received[name]):
-                raise InvalidEvent(
-                    f"payload.{name}",
-                    f"is a {type(value).__name__} that would reach the task as a different value; "
-                    "annotate the parameter with its exact type",
-                )
+            for difference in _differences(value, received[name], f"payload.{name}"):
+                raise difference
 
     def call(self, function: Callable[..., Any], values: dict[str, Any]) -> Any:
         """Call `function` with a payload that `typed` has converted."""
         bound = inspect.BoundArguments(self._signature, values)
         return function(*bound.args, **bound.kwargs)
 
+    def _is_plain(self, name: str, value: Any) -> bool:
+        try:
+            return not any(_differences(value, self._readers[name].plain(encode_json(value)), name))
+        except (KeyError, InvalidEvent, PayloadMismatch):
+            return False
+
     def _read(self, data: bytes) -> dict[str, Any]:
         try:
             members = _MEMBERS.decode(data)
         except msgspec.DecodeError:
             raise PayloadMismatch("payload", "must be an object of the task's arguments") from None
+        try:
+            tagged = _NAMES.decode(members.pop(_TAGGED)) if _TAGGED in members else set()
+        except msgspec.DecodeError:
+            raise PayloadMismatch(f"payload.{_TAGGED}", "must be an array of parameter names") from None
         # Ignoring an argument that a newer producer has added could do the wrong thing silently.
         if unknown := members.keys() - self._readers.keys():
             raise PayloadMismatch(f"payload.{min(unknown)}"[:200], "is not a parameter that a job can pass")
@@ -81,41 +118,101 @@ class Arguments(Payload):
             raise PayloadMismatch(f"payload.{min(missing)}", "is required")
         values = {}
         for name, member in members.items():
+            read = self._readers[name].tagged if name in tagged else self._readers[name].plain
             try:
-                values[name] = self._readers[name](bytes(member))
+                values[name] = read(bytes(member))
             except PayloadMismatch as error:
                 raise PayloadMismatch(error.field.replace("payload", f"payload.{name}", 1), error.rule) from None
         return values
 
 
-def _reader(function: Callable[..., object], parameter: inspect.Parameter) -> Callable[[bytes], Any]:
-    kind: Any = Any if parameter.annotation is parameter.empty else resolve_annotation(function, parameter)
-    if kind is object or isinstance(kind, typing.TypeVar):
-        kind = Any
-    if parameter.default is None and kind is not Any:  # much existing code has ``name: str = None``
-        kind = typing.Optional[kind]  # noqa: UP045 - not every annotation supports the | operator
-    if parameter.kind is parameter.VAR_POSITIONAL:
-        kind = tuple[kind, ...]
-    elif parameter.kind is parameter.VAR_KEYWORD:
-        kind = dict[str, kind]
-    try:
-        return value_reader(kind)
-    except Exception as error:
-        raise SettingsError(f"cannot receive {parameter.name} from a job: {error}; pass an ID instead") from error
+class _Reader:
+    """Decodes the values of one parameter. `plain` and `tagged` raise PayloadMismatch."""
+
+    def __init__(self, function: Callable[..., object], parameter: inspect.Parameter) -> None:
+        annotation = Any if parameter.annotation is parameter.empty else resolve_annotation(function, parameter)
+        kind: Any = _iterables_as_lists(annotation)
+        self._takes_sets = kind != annotation
+        if kind is object or isinstance(kind, typing.TypeVar) or _is_ambiguous_union(kind):
+            kind = Any
+        if parameter.default is None and kind is not Any:  # much existing code has ``name: str = None``
+            kind = typing.Optional[kind]  # noqa: UP045 - not every annotation supports the | operator
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            kind = tuple[kind, ...]
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            kind = dict[str, kind]
+        try:
+            self.plain = value_reader(kind)
+            self._convert = value_converter(Any if _decorator_takes(function, parameter.name) else kind)
+        except Exception as error:
+            raise SettingsError(f"cannot receive {parameter.name} from a job: {error}; pass an ID instead") from error
+
+    def tagged(self, data: bytes) -> Any:
+        sent = untag(decode_json(data), "payload")
+        try:
+            value = self._convert(sent)
+            return type(sent)(value) if self._takes_sets and isinstance(sent, set | frozenset) else value
+        except TypeError:
+            raise PayloadMismatch("payload", "has keys or set members that its annotation cannot restore") from None
 
 
-def _is_preserved(given: Any, received: Any) -> bool:
-    """Compare two values. A tuple may arrive as a list, and an object without equality cannot be compared."""
+def _iterables_as_lists(kind: Any) -> Any:
+    """Replace Iterable and Collection in an annotation. msgspec refuses the first, and pydantic reads it lazily."""
+    origin: Any = typing.get_origin(kind) or kind
+    arguments = tuple(map(_iterables_as_lists, typing.get_args(kind)))
+    if origin is Iterable or origin is Collection:
+        origin, arguments = list, arguments or (Any,)
+    elif arguments == typing.get_args(kind):
+        return kind
+    return (typing.Union if origin is UnionType else origin)[arguments]
+
+
+def _is_ambiguous_union(kind: Any) -> bool:
+    """Return whether a union of scalars, such as ``UUID | str``, has members that only tags can tell apart."""
+    members = typing.get_args(kind) if typing.get_origin(kind) in (typing.Union, UnionType) else ()
+    others = [member for member in members if member not in (int, float, bool, type(None))]
+    return len(others) > 1 and all(member in TEXT_TYPES for member in others)
+
+
+def _decorator_takes(function: Any, name: str) -> bool:
+    """Return whether a decorator's wrapper declares the parameter, and so may convert it to the annotated type."""
+    while hasattr(function, "__wrapped__"):
+        code = getattr(function, "__code__", None)
+        if code and name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]:
+            return True
+        function = function.__wrapped__
+    return False
+
+
+def _differences(given: Any, received: Any, path: str) -> Iterator[InvalidEvent]:
+    """Yield an error for each nested value that has changed. A tuple may arrive as a list."""
     if given == received:
-        return True
-    if isinstance(given, list | tuple) and isinstance(received, list | tuple):
-        return len(given) == len(received) and all(map(_is_preserved, given, received))
-    if isinstance(given, Mapping) and isinstance(received, Mapping):
-        return given.keys() == received.keys() and all(_is_preserved(given[key], received[key]) for key in given)
+        return
+    if isinstance(given, list | tuple) and isinstance(received, list | tuple) and len(given) == len(received):
+        for index, item in enumerate(given):
+            yield from _differences(item, received[index], f"{path}[{index}]")
+    elif isinstance(given, Mapping) and isinstance(received, Mapping):
+        if given.keys() != received.keys():
+            yield InvalidEvent(path, "would reach the task with different keys; annotate it with their exact type")
+        for key in filter(received.__contains__, given):
+            yield from _differences(given[key], received[key], f"{path}.{key}")
+    elif type(given) is type(received) and (fields := _field_names(type(given))):
+        for name in fields:
+            yield from _differences(getattr(given, name, None), getattr(received, name, None), f"{path}.{name}")
+    elif not _is_equivalent(given, received):
+        yield InvalidEvent(
+            path,
+            f"is a {type(given).__name__} that would reach the task as a different value "
+            f"({type(received).__name__}); convert it, or annotate it with its exact type",
+        )
+
+
+def _field_names(kind: type) -> Iterable[str] | None:
+    return next(filter(None, (getattr(kind, name, None) for name in _FIELD_LISTS)), None)
+
+
+def _is_equivalent(given: Any, received: Any) -> bool:
+    """Return whether unequal values are the same instant, or objects of a class that cannot be compared."""
     if isinstance(given, datetime) and isinstance(received, datetime) and given.tzinfo and received.tzinfo:
         return given.timestamp() == received.timestamp()  # when the clocks change, times in two zones are never equal
-    if type(given) is not type(received):
-        return False
-    if fields := next(filter(None, (getattr(type(given), name, None) for name in _FIELD_LISTS)), None):
-        return all(_is_preserved(getattr(given, name, None), getattr(received, name, None)) for name in fields)
-    return inspect.getattr_static(type(given), "__eq__") is object.__eq__
+    return type(given) is type(received) and inspect.getattr_static(type(given), "__eq__") is object.__eq__

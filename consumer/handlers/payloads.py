@@ -11,6 +11,7 @@ import dataclasses
 import re
 import typing
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
 from typing import Any
@@ -73,6 +74,22 @@ def value_reader(kind: Any) -> Callable[[bytes], Any]:
         if not _contains_pydantic(kind, set()):
             raise
         return PydanticReader(kind).read
+
+
+def value_converter(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that converts a Python value to the type, or raises PayloadMismatch."""
+
+    def convert(value: Any) -> Any:
+        try:
+            return msgspec.convert(value, kind)
+        except msgspec.ValidationError as error:
+            raise _mismatch(error) from None
+
+    with suppress(TypeError):  # as in `value_reader`
+        if not is_pydantic_type(kind) and not any(map(_pydantic_class, _parts(types.type_info(kind), set()))):
+            return convert
+    read = value_reader(kind)  # pydantic objects are written in JSON mode, so they must be read in it
+    return lambda value: read(msgspec.json.encode(value))
 
 
 def _msgspec_reader(kind: Any) -> Callable[[bytes], Any]:

@@ -151,9 +151,8 @@ def test_options_accumulate_on_a_copy(app):
         ({"order_id": True}, InvalidEvent, "payload.order_id: Expected `int`, got `bool`"),
         ({"order_id": Order()}, InvalidEvent, "payload.order_id: is a Order"),
         ({"order_id": 1, "lines": [{"sku": 1}]}, InvalidEvent, r"payload.lines\[0\].sku: Expected `str`"),
-        ({"order_id": 1, "untyped": Decimal("0.10")}, InvalidEvent, "payload.untyped: .* different value"),
-        ({"order_id": 1, "untyped": [{"a": Colour.RED}]}, InvalidEvent, "payload.untyped: .* different value"),
-        ({"order_id": 1, "name": uuid.uuid4()}, InvalidEvent, "payload.name: is a UUID"),
+        ({"order_id": 1, "untyped": [{"a": Colour.RED}]}, InvalidEvent, r"payload.untyped\[0\].a: .* different value"),
+        ({"order_id": 1, "name": uuid.uuid4()}, InvalidEvent, "payload.name: Expected `str`, got `uuid`"),
     ],
 )
 def test_invalid_arguments_fail_at_the_call_and_leave_the_transaction_usable(app, db, kwargs, error, message):

@@ -1,0 +1,272 @@
+"""A task's arguments arrive as they were sent, or the call fails with the path of the value that would not."""
+
+import enum
+import functools
+import json
+import typing
+import uuid
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import psycopg
+import pydantic
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from consumer import Consumer
+from consumer.handlers.arguments import Arguments
+from outbox import Envelope, InvalidEvent
+from outbox.errors import PayloadMismatch
+
+ID = uuid.UUID("0190a1b2-0000-7000-8000-000000000001")
+NAIVE = datetime.fromisoformat("2030-01-02T03:04:05.000006")
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclass(frozen=True)
+class Line:
+    price: Decimal
+    extra: Any = None
+
+
+class Address(pydantic.BaseModel):
+    city: str
+
+
+class Context:
+    def __init__(self, values):
+        self.values = values
+
+
+def taking(kind):
+    def function(value: kind):
+        return value
+
+    return function
+
+
+def job_of(function, *args, **kwargs):
+    return Consumer("app", queues=["work"]).task(function).job(*args, **kwargs)
+
+
+def run(function, data):
+    """Decode a payload and call the function, as a worker does."""
+    arguments = Arguments(function)
+    job = Envelope(id=ID, topic="queue/work", type="task", data=data, payload=json.loads(data))
+    return arguments.call(function, arguments.typed(job).payload)
+
+
+def described(value):
+    """Return a form that is equal only for the same types, digits and offsets at every depth."""
+    if isinstance(value, dict):
+        return [(described(key), described(item)) for key, item in value.items()]
+    if isinstance(value, set | frozenset):
+        return type(value), sorted(map(repr, value))
+    return (list, list(map(described, value))) if isinstance(value, list | tuple) else repr(value)
+
+
+ZONES = st.sampled_from([None, UTC, timezone(timedelta(hours=-3, minutes=-30)), timezone(timedelta(seconds=3208))])
+TAG_NAMES = st.sampled_from(["$uuid", "$dict", "$set", "$tagged", "$other"])
+SCALARS = st.one_of(
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(allow_nan=False, allow_infinity=False),
+    st.text(),
+    TAG_NAMES,
+    st.uuids(),
+    st.decimals(allow_nan=False, allow_infinity=False),
+    st.datetimes(timezones=ZONES).map(lambda at: at.replace(fold=0)),
+    st.times(timezones=ZONES).map(lambda at: at.replace(fold=0)),
+    st.dates(),
+    st.timedeltas(),
+    st.binary(),
+)
+KEYS = SCALARS | st.tuples(SCALARS, SCALARS)
+VALUES = st.recursive(
+    SCALARS | st.sets(KEYS, max_size=3) | st.frozensets(KEYS, max_size=3),
+    lambda inner: st.lists(inner, max_size=3) | st.tuples(inner) | st.dictionaries(TAG_NAMES | KEYS, inner, max_size=3),
+    max_leaves=6,
+)
+
+
+@settings(max_examples=150, derandomize=True, deadline=None, database=None)
+@given(VALUES)
+def test_unannotated_value_arrives_as_sent(value):
+    def function(value):
+        return value
+
+    assert described(run(function, job_of(function, value).data)) == described(value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (datetime, NAIVE),
+        (time, time(1, 2)),
+        (timedelta, timedelta.min),
+        (bytes | None, b"\xff\x00"),
+        (dict, {"order": {"token": ID}}),
+        (dict[int, list[Line]], {1: [Line(Decimal("0.10"), {"at": NAIVE})]}),
+        (dict[Colour, int], {Colour.RED: 1}),
+        (dict[int, Address], {1: Address(city="Riyadh")}),
+        (set[uuid.UUID], {ID}),
+        (frozenset[Line], frozenset([Line(Decimal(1))])),
+        (Iterable[int], [1, 2]),
+        (Iterable[int] | None, {1, 2}),
+        (Collection[Colour], frozenset([Colour.RED])),
+        (typing.Iterable, [ID]),
+        (Iterable[Address], [Address(city="Riyadh")]),
+        (dict[str, Iterable[date]], {"a": [date(2030, 1, 2)]}),
+        (uuid.UUID | str, ID),
+        (uuid.UUID | str, str(ID)),
+        (date | datetime | None, NAIVE),
+    ],
+)
+def test_annotated_value_arrives_as_sent(kind, value):
+    assert described(run(taking(kind), job_of(taking(kind), value).data)) == described(value)
+
+
+def cycle():
+    items = []
+    items.append(items)
+    return items
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "field"),
+    [
+        (Any, {"id": ID, "lines": [1, Context({})]}, "payload.value.lines[1]"),
+        (Any, {1: [ID, Colour.RED]}, "payload.value.1[1]"),
+        (Any, [ID, Line(Decimal(1))], "payload.value[1]"),
+        (Any, {"a": {Colour.RED: 1}}, "payload.value.a"),
+        (Any, [Decimal("NaN")], "payload.value[0]"),
+        (Any, [ID, float("inf")], "payload.value[1]"),
+        (Any, [time(1, tzinfo=ZoneInfo("Europe/Berlin"))], "payload.value[0]"),
+        (Any, cycle(), "payload.value" + "[0]" * 21),
+        (Any, functools.reduce(lambda inner, _: [inner] * 100, range(6), [ID]), "payload"),
+        (list[str], ["a", ID], "payload.value[1]"),
+        (list[uuid.UUID], [ID, str(ID)], "payload.value[1]"),
+        (list[Line], [Line(Decimal(1), [Colour.RED])], "payload.value[0].extra[0]"),
+        (list[int], {1}, "payload.value"),
+        (dict[str, int], {1: 1}, "payload.value.<key>"),
+        (dict[int, Address], {(1, 2): Address(city="Riyadh")}, "payload.value"),
+        (Iterable[int], [1, "2"], "payload.value[1]"),
+        (Iterable[int], iter([1]), "payload.value"),
+    ],
+)
+def test_error_names_the_nested_value(kind, value, field):
+    with pytest.raises(InvalidEvent) as caught:
+        job_of(taking(kind), value)
+    assert caught.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "data"),
+    [
+        (uuid.UUID, ID, b'{"value":"%s"}' % str(ID).encode()),
+        (list[Line], [Line(Decimal("0.10"))], b'{"value":[{"price":"0.10","extra":null}]}'),
+        (Any, {"$decimal": "1"}, b'{"value":{"$decimal":"1"}}'),
+        (Any, {"$tagged": ["a"], "a": {"$set": []}}, b'{"value":{"$tagged":["a"],"a":{"$set":[]}}}'),
+    ],
+)
+def test_plain_json_is_written_where_it_suffices_and_is_never_read_as_tags(kind, value, data):
+    assert job_of(taking(kind), value).data == data
+    assert described(run(taking(kind), data)) == described(value)
+
+
+def test_stored_format():
+    def function(plain, **rest):
+        return plain, rest
+
+    plain = {"$set": []}
+    values = [ID, Decimal("1.50"), NAIVE, NAIVE.date(), time(1), timedelta(seconds=1), b"a", (1,), {1}, frozenset()]
+    rest = {"values": values, "keys": {1: plain}}
+    data = job_of(function, plain, **rest).data
+    assert json.loads(data) == {
+        "plain": {"$set": []},
+        "rest": {
+            "values": [
+                {"$uuid": str(ID)},
+                {"$decimal": "1.50"},
+                {"$datetime": "2030-01-02T03:04:05.000006"},
+                {"$date": "2030-01-02"},
+                {"$time": "01:00:00"},
+                {"$timedelta": "1000000"},
+                {"$bytes": "YQ=="},
+                {"$tuple": [1]},
+                {"$set": [1]},
+                {"$frozenset": []},
+            ],
+            "keys": {"$dict": [[1, {"$dict": [["$set", []]]}]]},
+        },
+        "$tagged": ["rest"],
+    }
+    assert run(function, data) == (plain, rest)
+
+
+@pytest.mark.parametrize(
+    "tag",
+    [
+        {"$os.getcwd": "secret"},
+        {"$uuid": "secret"},
+        {"$decimal": "secret"},
+        {"$decimal": 1.5},
+        {"$timedelta": "9" * 30},
+        {"$bytes": "secret!"},
+        {"$set": "secret"},
+        {"$dict": ["ab"]},
+        {"$dict": [[["secret"], 1]]},
+    ],
+)
+def test_malformed_tag_is_a_mismatch_that_quotes_no_data(tag):
+    with pytest.raises(PayloadMismatch) as caught:
+        run(taking(Any), json.dumps({"value": {"secret": [tag]}, "$tagged": ["value"]}).encode())
+    assert caught.value.field == "payload.value[...][0]"
+    assert "secret" not in str(caught.value)
+
+
+def test_malformed_list_of_tagged_arguments_is_a_mismatch():
+    with pytest.raises(PayloadMismatch) as caught:
+        run(taking(Any), b'{"value":1,"$tagged":"value"}')
+    assert caught.value.field == "payload.$tagged"
+
+
+def test_decorator_receives_what_the_caller_passed():
+    def inner(count: int, *, context: Context, line: Line):
+        return count, context.values, line
+
+    @functools.wraps(inner)
+    def function(*args, line, **kwargs):
+        return inner(*args, context=Context(kwargs["context"]), line=Line(**line))
+
+    kwargs = {"context": {"id": ID}, "line": {"price": Decimal(1)}}
+    assert run(function, job_of(function, 1, **kwargs).data) == function(1, **kwargs)
+    with pytest.raises(InvalidEvent) as caught:
+        job_of(function, "1", **kwargs)
+    assert caught.value.field == "payload.count"
+
+
+def test_worker_passes_the_arguments_of_a_direct_call(database_url, outbox_run):
+    app, calls = Consumer("app", queues=["work"]), []
+
+    @app.task
+    def ship(token, at: datetime, stock: dict[int, set[str]], ids: Iterable[int], *rest, lookalike, **extra):
+        calls.append(repr((token, at, stock, ids, rest, lookalike, extra)))
+
+    args = ID, NAIVE, {7: {"a"}}, [1, 2], timedelta(days=-1, microseconds=1), b"\x00\xff"
+    kwargs = {"lookalike": {"$uuid": str(ID)}, "order": {"total": Decimal("1.50"), "due": [NAIVE.date(), time(9)]}}
+    ship(*args, **kwargs)
+    with psycopg.connect(database_url) as connection:
+        ship.enqueue(connection, *args, **kwargs)
+    assert outbox_run(app) == {"applied": 1}
+    direct, queued = calls
+    assert queued == direct
