@@ -33,6 +33,7 @@ from outbox.cli.commands import (
 )
 from outbox.cli.status_text import problem_lines, schedule_lines, state_line
 from outbox.doctor import TRANSACTION_SECONDS, Limits
+from outbox.envelope import is_queue
 from outbox.errors import SettingsError, TransportError
 from outbox.operations.consumer_status import stored_consumers
 from outbox.operations.monitoring import stored_consumer_states
@@ -50,7 +51,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     list the consumers.
 
     Also reports whether an operator or the dead letter limit has paused the consumer. For the latter, set
-    CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values.
+    CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values. A consumer of queues
+    also needs REDIS_URL.
 
     For lag and unread or unacknowledged events, use `outbox status`.
 
@@ -67,8 +69,11 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
-        paused = 0 < limit <= Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
+        recent = Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
     states = _states({name: consumer}, operations.schema) if name in stored else {}
+    paused = 0 < limit <= recent.total()
+    if any(map(is_queue, consumer.topics)):  # only its workers know whether it handles several job types
+        paused = paused and name in states and "CONSUMER_DEAD_LETTER_LIMIT" in states[name].detail
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}

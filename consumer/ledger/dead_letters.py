@@ -9,6 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -131,14 +132,14 @@ class DeadLetters(ConsumerQueries):
                 ),
             )
 
-    def count_recent(self, connection: Connection, seconds: float, limit: int) -> int:
-        """Count the dead letters of the last `seconds` that are failures, up to `limit`. Scans dead_letters_time."""
+    def count_recent(self, connection: Connection, seconds: float, limit: int) -> Counter[str | None]:
+        """Count the failures of the last `seconds` by type, up to `limit` in total. Scans dead_letters_time."""
         statement = """
-            SELECT count(*) FROM (
-                SELECT FROM {dead_letters}
+            SELECT type, count(*) FROM (
+                SELECT type FROM {dead_letters}
                 WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> ALL (%s)
                 LIMIT %s
-            ) AS recent
+            ) AS recent GROUP BY type
         """
-        row = self._run(connection, statement, (self.consumer, seconds, _NOT_FAILURES, limit)).fetchone()
-        return int(row[0]) if row else 0
+        rows = self._run(connection, statement, (self.consumer, seconds, _NOT_FAILURES, limit)).fetchall()
+        return Counter(dict(rows))

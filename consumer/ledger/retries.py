@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import uuid
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -368,15 +368,14 @@ class Retries(ConsumerQueries):
         parameters = {"consumer": self.consumer, "types": list(types or ()), "limit": limit}
         return self._run(connection, statement, parameters).rowcount
 
-    def count(self, connection: Connection, limit: int) -> int:
-        """Count this consumer's scheduled retries, up to `limit`. Can use message_failures_failed."""
+    def count(self, connection: Connection, limit: int) -> Counter[str | None]:
+        """Count this consumer's scheduled retries by type, up to `limit` in total. Can use message_failures_failed."""
         statement = """
-            SELECT count(*) FROM (
-                SELECT FROM {message_failures} WHERE consumer = %s AND reason = 'failed' LIMIT %s
-            ) AS scheduled
+            SELECT type, count(*) FROM (
+                SELECT type FROM {message_failures} WHERE consumer = %s AND reason = 'failed' LIMIT %s
+            ) AS scheduled GROUP BY type
         """
-        row = self._run(connection, statement, (self.consumer, limit)).fetchone()
-        return int(row[0]) if row else 0
+        return Counter(dict(self._run(connection, statement, (self.consumer, limit)).fetchall()))
 
 
 def leased_from_row(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:

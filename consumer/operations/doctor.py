@@ -16,6 +16,7 @@ from consumer.operations.connection_checks import check_connections
 from consumer.operations.outboxes import published_outboxes
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
+from consumer.worker.pausing.limits import pauses_at_limits
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.doctor import (
     Examination,
@@ -84,7 +85,7 @@ def examine(
                 examination.add(transactions(connection, facts, limits))
                 examination.add(_prepared(connection, settings))
                 if has_tables := examination.add(tables(connection, "consumer", settings.schema_name, CONSUMING)):
-                    examination.add(_ledger(connection, Ledger(consumer.name, settings.schema_name), settings))
+                    examination.add(_ledger(connection, consumer, settings))
     with closing(transport(settings)) as router:
         servers = query_servers(examination, router)
         if servers:
@@ -131,7 +132,8 @@ def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Fi
         yield ok("prepared-statements", "prepared statements are not shared between clients")
 
 
-def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) -> Iterator[Finding]:
+def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
+    ledger = Ledger(consumer.name, settings.schema_name)
     never_expire = settings.dead_letter_retention_days is None
     yield check_purge_privileges(
         connection, ledger.schema, MAINTENANCE if never_expire else merge_privileges(MAINTENANCE, DEAD_LETTERS)
@@ -169,7 +171,7 @@ def _ledger(connection: Connection, ledger: Ledger, settings: ConsumerSettings) 
     yield _failing(ledger, status)
     yield from _failures(ledger, totals, is_paused=pause is not None)
     yield operator_pause(status) if pause else ok("operator-pause", "not paused by an operator")
-    yield _paused(ledger, settings, recent)
+    yield _paused(ledger, settings, recent.total() if pauses_at_limits(consumer) else 0)
 
 
 def _failing(ledger: Ledger, status: ConsumerStatus) -> Finding:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 
+from consumer.handlers import Consumer
 from consumer.worker.context import WorkerContext
 from consumer.worker.pausing.operator import PausePoller
 from consumer.worker.pausing.status_report import StatusReporter
@@ -15,8 +17,14 @@ _log = logging.getLogger("consumer.worker")
 
 #: Interval for counting dead letters and retries.
 LIMITS_SECONDS = 5.0
-#: Interval for repeating log messages about a paused consumer.
+#: Interval for repeating log messages about a limit that was reached.
 _REMIND_SECONDS = 60.0
+
+
+def pauses_at_limits(consumer: Consumer) -> bool:
+    """Return whether the failure limits pause a consumer. One job type must not hold up the others."""
+    handled = [type for type in consumer.types if consumer.handler(type)]
+    return not consumer.has_queues or (len(handled) <= 1 and not consumer.has_catch_all)
 
 
 class FailureLimits:
@@ -26,6 +34,7 @@ class FailureLimits:
         self._consumer, self._settings, self._observe = context.consumer, context.settings, context.observe
         self._gateway, self._reporter, self._operator = context.gateway, reporter, PausePoller(context)
         self._timer, self._status_log = Timer(), Throttle(_REMIND_SECONDS)
+        self._limit_log = Throttle(_REMIND_SECONDS)
         self.too_many_dead = self.too_many_retries = False
 
     @property
@@ -54,7 +63,8 @@ class FailureLimits:
             dead = query(ledger.dead_letters.count_recent, settings.dead_letter_window_seconds, limit)
             waiting = query(ledger.retries.count, settings.max_waiting)
             before = self.too_many_dead, self.too_many_retries
-            self.too_many_dead, self.too_many_retries = 0 < limit <= dead, waiting >= settings.max_waiting
+            self.too_many_dead = self._must_pause(dead, limit, "dead_letters", "CONSUMER_DEAD_LETTER_LIMIT")
+            self.too_many_retries = self._must_pause(waiting, settings.max_waiting, "waiting", "CONSUMER_MAX_WAITING")
             self._log_status(before)
             self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
             reason = "dead_letters" if self.too_many_dead else "waiting" if self.too_many_retries else None
@@ -62,6 +72,22 @@ class FailureLimits:
             self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
             self._reporter.report(reason, bool(dead or waiting), pause)
         return self.too_many_dead or by_operator
+
+    def _must_pause(self, failures: Counter[str | None], limit: int, reason: str, setting: str) -> bool:
+        """Return whether a limit pauses the consumer. Warn if it was reached but does not."""
+        if not 0 < limit <= failures.total():
+            return False
+        if pauses_at_limits(self._consumer):
+            return True
+        if self._limit_log.allows(reason):
+            [(type, count)] = failures.most_common(1)
+            _log.warning(
+                "consumer %(name)s has reached %(setting)s, but keeps running for its other job types: %(count)d of "
+                "%(limit)d failed jobs have the type %(type)r. Inspect them with: consumer status %(name)s",
+                {"name": self._consumer.name, "setting": setting, "count": count, "limit": limit, "type": type},
+                extra={"action": "limit_reached", "reason": reason, "type": type},
+            )
+        return False
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
         settings, name, now = self._settings, self._consumer.name, (self.too_many_dead, self.too_many_retries)

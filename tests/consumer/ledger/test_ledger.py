@@ -90,7 +90,8 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
     connection.execute(
         "DELETE FROM public.processed_messages WHERE consumer = 'ours' AND event_id = %s", [second[1].id]
     )
-    assert (OURS.retries.count(connection, 9), OURS.dead_letters.count_recent(connection, 60, 9)) == (2, 1)
+    assert OURS.retries.count(connection, 9).total() == 2
+    assert OURS.dead_letters.count_recent(connection, 60, 9).total() == 1
     (leased,), _ = OURS.retries.lease(connection, 60, 9)
     assert leased.receipt == first[0].receipt
     assert [len(ledger.retries.leased_by(connection, leased.lease)) for ledger in (OURS, THEIRS)] == [1, 0]
@@ -101,7 +102,7 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
     assert stored_outcomes(THEIRS, connection, [*ids]) == dict.fromkeys(ids, "applied")
     assert stored_outcomes(OURS, connection, [*ids]) == {first[1].id: "dead"}
     assert [ledger.versions.lock(connection, [KEY]) for ledger in (OURS, THEIRS)] == [{KEY: 5}, {KEY: None}]
-    assert THEIRS.dead_letters.count_recent(connection, 60, 9) == 1
+    assert THEIRS.dead_letters.count_recent(connection, 60, 9).total() == 1
     assert THEIRS.retention.deregister(connection, 3600)[0] == 0
     with connection.transaction():
         seen = [
@@ -214,7 +215,7 @@ def test_cancel_affects_one_event_of_one_consumer(connect: Callable[[], Connecti
         ["waiting"],
         ["waiting"],
     ]
-    assert [ledger.retries.count(connection, 9) for ledger in (OURS, THEIRS)] == [1, 2]
+    assert [ledger.retries.count(connection, 9).total() for ledger in (OURS, THEIRS)] == [1, 2]
 
 
 def test_selection_combines_all_filters(connect: Callable[[], Connection]) -> None:

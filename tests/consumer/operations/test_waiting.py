@@ -125,7 +125,7 @@ def test_give_up_leaves_parked_events_behind_the_dead_letter(
     assert till.processor.process(deliveries(first)) == [DUPLICATE]
     assert (till.work(), database.dead, database.processed) == ([], ["given_up"], {"dead": 1, "waiting": 2})
     assert till.blocked() == [("A", 2, "dead", None, "ConnectionError")]
-    assert Ledger(NAME).dead_letters.count_recent(database.connection, 600, 10) == 0, "it must not pause the consumer"
+    assert not Ledger(NAME).dead_letters.count_recent(database.connection, 600, 10), "it must not pause the consumer"
     till.command(resolution, "--error", "ConnectionError")
     assert bool(till.blocked()) is (resolution == "dead requeue")
     till.work()
