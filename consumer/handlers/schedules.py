@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
-from itertools import islice
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from outbox.errors import SettingsError
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHORTEST, _LONGEST = timedelta(seconds=1), timedelta(days=366)
-#: Maximum missed ticks that become jobs at a time.
-_PAGE_TICKS = 100
+#: Longer than any UTC offset, and shorter than the time between two changes of a zone's offset.
+_DAY = timedelta(days=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +28,32 @@ class Interval:
         return _EPOCH + ((instant - _EPOCH) // self.length + 1) * self.length
 
 
+class _FoldAwareZone(tzinfo):
+    """Gives any time zone the PEP 495 behavior that cronsim needs, using only its conversion from UTC.
+
+    With a pytz zone, or one that ignores ``fold``, cronsim returns wrong times or loops when the offset changes.
+    """
+
+    def __init__(self, zone: tzinfo) -> None:
+        self._zone = zone
+
+    def utcoffset(self, local: datetime | None) -> timedelta:
+        assert local is not None
+        before, after = self._offset_at(local - _DAY), self._offset_at(local + _DAY)
+        preferred, other = (after, before) if local.fold else (before, after)
+        valid = (offset for offset in (preferred, other) if self._offset_at(local - offset) == offset)
+        return next(valid, preferred)  # a skipped time has no valid offset
+
+    def fromutc(self, utc: datetime) -> datetime:
+        offset = self._offset_at(utc)
+        local = utc + offset
+        return local if self.utcoffset(local) == offset else local.replace(fold=1)
+
+    def _offset_at(self, utc: datetime) -> timedelta:
+        utc = utc.replace(tzinfo=UTC)
+        return utc.astimezone(self._zone).replace(tzinfo=UTC) - utc
+
+
 @dataclass(frozen=True, slots=True)
 class Cron:
     """Ticks that match a cron expression in a time zone."""
@@ -42,7 +67,10 @@ class Cron:
     def after(self, instant: datetime) -> datetime:
         from cronsim import CronSim
 
-        matches = (match.astimezone(UTC) for match in CronSim(self.expression, instant.astimezone(self.zone)))
+        zone = self.zone
+        if zone is not UTC and not isinstance(zone, ZoneInfo):
+            zone = _FoldAwareZone(zone)  # type: ignore[abstract]  # cronsim calls neither dst() nor tzname()
+        matches = (match.astimezone(UTC) for match in CronSim(self.expression, instant.astimezone(zone)))
         # In the second pass of a repeated hour, cronsim begins with the matches of the first pass.
         return next(match for match in matches if match > instant)
 
@@ -56,17 +84,16 @@ class Schedule:
     rule: Interval | Cron
     catch_up: bool
 
-    def due(self, after: datetime, now: datetime) -> tuple[list[datetime], datetime]:
-        """Return the ticks to run of those since `after`, and the time until which that leaves none to run."""
+    def due(self, after: datetime, now: datetime) -> tuple[datetime | None, datetime]:
+        """Return the tick to run of those since `after`, if any, and the time until which that leaves none to run."""
+        if (oldest := self.rule.after(after)) > now:
+            return None, max(after, now)
         if self.catch_up:
-            ticks = list(islice(self._ticks(after, now), _PAGE_TICKS))
-            return ticks, ticks[-1] if len(ticks) == _PAGE_TICKS else max(after, now)
-        if self.rule.after(after) > now:
-            return [], max(after, now)
+            return oldest, oldest
         window = _SHORTEST  # widened backwards, because a long outage may have missed millions of ticks
         while not (ticks := list(self._ticks(now - window, now))):
             window *= 2
-        return ticks[-1:], now
+        return ticks[-1], now
 
     def _ticks(self, after: datetime, until: datetime) -> Iterator[datetime]:
         while (after := self.rule.after(after)) <= until:
@@ -103,6 +130,8 @@ def _parse_cron(expression: str, zone: tzinfo) -> Cron:
         raise SettingsError(f"has an invalid cron expression, {expression!r}: {error}") from None
     except StopIteration:
         raise SettingsError(f"has a cron expression that never matches: {expression!r}") from None
+    except (NotImplementedError, TypeError, ValueError) as error:
+        raise SettingsError(f"has a timezone that cannot convert from UTC, {zone!r}: {error}") from None
     return rule
 
 

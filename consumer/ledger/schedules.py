@@ -2,8 +2,9 @@
 
 Invariants:
 
-* ``checked_until`` only advances, in the statement that inserts the jobs for the ticks that it passes. A tick
+* ``checked_until`` only advances, in the statement that inserts the job for a tick that it passes. A tick
   therefore becomes a job at most once, even after its ledger row has expired.
+* A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 * Each worker applies its own definition to the time since ``checked_until``. While two definitions are deployed, the
   ticks that they share all run, and the others may.
 """
@@ -12,7 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
@@ -71,9 +71,9 @@ class Schedules(ConsumerQueries):
         return rows[0][0], {type: StoredSchedule(*values) for _, type, *values in rows if type}
 
     def advance(
-        self, connection: Connection, schedule: Schedule, since: datetime, until: datetime, ticks: Sequence[datetime]
+        self, connection: Connection, schedule: Schedule, since: datetime, until: datetime, tick: datetime | None
     ) -> bool:
-        """Move ``checked_until`` from `since` to `until`, or create the row, and insert a due job for each tick.
+        """Move ``checked_until`` from `since` to `until`, or create the row, and insert a due job for `tick`, if set.
 
         Returns:
             False, having changed nothing, if another worker has moved it first.
@@ -92,18 +92,18 @@ class Schedules(ConsumerQueries):
                 SELECT id, fields FROM advanced, json_to_recordset(%(jobs)s::json) AS jobs (id uuid, fields bytea[])
             ), recorded AS (
                 INSERT INTO {processed_messages} (consumer, event_id, outcome)
-                SELECT %(consumer)s, id, 'waiting' FROM jobs ORDER BY jobs.id
+                SELECT %(consumer)s, id, 'waiting' FROM jobs
                 ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id AS id
             ), waiting AS (
                 INSERT INTO {message_failures} (consumer, stream, stream_id, topic, event_id, type, fields, reason)
                 SELECT %(consumer)s, %(topic)s, id::text, %(topic)s, id, %(type)s, fields, %(reason)s
-                FROM jobs JOIN recorded USING (id) ORDER BY jobs.id
+                FROM jobs JOIN recorded USING (id)
             )
             SELECT 1 FROM advanced
         """
-        ids = [tick_id(self.consumer, schedule.type, tick) for tick in ticks]
-        jobs = []
-        for job_id, tick in zip(ids, ticks, strict=True):
+        job_id, jobs = None, []
+        if tick:
+            job_id = tick_id(self.consumer, schedule.type, tick)
             fields = "data", "{}", "id", str(job_id), "type", schedule.type, RUN_AT, rfc3339(tick)
             jobs.append({"id": job_id, "fields": [rf"\x{part.encode().hex()}" for part in fields]})
         advanced = self._transact(
@@ -115,8 +115,8 @@ class Schedules(ConsumerQueries):
             since=since,
             until=until,
             next=schedule.rule.after(until),
-            last=max(ticks, default=None),
-            last_id=max(ids, default=None),
+            last=tick,
+            last_id=job_id,
             jobs=msgspec.json.encode(jobs).decode(),
             reason=SCHEDULED,
         )

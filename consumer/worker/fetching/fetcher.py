@@ -100,7 +100,8 @@ class Fetcher:
         self._reader.wait_for_prefetch()
 
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
-        """Poll for retries and check the limits when the outcomes of these items require it."""
+        """Poll for retries, and check the schedules and limits, when the outcomes of these items require it."""
+        self._ticker.check_after(items)
         if counts[LOCKED] and any(item.leased_retry and item.outcome is LOCKED for item in items):
             self._retries.postpone()  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:

@@ -7,10 +7,12 @@ none. A schedule also adds none until the job of its last tick has finished.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from datetime import datetime, timedelta
 
 from consumer.handlers.schedules import Schedule
 from consumer.ledger.schedules import Schedules, StoredSchedule
+from consumer.processing.outcomes import Item
 from consumer.worker.context import WorkerContext
 from outbox.scheduler import Timer
 
@@ -32,6 +34,12 @@ class Ticker:
         """The monotonic time of the next check."""
         return self._timer.due_at
 
+    def check_after(self, items: Iterable[Item]) -> None:
+        """Check at once if a tick's job is among these finished items, because missed ticks may be waiting for it."""
+        types = {item.event.type for item in items if item.leased_retry and item.event}
+        if any(schedule.type in types for schedule in self._schedules):
+            self._timer.trigger()
+
     def run_due(self) -> bool:
         """Check the schedules if that is due, and return whether it was."""
         if not self._timer.is_due():
@@ -45,13 +53,13 @@ class Ticker:
         return True
 
     def _check(self, schedule: Schedule, row: StoredSchedule | None, now: datetime) -> float:
-        """Add the schedule's due jobs, and return the seconds until it needs another check."""
+        """Add the schedule's due job, and return the seconds until it needs another check."""
         since = row.checked_until if row else now  # a new schedule has missed no ticks
-        ticks, until = schedule.due(since, now)
-        if ticks and row and row.is_busy:
+        tick, until = schedule.due(since, now)
+        if tick and row and row.is_busy:
             return self._busy_seconds
         next_tick = schedule.rule.after(until)
-        is_current = row and not ticks and row.next_tick == next_tick and now - since < _RECHECK
-        if is_current or self._gateway.query(self._queries.advance, schedule, since, until, ticks):
+        is_current = row and not tick and row.next_tick == next_tick and now - since < _RECHECK
+        if is_current or self._gateway.query(self._queries.advance, schedule, since, until, tick):
             return (next_tick - now).total_seconds()
-        return 0.0  # another worker was first, but may have stopped short of these ticks
+        return 0.0  # another worker was first, but may have stopped short of this tick

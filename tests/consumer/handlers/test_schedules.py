@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -12,6 +13,32 @@ from consumer.ledger.schedules import tick_id
 from outbox.errors import SettingsError
 
 HOUR = timedelta(hours=1)
+
+
+class BerlinWithoutFold(tzinfo):
+    """Berlin in 2026, written as before PEP 495: it cannot tell the two passes of the repeated hour apart."""
+
+    def dst(self, local):
+        return HOUR * ("2026-03-29T02" <= local.replace(tzinfo=None).isoformat() < "2026-10-25T02")
+
+    def utcoffset(self, local):
+        return HOUR + self.dst(local)
+
+
+class BerlinLikePytz(tzinfo):
+    """Only a conversion from UTC selects the right offset, which the result then keeps."""
+
+    def utcoffset(self, local):
+        return timedelta(minutes=53)
+
+    def fromutc(self, utc):
+        local = utc.replace(tzinfo=UTC).astimezone(ZoneInfo("Europe/Berlin"))
+        return local.replace(tzinfo=timezone(local.utcoffset()))
+
+
+class NoOffset(tzinfo):
+    def utcoffset(self, local):
+        return None
 
 
 def at(text):
@@ -24,6 +51,7 @@ def schedule(**options):
     return consumer.schedules[0]
 
 
+@pytest.mark.parametrize("zone", ["Europe/Berlin", BerlinWithoutFold(), BerlinLikePytz()])
 @pytest.mark.parametrize("catch_up", [False, True])
 @pytest.mark.parametrize(
     ("cron", "start", "expected"),
@@ -37,33 +65,37 @@ def schedule(**options):
         ("30 * * * *", "2026-10-24T23:10", ["23:30", "00:30", "01:30", "02:30"]),
     ],
 )
-def test_ticks_across_daylight_saving_changes(cron, start, expected, catch_up):
-    berlin, ran = schedule(cron=cron, timezone="Europe/Berlin", catch_up=catch_up), []
+def test_ticks_across_daylight_saving_changes(cron, start, expected, catch_up, zone):
+    berlin, ran = schedule(cron=cron, timezone=zone, catch_up=catch_up), []
     since = at(start)
     for minutes in range(1, 240):
-        ticks, since = berlin.due(since, at(start) + timedelta(minutes=minutes))
+        tick, since = berlin.due(since, at(start) + timedelta(minutes=minutes))
         assert berlin.rule.after(since) > since
-        ran += ticks
+        ran += [tick] if tick else []
     assert [f"{tick:%H:%M}" for tick in ran] == expected
-    assert berlin.due(at(start), since)[0] == (ran if catch_up else ran[-1:])
+    assert berlin.due(at(start), since)[0] == (ran[0] if catch_up else ran[-1])
+
+
+def test_fixed_offset_is_a_time_zone():
+    rule = schedule(cron="0 3 * * *", timezone=timezone(-5 * HOUR)).rule
+    assert (rule.after(at("2026-03-08")), str(rule)) == (at("2026-03-08T08:00"), "0 3 * * * UTC-05:00")
 
 
 def test_latest_tick_is_found_during_the_repeated_hour():
     berlin = schedule(cron="30 2 * * *", timezone="Europe/Berlin")
-    assert berlin.due(at("2026-10-01"), at("2026-10-25T01:10"))[0] == [at("2026-10-25T00:30")]
+    assert berlin.due(at("2026-10-01"), at("2026-10-25T01:10"))[0] == at("2026-10-25T00:30")
 
 
-def test_long_outage_yields_the_latest_tick_or_one_page():
+def test_long_outage_yields_the_latest_or_the_oldest_tick():
     since, now, second = at("2000-01-01"), at("2026-01-01T00:00:00.5"), timedelta(seconds=1)
-    assert schedule(every=second).due(since, now) == ([at("2026-01-01")], now)
-    page = [since + n * second for n in range(1, 101)]
-    assert schedule(every=second, catch_up=True).due(since, now) == (page, page[-1])
+    assert schedule(every=second).due(since, now) == (at("2026-01-01"), now)
+    assert schedule(every=second, catch_up=True).due(since, now) == (since + second, since + second)
 
 
 @pytest.mark.parametrize("catch_up", [False, True])
 def test_clock_that_goes_back_repeats_no_tick(catch_up):
     since = at("2026-01-01T12:00")
-    assert schedule(every=HOUR, catch_up=catch_up).due(since, since - 3 * HOUR) == ([], since)
+    assert schedule(every=HOUR, catch_up=catch_up).due(since, since - 3 * HOUR) == (None, since)
 
 
 def test_intervals_count_from_the_epoch():
@@ -89,6 +121,8 @@ def test_id_is_a_uuid7_of_the_tick():
         ({"cron": "* * * * *", "timezone": "Europe"}, "unknown timezone"),
         ({"cron": "* * * * *", "timezone": ""}, "unknown timezone"),
         ({"cron": "* * * * *", "timezone": 2}, "unknown timezone"),
+        ({"cron": "* * * * *", "timezone": tzinfo()}, "cannot convert"),
+        ({"cron": "* * * * *", "timezone": NoOffset()}, "cannot convert"),
         ({"every": HOUR, "timezone": "UTC"}, "only with cron"),
         ({"every": 60}, "timedelta"),
         ({"every": timedelta(0)}, "one second"),

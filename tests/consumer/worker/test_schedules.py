@@ -106,12 +106,18 @@ def test_scheduled_task_runs_with_its_defaults(started):
     assert seen == [30]
 
 
-def test_catching_up_takes_one_page_at_a_time(started):
-    scene, worker = started(periodic(catch_up=True))
-    miss(scene.production, 150)
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_catching_up_runs_one_tick_at_a_time_without_waiting_for_a_poll(started, concurrency):
+    seen = []
+
+    def run(job):
+        seen.append((job.run_at, column(scene.production, "SELECT count(*) FROM message_failures")))
+
+    scene, worker = started(periodic(run, catch_up=True), concurrency=concurrency, check_seconds=60)
+    miss(scene.production, 10)
     step(worker)
-    step(worker)
-    assert scene.production.effects() == ids(150)
+    eventually(lambda: (worker.run_once(), len(seen))[1] == 10)
+    assert seen == [(tick, [1]) for tick in ticks(10)]
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
