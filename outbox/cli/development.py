@@ -14,7 +14,7 @@ import typer
 from outbox.cli.commands import stop_on_signals
 from outbox.cli.options import consumer_schema_name
 from outbox.cli.targets import split_target
-from outbox.errors import SettingsError
+from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.text.formatting import one_line
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def dev(
 
     Given consumers, it also writes the URLs to .outbox.env, migrates, and runs a relay and the consumers, which reload
     if the `reload` extra is installed. If DATABASE_URL is then set, it migrates and uses that database, and REDIS_URL
-    if that is set too.
+    if that is set too. If the database was dropped and recreated, it takes over its earlier streams.
 
     Example: outbox dev --data ./servers
 
@@ -75,6 +75,7 @@ def dev(
             if targets:
                 _use_servers(urls, external)
                 _migrate(is_external=has_database)
+                take_over_dropped_database(is_embedded=not external)
                 if urls:
                     stack.enter_context(_env_file(urls))
                 children = [stack.enter_context(child) for child in _start_children(targets, reload=not no_reload)]
@@ -163,6 +164,18 @@ def _migrate(*, is_external: bool) -> None:
                 ) from None
             raise
         _note(f"{branch} tables in schema {schema} are at revision {revision}")
+
+
+def take_over_dropped_database(queues: Sequence[str] = (), *, is_embedded: bool = False) -> None:
+    """Run `inherit_streams`. Call it before starting a consumer, which could take another database's jobs."""
+    import psycopg
+
+    from outbox.operations.admin import inherit_streams
+    from outbox.settings import RelaySettings
+
+    with suppress(psycopg.OperationalError, SchemaError, TransportError):  # the relay waits, or reports the error
+        if streams := inherit_streams(RelaySettings(), queues, is_embedded=is_embedded):
+            _note(f"The database was recreated, so it has taken over its earlier streams: {', '.join(streams)}")
 
 
 @contextmanager

@@ -88,6 +88,8 @@ def new_epoch(
     Use this when the relay is refused or reports that another database is publishing, and this database is the one to
     keep. The other database's relays stop publishing. A promoted standby needs it only if the timeline is hidden.
 
+    After the database was dropped and recreated, this takes over its earlier streams.
+
     Example: outbox new-epoch
     """
     from outbox import operations

@@ -6,7 +6,7 @@
 - `consumer_status`: consumers' subscriptions and failures.
 - `queue_status`: the status of job queues.
 - `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
-- `admin`: dropping a consumer group and starting a new epoch.
+- `admin`: dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database.
 - `retirement`: retiring an outbox.
 - `rates`: event rates.
 - `states`: each consumer's state and backlog, derived from a status.

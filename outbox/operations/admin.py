@@ -1,17 +1,20 @@
-"""Dropping a consumer group and starting a new epoch."""
+"""Dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from contextlib import suppress
 
 from outbox.errors import SettingsError, StreamUnusable, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.consumer_status import count_workers
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
-from outbox.relay.lease import force_acquire
+from outbox.relay.lease import RENEW_SECONDS, force_acquire, refusal_reason
+from outbox.relay.predecessors import PREDECESSORS, Owner, classify_owners, database_recreated
 from outbox.relay.registration import assign_name
 from outbox.settings import RelaySettings
+from outbox.store import Connection, Store
 from outbox.transport import Router, streams_of, topic_of
 from outbox.transport.reports import ConsumerStatus
 
@@ -74,6 +77,8 @@ def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
 def new_epoch(settings: RelaySettings) -> int:
     """Make this database the active publisher and return its new epoch. Other databases' relays stop publishing.
 
+    If the database was recreated, also take over the streams of its predecessor that it has not used yet.
+
     Raises:
         TransportError: A stream cannot be inspected.
     """
@@ -82,15 +87,65 @@ def new_epoch(settings: RelaySettings) -> int:
             transport.streams.outboxes.claim(name, store.epochs.identity(connection), force=True)
         elif settings.name:
             transport.select_namespace(assign_name(store, connection, transport, settings.name, force=True))
-        streams = {head.stream for head in store.batches.heads(connection)}
-        for topic in store.status.unsealed(connection, STATUS_COUNT_LIMIT):
-            streams.update(streams_of(topic, settings.lanes.get(topic, 1)))
-        epochs = [store.epochs.current(connection)]
-        for found in transport.markers(sorted(streams)).values() if streams else ():
-            if isinstance(found, TransportError):
-                raise found
-            epochs.append(found.epoch if found else 0)
-        store.epochs.open(connection, max(epochs) + 1)
-        transport.own(sorted(streams), store.epochs.identity(connection))
+        used, owners = _survey(store, connection, transport, settings)
+        inherited = {stream for stream, owner in owners.items() if owner in PREDECESSORS}
+        epoch = _take_streams(store, connection, transport, sorted(used | inherited))
         force_acquire(store, connection, transport)
-        return max(epochs) + 1
+        return epoch
+
+
+def inherit_streams(settings: RelaySettings, queues: Collection[str] = (), *, is_embedded: bool = False) -> list[str]:
+    """In development, take over the streams of a database that was dropped and recreated. Return their names.
+
+    Args:
+        queues: Streams to which this outbox is known to publish, even if it has no jobs for them yet.
+        is_embedded: The caller has started both servers, so the predecessor cannot be on another one.
+
+    Raises:
+        SettingsError: A stream that this outbox uses belongs to a database that may still exist. Nothing was changed.
+    """
+    with opened(settings) as (store, connection, transport):
+        if settings.name or refusal_reason(store, connection, transport):  # the relay reports a taken name or a copy
+            return []
+        used, owners = _survey(store, connection, transport, settings, queues)
+        accepted = PREDECESSORS if is_embedded else ("dropped",)
+        gone = sorted(stream for stream, owner in owners.items() if owner in accepted)
+        if stream := min(used.intersection(owners).difference(gone), default=None):
+            if owners[stream] == "silent":
+                raise database_recreated(stream)
+            raise SettingsError(
+                f"another database publishes to stream {stream}. Give this one its own REDIS_URL or OUTBOX_KEY_PREFIX"
+            )
+        if gone:
+            _take_streams(store, connection, transport, gone)
+        return gone
+
+
+def _survey(
+    store: Store, connection: Connection, transport: Router, settings: RelaySettings, queues: Collection[str] = ()
+) -> tuple[set[str], dict[str, Owner]]:
+    """Return the streams that this outbox uses, and the owners of other outboxes' streams. May wait for a lease."""
+
+    def streams(topics: Collection[str]) -> set[str]:
+        return {stream for topic in topics for stream in streams_of(topic, settings.lanes.get(topic, 1))}
+
+    used = {head.stream for head in store.batches.heads(connection)}
+    used |= streams([*store.status.unsealed(connection, STATUS_COUNT_LIMIT), *queues])
+    known = set(used)
+    with suppress(TransportError):  # the scan also needs the cluster nodes that this outbox does not use
+        known |= streams(transport.streams.scan_topics() or ())
+    while "undecided" in (owners := classify_owners(store, connection, transport, known)).values():
+        time.sleep(RENEW_SECONDS)
+    return used, owners
+
+
+def _take_streams(store: Store, connection: Connection, transport: Router, streams: list[str]) -> int:
+    """Open an epoch that is later than those of the streams, become their owner, and return the epoch."""
+    epochs = [store.epochs.current(connection)]
+    for found in transport.markers(streams).values() if streams else ():
+        if isinstance(found, TransportError):
+            raise found
+        epochs.append(found.epoch if found else 0)
+    store.epochs.open(connection, max(epochs) + 1)
+    transport.own(streams, store.epochs.identity(connection))
+    return max(epochs) + 1

@@ -10,6 +10,7 @@ batch number stands by and retries later.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
 * `epochs`, `lost_events`: failovers, restores and moves.
 * `lease`, `succession`: refusing relays on copies of the database.
+* `predecessors`: recognizing the streams of a database that was dropped and recreated.
 * `registration`: the outbox's name, and its entries in the registry.
 * `backpressure`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.

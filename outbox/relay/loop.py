@@ -29,6 +29,7 @@ from outbox.relay.failures import StreamFailures
 from outbox.relay.inspection import StreamInspector
 from outbox.relay.lease import PublisherLease
 from outbox.relay.maintenance import OutboxMaintenance
+from outbox.relay.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.publisher import Publisher
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import Sealer
@@ -99,8 +100,8 @@ class Relay:
 
         Raises:
             SchemaError: The tables are missing at startup, or are at an incompatible revision.
-            SettingsError: A topic's lane count or the outbox's name has changed, another database has the name, a
-                pooler is in statement mode, or Redis does not support WAITAOF.
+            SettingsError: A topic's lane count or the outbox's name has changed, another database has the name, the
+                database was recreated, a pooler is in statement mode, or Redis does not support WAITAOF.
         """
         settings, idle_since = self._context.settings, time.monotonic()
         self._context.heartbeat.start()
@@ -214,6 +215,7 @@ class Relay:
             self._backpressure.load_pauses(self._context.connect())
             self._backpressure.check_memory()
             self._catch_up.check_markers(counts)
+            self._refuse_recreated_database()
             if any(stream.paused == "length" for stream in self._streams.values()):
                 self._inspector.timer.trigger()  # check immediately whether the stream can resume
         if self._inspector.timer.is_due():
@@ -226,6 +228,14 @@ class Relay:
         if self._context.pace.is_resting and self._streams.are_needed():  # data loss would now delay events
             self._context.marker_check.trigger(self._context.settings.check_seconds)
             self._inspector.timer.trigger(self._context.settings.trim_seconds)
+
+    def _refuse_recreated_database(self) -> None:
+        """Stop at a predecessor's stream. Unlike a conflict with a running outbox, it affects every earlier topic."""
+        context = self._context
+        if foreign := [name for name, code in self._failures.codes.items() if code == "OtherOutbox"]:
+            for stream, owner in classify_owners(context.store, context.connect(), context.transport, foreign).items():
+                if owner in PREDECESSORS:
+                    raise database_recreated(stream)
 
     def _drain(self, counts: Counts) -> None:
         """Seal and publish until the outbox is drained or a stream check is due.

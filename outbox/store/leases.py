@@ -80,6 +80,15 @@ class LeaseQueries:
             # The next pass confirms that a pooler has not switched servers meanwhile.
             self._constants = instance, _system_identifier(connection), EpochQueries.timeline(connection) or 0
 
+    @staticmethod
+    def may_have_another_outbox(connection: Connection, oid: str) -> bool:
+        """Return whether this OID is another database on this server, or this one with outboxes in several schemas."""
+        statement = """
+            SELECT FROM pg_catalog.pg_database WHERE oid::text = %s AND (datname <> current_database()
+                OR (SELECT count(*) FROM pg_catalog.pg_class WHERE relname = 'outbox_epoch') > 1)
+        """
+        return connection.execute(statement, (oid,)).rowcount > 0
+
     def record(self, connection: Connection) -> LeaseRecord:
         """Return the last renewal and the current refusal."""
         row = connection.execute(

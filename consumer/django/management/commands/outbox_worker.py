@@ -7,12 +7,14 @@ import sys
 from contextlib import ExitStack
 from typing import Any
 
+from django.conf import settings
 from django.core.management import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from consumer.django.management.forwarding import checked_environment
 from outbox.cli.children import ChildCommand, wait_for_exit
 from outbox.cli.commands import stop_on_signals
+from outbox.cli.development import take_over_dropped_database
 from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.settings.environment import is_address_set
@@ -40,6 +42,8 @@ class Command(BaseCommand):
             raise CommandError(
                 'Set the Redis server in settings.py: OUTBOX = {"REDIS_URL": "redis://localhost:6379/0"}'
             )
+        if settings.DEBUG:
+            self._take_over_dropped_database()
         connections.close_all()
         stopping = Stop()
         stop_on_signals(stopping.set)
@@ -51,6 +55,16 @@ class Command(BaseCommand):
                 sys.exit(code)
             self.stdout.write("Stopping when the running handlers finish. Press Ctrl-C again to stop now.")
             self.stdout.flush()
+
+    def _take_over_dropped_database(self) -> None:
+        from consumer.django.discovery import by_name
+
+        # The queues of other consumers may belong to another service's outbox.
+        queues = [each.topics[0] for name, each in by_name.items() if name.startswith("tasks.") and each.has_queues]
+        try:
+            take_over_dropped_database(queues)
+        except SettingsError as error:
+            raise CommandError(error) from None
 
     def _targets(self, names: list[str]) -> list[str]:
         try:
