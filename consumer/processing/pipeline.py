@@ -87,7 +87,8 @@ class Pipeline:
         except BaseException as error:
             if not isinstance(error, UnicodeError):
                 self._raw.close()  # the protocol state is unknown
-            raise
+            if not (isinstance(error, psycopg.Error) and replies and replies[-1].status == _ERROR):
+                raise  # otherwise the server has said why it closed the connection
         if failed := next((reply for reply in replies if reply.status == _ERROR), None):
             raise self._error(failed)
         return replies[-1]

@@ -26,7 +26,8 @@ def _documented(name):
 
 def test_documented_settings_pass_the_checks(project):
     project.configure("INSTALLED_APPS.remove('consumer.django'); del OUTBOX, TASKS")
-    project.configure(_documented("settings"))
+    project.configure(_documented("settings") + "\n" + _documented("options"))
+    project.module("tasks", "@task\ndef credit_account(): ...")
     assert "no issues" in project.manage("check").stdout
 
 

@@ -231,28 +231,6 @@ def test_task_takes_effect_once_after_a_crash_and_redis_data_loss(tmp_path, empt
         assert site.effects() == ["crash"]
 
 
-def test_attempts_survive_the_loss_of_their_connection(site):
-    site.module(
-        "cutting",
-        """
-        @task(takes_context=True)
-        def cut(context):
-            if context.attempt == 1:
-                connection.cursor().execute(
-                    "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
-                    "WHERE application_name = 'consumer task attempts' AND datname = current_database()"
-                )
-                raise KeyError
-        """,
-    )
-    site.start("outbox_worker")
-    assert site.shell("""
-        from shop.cutting import cut
-        result = finished(cut.enqueue())
-        show(result.status, [error.exception_class.__name__ for error in result.errors])
-    """) == [["SUCCESSFUL", ["KeyError"]]]
-
-
 def test_only_old_successful_results_expire(site):
     site.sql("""
         INSERT INTO outbox_consumer_taskcall

@@ -1,0 +1,365 @@
+"""How a worker runs Django's tasks: with and without a transaction, and when its connections fail."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+import pytest
+import redis
+from psycopg.conninfo import conninfo_to_dict
+
+from tests.support.django_project import DjangoProject
+from tests.support.proxy import Proxy
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+both_modes = pytest.mark.parametrize("transaction", [True, False], ids=["transaction", "autocommit"])
+_OUTCOME = """
+def outcome(result):
+    result = finished(result)
+    show(result.status, result.attempts, [error.exception_class_path.split(".")[-1] for error in result.errors])
+"""
+
+
+def _start(project, tasks, *arguments, **options):
+    project.configure(f"TASKS['default']['OPTIONS'] |= {options!r}")
+    project.module("work", tasks)
+    project.manage("migrate")
+    return project.start("outbox_worker", *arguments)
+
+
+def _outcomes(project, *calls):
+    """Enqueue the calls one after another, and return the status, attempts and error classes of each."""
+    return project.shell("from shop.work import *\n" + _OUTCOME + "\n".join(f"outcome({call})" for call in calls))
+
+
+def _use_port(project, port):
+    project.configure(f"DATABASES['default']['OPTIONS']['port'] = {port}")
+
+
+@both_modes
+def test_one_task_can_have_its_own_options(project, transaction):
+    tasks = """
+        @task
+        def usual():
+            write("usual")
+            raise KeyError
+
+        @task
+        def special():
+            write("special")
+            raise KeyError
+    """
+    own = {"shop.work.special": {"TRANSACTION": not transaction, "RETRY": {"attempts": 1}}}
+    _start(project, tasks, TRANSACTION=transaction, TASKS=own)
+    assert _outcomes(project, "usual.enqueue()", "special.enqueue()") == [
+        ["FAILED", 3, ["KeyError"] * 3],
+        ["FAILED", 1, ["KeyError"]],
+    ]
+    assert project.effects() == (["special"] if transaction else ["usual"] * 3)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"TRANSACTION": "no"}, "TRANSACTION must be True or False"),
+        ({"TASKS": {"shop.work.absent": {}}}, "'shop.work.absent', which is not a task"),
+        ({"TASKS": {"shop.work.note": False}}, "must be a dictionary"),
+        ({"TASKS": {"shop.work.note": {"ATOMIC": False}}}, "not ATOMIC"),
+    ],
+)
+def test_check_names_an_invalid_option(project, options, message):
+    project.module("work", "@task\ndef note(): ...")
+    project.configure(f"TASKS['default']['OPTIONS'] = {options!r}")
+    assert message in project.manage("check", check=False).stderr
+
+
+_LOCKING = """
+    import threading
+    from concurrent.futures import ThreadPoolExecutor
+    from django.db import connections
+
+    def update(alias="default"):
+        connections[alias].cursor().execute("UPDATE effects SET key = key || '+'")
+
+    @task
+    def in_thread():
+        update()
+        thread = threading.Thread(target=update)
+        thread.start()
+        thread.join()
+
+    @task
+    def on_alias():
+        update()
+        update("other")
+
+    @task
+    def slow():
+        update()
+        open("locked", "w").close()
+        blocked = "SELECT FROM pg_locks WHERE waitstart < clock_timestamp() - interval '4.5 s'"
+        while not connection.cursor().execute(blocked).rowcount:
+            time.sleep(0.1)
+
+    @task
+    def behind_slow():
+        while not os.path.exists("locked"):
+            time.sleep(0.02)
+        with ThreadPoolExecutor() as pool:
+            pool.submit(update).result()
+"""
+
+
+@pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pooled"])
+def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project, own_bouncer, pooled):
+    if pooled:
+        _use_port(project, own_bouncer(project.database_url, pool_size=10).port)
+    project.configure("DATABASES['other'] = DATABASES['default']")
+    project.sql("INSERT INTO effects VALUES ('')")
+    _start(project, _LOCKING, "--concurrency=2", RETRY={"attempts": 1})
+    assert _outcomes(project, "in_thread.enqueue()", "on_alias.enqueue()") == [["FAILED", 1, ["HandlerMisuse"]]] * 2
+    assert project.effects() == ["++"]  # only the other connections' writes
+    assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%its own transaction%'") == [(2,)]
+
+
+def test_thread_that_waits_for_another_task_fails_neither(project):
+    project.configure("TASKS['default']['QUEUES'] = ['default', 'other']")
+    project.sql("INSERT INTO effects VALUES ('')")
+    _start(project, _LOCKING)
+    code = "results = slow.enqueue(), behind_slow.using(queue_name='other').enqueue()\n[*map(outcome, results)]"
+    assert project.shell("from shop.work import *\n" + _OUTCOME + code) == [["SUCCESSFUL", 1, []]] * 2
+    assert project.effects() == ["++"]
+
+
+def test_transaction_that_the_server_ends_for_idling_uses_an_attempt(project):
+    tasks = """
+        @task
+        def idle(then):
+            with open("calls", "a") as file:
+                print(then, file=file)
+            cursor = connection.cursor()
+            cursor.execute("SELECT pg_backend_pid(), set_config('idle_in_transaction_session_timeout', '1s', false)")
+            alive = f"SELECT FROM pg_stat_activity WHERE pid = {cursor.fetchone()[0]}"
+            outside = connection.get_new_connection(connection.get_connection_params())
+            outside.autocommit = True
+            while outside.execute(alive).rowcount:
+                time.sleep(0.01)
+            if then == "write":
+                write(then)
+            elif then == "atomic":
+                with transaction.atomic():
+                    write(then)
+    """
+    _start(project, tasks, RETRY={"attempts": 1})
+    endings = ["write", "atomic", "return"]
+    results = _outcomes(project, *(f"idle.enqueue({then!r})" for then in endings))
+    assert [result[:2] for result in results] == [["FAILED", 1]] * 3
+    assert (project.folder / "calls").read_text().split() == endings
+
+
+@both_modes
+def test_more_tasks_than_pooled_connections_take_turns(project, own_bouncer, transaction):
+    _use_port(project, own_bouncer(project.database_url, pool_size=3).port)
+    tasks = """
+        @task(takes_context=True)
+        def second_time(context):
+            write(str(context.attempt))
+            connection.cursor().execute("SELECT pg_sleep(0.02)")
+            assert context.attempt == 2
+    """
+    _start(project, tasks, "--concurrency=8", TRANSACTION=transaction)
+    code = "[*map(outcome, [second_time.enqueue() for _ in range(30)])]"
+    results = project.shell("from shop.work import *\n" + _OUTCOME + code)
+    assert results == [["SUCCESSFUL", 2, ["AssertionError"]]] * 30
+    assert project.effects() == ([] if transaction else ["1"] * 30) + ["2"] * 30
+
+
+@both_modes
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transaction, when):
+    server = conninfo_to_dict(project.database_url)
+    with Proxy(int(server["port"]), server["host"]) as proxy:
+        _use_port(project, proxy.port)
+        project.configure("OUTBOX['CONSUMER_PREPARE_THRESHOLD'] = 'never'")
+        worker = _start(project, "@task\ndef note(key): write(key)", TRANSACTION=transaction, RETRY={"attempts": 1})
+        statements = ["LEFT JOIN outbox_consumer_taskattempt", "INTO outbox_consumer_taskattempt", "SET finished_at"]
+        for cuts, statement in enumerate(statements, 1):
+            proxy.cut_at(statement.encode(), lambda count: when if count == 1 else None)
+            # A transaction that is lost takes the task's writes with it, so the task runs again.
+            attempts = 2 if transaction and statement == "SET finished_at" else 1
+            assert _outcomes(project, f"note.enqueue('{cuts}')") == [["SUCCESSFUL", attempts, []]], statement
+            assert proxy.cuts == cuts
+        worker.terminate()
+        worker.wait(60)
+    assert project.effects() == ["1", "2", "3"]
+
+
+@both_modes
+def test_refused_bookkeeping_is_no_attempt(project, transaction):
+    _start(project, "@task\ndef note(): write('ran')", TRANSACTION=transaction, RETRY={"attempts": 1})
+    project.sql("""
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE too_many_connections; END$$;
+        CREATE TRIGGER refuse BEFORE INSERT ON outbox_consumer_taskattempt EXECUTE FUNCTION refuse()
+    """)
+    [[result_id]] = project.shell("from shop.work import note; show(note.enqueue().id)")
+    eventually(lambda: "TooManyConnections" in project.log.read_text())
+    project.sql("DROP TRIGGER refuse ON outbox_consumer_taskattempt")
+    assert _outcomes(project, f"note.get_result({result_id!r})") == [["SUCCESSFUL", 1, []]]
+
+
+def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss(
+    tmp_path, empty_database_url, own_valkey
+):
+    tasks = """
+        @task(takes_context=True)
+        def crash(context):
+            write(str(context.attempt))
+            while not os.path.exists("lost"):
+                time.sleep(0.01)
+            if context.attempt == 1:
+                os._exit(9)
+    """
+    server = own_valkey()
+    with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
+        _start(project, tasks, "--processes=2", TRANSACTION=False)
+        [[result_id]] = project.shell("from shop.work import crash; show(crash.enqueue().id)")
+        eventually(lambda: project.effects() == ["1"])
+        with redis.Redis.from_url(server.url) as client:
+            client.flushall()
+        (project.folder / "lost").touch()
+        assert _outcomes(project, f"crash.get_result({result_id!r})")[0][0] == "SUCCESSFUL"
+        assert project.effects()[:2] == ["1", "2"]
+
+
+@both_modes
+def test_time_limit_cancels_an_async_task(project, transaction):
+    tasks = """
+        import asyncio
+
+        @task
+        async def nap(seconds):
+            await asyncio.sleep(seconds)
+    """
+    worker = _start(project, tasks, TRANSACTION=transaction, RETRY={"attempts": 1}, TIMEOUT_SECONDS=1)
+    assert _outcomes(project, "nap.enqueue(600)", "nap.enqueue(0)") == [
+        ["FAILED", 1, ["HandlerTimeout"]],
+        ["SUCCESSFUL", 1, []],
+    ]
+    assert worker.poll() is None
+
+
+@both_modes
+def test_task_that_an_old_worker_cannot_import_waits_for_a_new_one(project, transaction):
+    old = _start(project, "@task\ndef existing(): ...", TRANSACTION=transaction, RETRY={"attempts": 1})
+    _outcomes(project, "existing.enqueue()")
+    project.write("apps/shop/work.py", "@task\ndef added(): write('added')")
+    [[result_id]] = project.shell("from shop.work import added; show(added.enqueue().id)")
+    eventually(lambda: project.sql("SELECT reason FROM message_failures") == [("no_handler",)])
+    old.terminate()
+    old.wait(60)
+    project.start("outbox_worker")
+    assert _outcomes(project, f"added.get_result({result_id!r})") == [["SUCCESSFUL", 1, []]]
+
+
+@both_modes
+def test_receiver_sees_the_exception_and_its_writes_commit(project, transaction):
+    tasks = """
+        import sys
+
+        @task
+        def broken():
+            raise LookupError
+
+        @task(takes_context=True)
+        def given_up(context):
+            from consumer import RetryLater
+            raise RetryLater(3600)
+
+        def remember(task_result, **_):
+            task_result.refresh()
+            write(f"{task_result.status} {sys.exc_info()[0].__name__}")
+
+        importlib.import_module(framework.__name__ + ".signals").task_finished.connect(remember)
+    """
+    _start(project, tasks, TRANSACTION=transaction)
+    [[_, waiting]] = project.shell("from shop.work import *; show(broken.enqueue().id, given_up.enqueue().id)")
+    eventually(lambda: project.effects() == ["FAILED LookupError"])
+    project.manage("consumer", "give-up", "tasks.default", "--id", waiting, "--yes")
+    eventually(lambda: project.effects() == ["FAILED LookupError", "FAILED OutboxError"])
+
+
+@both_modes
+def test_worker_assumes_the_role_of_the_alias(project, transaction):
+    owner = urlsplit(project.database_url).path[1:]
+    project.sql(f"""
+        CREATE ROLE "{owner} owner";
+        CREATE ROLE {owner} LOGIN NOINHERIT PASSWORD 'secret' IN ROLE "{owner} owner";
+        GRANT ALL ON SCHEMA public TO "{owner} owner";
+        GRANT ALL ON effects TO "{owner} owner"
+    """)
+    project.callback(project.sql, f'DROP OWNED BY "{owner} owner"; DROP ROLE {owner}, "{owner} owner"')
+    login = {"user": owner, "password": "secret", "assume_role": f"{owner} owner"}
+    project.configure(f"DATABASES['default']['OPTIONS'] |= {login!r}")
+    _start(project, "@task\ndef note(): write('ran')", TRANSACTION=transaction)
+    assert _outcomes(project, "note.enqueue()") == [["SUCCESSFUL", 1, []]]
+
+
+_ROUTER = """
+    class Router:
+        def db_for_write(self, model, **hints):
+            return "tasks" if model._meta.app_label == "outbox_consumer" else None
+        def db_for_read(self, model, **hints):
+            return "missing replica"
+        def allow_relation(self, *objects, **hints):
+            return False
+        def allow_migrate(self, db, app_label, **hints):
+            return (db == "tasks") == (app_label == "outbox_consumer")
+    DATABASE_ROUTERS = [Router()]
+"""
+
+
+def test_tasks_are_stored_where_the_routers_put_them(project, empty_databases):
+    project.configure(_ROUTER)
+    project.configure("DATABASES['tasks'] = DATABASES['default']")
+    project.configure(
+        f"DATABASES['default'] = DATABASES['tasks'] | {{'NAME': {urlsplit(empty_databases()).path[1:]!r}}}"
+    )
+    project.module("work", "@task\ndef noop(): ...")
+    project.manage("migrate", "--database=tasks")
+    project.start("outbox_worker")
+    assert _outcomes(project, "noop.enqueue()") == [["SUCCESSFUL", 1, []]]
+    project.configure("OUTBOX['DATABASE'] = 'default'")
+    assert "outbox_consumer.E006" in project.manage("check", check=False).stderr
+
+
+def test_dumpdata_and_flush_leave_calls_with_their_jobs(project):
+    project.module("work", "@task\ndef note(): write('ran')")
+    project.manage("migrate", "outbox_consumer", "0001")  # as released
+    [[result_id]] = project.shell("from shop.work import note; show(note.enqueue().id)")
+    project.manage("migrate")
+    assert project.manage("dumpdata").stdout.strip() == "[]"
+    project.manage("flush", "--no-input")
+    project.start("outbox_worker")
+    assert _outcomes(project, f"note.get_result({result_id!r})") == [["SUCCESSFUL", 1, []]]
+
+
+@pytest.mark.parametrize("migrates", [True, False])
+def test_calls_do_not_outlive_a_transaction_test_case(project, migrates):
+    project.configure(f"DATABASES['default']['TEST'] = {{'MIGRATE': {migrates}}}")
+    project.module("work", "@task\ndef note(): ...")
+    project.write(
+        "test_shop.py",
+        """
+        from django.test import TransactionTestCase
+        from consumer.django.models import TaskCall
+        from shop.work import note
+        class ShopTest(TransactionTestCase):
+            def test_first(self):
+                note.enqueue()
+                self.assertEqual(TaskCall.objects.count(), 1)
+            test_second = test_first
+        """,
+    )
+    assert "Ran 2 tests" in project.manage("test").stderr
