@@ -19,10 +19,10 @@ from typing import Any
 from benchmarks.measure import Bench, Measurement
 from benchmarks.report import describe_environment, serialize, summary, table, text, write
 
-#: Suites that finish within minutes. Only waiting_jobs installs other libraries.
+#: Suites that finish within minutes. Only waiting_jobs and django_tasks install other libraries.
 DEFAULT_SUITES = (
     "limits", "relay", "consumer", "joined", "writer", "latency", "poison", "waiting_jobs", "waiting_handlers",
-    "key_order", "key_backlog", "shards", "tasks",
+    "key_order", "key_backlog", "shards", "tasks", "django_tasks",
 )  # fmt: skip
 #: Modules of this package. Each has a `run(bench)` function that measures one round.
 SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth", "dashboard")

@@ -86,8 +86,8 @@ def _measure(bench: Bench, variant: Variant, log: Path) -> Measurement:
         _wait_for(lambda: completions.count(log), count)
         if not variant.library.packages:
             with psycopg.connect(bench.postgres, autocommit=True) as db:
-                ledger = "SELECT count(*) FROM processed_messages WHERE consumer = %s AND outcome = 'applied'"
-                _wait_for(lambda: value(db, ledger, (name,)), count)
+                ledger = "SELECT count(*) FROM processed_messages WHERE consumer IN (%s, %s) AND outcome = 'applied'"
+                _wait_for(lambda: value(db, ledger, (name, f"tasks.{name}")), count)
         numbers, times = zip(*completions.read(log), strict=True)
         measurement.events, measurement.seconds = count - warmup, max(times) - times[warmup - 1]
         if variant.environment.get("HANDLER") != "fast":
