@@ -24,6 +24,7 @@ RELEASES = {
     "ce8e426": ("outbox_0005", "consumer_0005"),
     "86081b1": ("outbox_0006", "consumer_0005"),
     "2dbd95b": ("outbox_0010", "consumer_0009"),
+    "fdce5afd": ("outbox_0014", "consumer_0015"),
 }
 
 #: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.
@@ -155,7 +156,7 @@ def test_tick_that_a_release_picks_up_runs_once_on_a_new_worker(deployment: Depl
     deployment.migrate(ROOT)
     old = deployment.start(release, "consumer run tests.faults.scheduled:before")
     tick = datetime.now(UTC)  # added as by a new worker that stops before it leases the job
-    assert Schedules("ledger", "public").advance(harness.db, after.schedules[0], tick, tick, [tick])
+    assert Schedules("ledger", "public").advance(harness.db, after.schedules[0], tick, tick, tick)
     eventually(lambda: harness.one("SELECT reason FROM public.message_failures") == "no_handler")
 
     new = deployment.start(ROOT, "consumer run tests.faults.scheduled:after")
