@@ -24,13 +24,14 @@ __all__ = [
     "Reject",
     "Retry",
     "RetryLater",
+    "current_job",
     "first_time",
     "first_time_async",
     "separate_transaction",
 ]
 
 if TYPE_CHECKING:
-    from consumer.handlers import Consumer, Execute, FailureDetails, Order, Retry, RetryLater
+    from consumer.handlers import Consumer, Execute, FailureDetails, Order, Retry, RetryLater, current_job
     from consumer.idempotency import first_time, first_time_async
     from consumer.processing.joined.separate import separate_transaction
 else:

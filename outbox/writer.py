@@ -27,7 +27,7 @@ from outbox.settings import check_schema
 from outbox.telemetry import tracing as otel
 
 if TYPE_CHECKING:
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, Insert
 
     from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
@@ -48,6 +48,8 @@ class Writer:
     Raises:
         SettingsError: `schema` is not a valid name.
     """
+
+    _accepts_autocommit = False
 
     def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
         self.schema = check_schema(schema)
@@ -71,7 +73,7 @@ class Writer:
                 the transaction must be rolled back.
         """
         rows = self._rows(events)
-        connection = connection_of(session, "record")
+        connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
         if connection is not session and drivers.is_session(session):
@@ -79,7 +81,7 @@ class Writer:
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
             with self._writing():
-                connection.execute(insert(self.schema, len(rows)), insert_parameters(rows))
+                connection.execute(*self._insert(rows, "psycopg"))
         elif not drivers.is_postgresql(connection):
             if not (intercepted or (drivers.is_sqlite(connection) and running_test())):
                 raise drivers.other_database_error(session, connection, "record")
@@ -87,7 +89,7 @@ class Writer:
             self._insert_with_sqlalchemy(connection, rows)
         else:
             with self._writing(), connection.cursor() as cursor:
-                cursor.execute(insert(self.schema, len(rows), "psycopg2"), insert_parameters(rows, "psycopg2"))
+                cursor.execute(*self._insert(rows, "psycopg2"))
 
     async def record_async(self, session: AsyncCaller, *events: Event) -> None:
         """`record` for a SQLAlchemy AsyncSession or AsyncConnection, or an async psycopg 3 or asyncpg connection."""
@@ -96,26 +98,33 @@ class Writer:
             return
         connection: Any = session
         rows = self._rows(events)
-        drivers.refuse_async_autocommit(connection)
+        if not self._accepts_autocommit:
+            drivers.refuse_async_autocommit(connection)
         if not rows:
             return
         if interceptors:
             _intercept(session, connection, events, rows)
         with self._writing():
             if isinstance(connection, psycopg.AsyncConnection):
-                await connection.execute(insert(self.schema, len(rows)), insert_parameters(rows))
+                await connection.execute(*self._insert(rows, "psycopg"))
             else:
-                await connection.execute(insert(self.schema, len(rows), "asyncpg"), *insert_parameters(rows, "asyncpg"))
+                statement, parameters = self._insert(rows, "asyncpg")
+                await connection.execute(statement, *parameters)
 
     def _insert_with_sqlalchemy(self, connection: Connection, rows: list[tuple[Any, ...]]) -> None:
         driver = connection.dialect.driver
         translated = connection.get_execution_options().get("schema_translate_map")
         with self._writing(translated and translated.get(self.schema)):
             if driver in DRIVERS and not translated:  # compiling an expression costs more than the insert itself
-                parameters = tuple(insert_parameters(rows, driver))
-                connection.exec_driver_sql(insert(self.schema, len(rows), driver), parameters)
+                connection.exec_driver_sql(*self._insert(rows, driver))
             else:
-                connection.execute(insert_expression(self.schema, rows))
+                connection.execute(self._expression(rows))
+
+    def _insert(self, rows: list[tuple[Any, ...]], driver: str) -> tuple[str, tuple[Any, ...]]:
+        return insert(self.schema, len(rows), driver), tuple(insert_parameters(rows, driver))
+
+    def _expression(self, rows: list[tuple[Any, ...]]) -> Insert:
+        return insert_expression(self.schema, rows)
 
     def _writing(self, translated_schema: str | None = None) -> MissingTablesTranslator:
         """Return the context for the INSERT. It excludes the flush, which may hit missing application tables."""
@@ -153,6 +162,39 @@ class Writer:
             )
             for e in events
         ]
+
+
+class JobWriter(Writer):
+    """Records the calls of tasks. In autocommit mode, they commit alone. Internal.
+
+    Args:
+        also, values: Another INSERT, with a ``%s`` for each value. It becomes part of the same statement, so the two
+            are atomic without a transaction.
+    """
+
+    _accepts_autocommit = True
+
+    def __init__(self, schema: str, also: str = "", values: tuple[str | None, ...] = ()) -> None:
+        super().__init__(schema)
+        self._also, self._values = also, values
+
+    def _insert(self, rows: list[tuple[Any, ...]], driver: str) -> tuple[str, tuple[Any, ...]]:
+        statement, parameters = super()._insert(rows, driver)
+        if not self._also:
+            return statement, parameters
+        if driver != "asyncpg":
+            return f"WITH other AS ({self._also}) {statement}", self._values + parameters
+        placeholders = tuple(f"${len(parameters) + n + 1}" for n in range(len(self._values)))
+        return f"WITH other AS ({self._also % placeholders}) {statement}", parameters + self._values
+
+    def _expression(self, rows: list[tuple[Any, ...]]) -> Insert:
+        from sqlalchemy import text
+
+        if not self._also:
+            return super()._expression(rows)
+        named = {f"other_{n}": value for n, value in enumerate(self._values)}
+        other = text(self._also % tuple(f":{name}" for name in named)).bindparams(**named)
+        return super()._expression(rows).add_cte(other.columns().cte("other"))
 
 
 def _default_time(event_id: uuid.UUID) -> datetime | None:

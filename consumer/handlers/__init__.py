@@ -3,6 +3,8 @@
 * `registry`: `Consumer`.
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
+* `tags`: the JSON form of arguments whose types plain JSON would lose.
+* `enqueueing`: the recording of their calls.
 * `options`: `Order`, `Retry` and `Execute`.
 * `schedules`: the ticks of periodic jobs.
 * `retry_later`: `RetryLater`.
@@ -18,5 +20,16 @@ from consumer.handlers.options import Execute, Order, Retry
 from consumer.handlers.registry import Consumer, Handler
 from consumer.handlers.retry_later import RetryLater
 from consumer.handlers.table import Registered
+from consumer.handlers.tasks import current_job
 
-__all__ = ["Consumer", "Execute", "FailureDetails", "Handler", "Order", "Registered", "Retry", "RetryLater"]
+__all__ = [
+    "Consumer",
+    "Execute",
+    "FailureDetails",
+    "Handler",
+    "Order",
+    "Registered",
+    "Retry",
+    "RetryLater",
+    "current_job",
+]

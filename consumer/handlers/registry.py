@@ -12,7 +12,7 @@ from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.schedules import Schedule, parse_rule
 from consumer.handlers.session_config import SessionConfig
-from consumer.handlers.signatures import accepting_job, job_handler
+from consumer.handlers.signatures import accepting_job
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
 from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
@@ -208,9 +208,10 @@ class Consumer:
     ) -> Any:
         """Register a function, which may be async, as a job: ``send_receipt.enqueue(session, order_id=7)``.
 
-        The function stays callable. It gains ``enqueue``, ``enqueue_async``, ``job``, which returns the `outbox.Job`
-        without recording it, and ``using(run_at=…, priority=…, id=…)``. Its arguments travel as JSON, and are checked
-        against its annotations both at the call and in the worker. The other arguments are as for `job`.
+        The function stays callable. It gains ``enqueue``, ``enqueue_async``, ``delay``, which finds the connection
+        through ``database``, ``job``, which returns the `outbox.Job` without recording it, and
+        ``using(run_at=…, priority=…, id=…, queue=…, expires=…, unique=…)``. Its arguments travel as JSON, and are
+        checked against its annotations both at the call and in the worker. The other arguments are as for `job`.
 
         Args:
             type: The job type. Default: the function's name. Set it to keep queued jobs working after a rename.
@@ -230,12 +231,14 @@ class Consumer:
             name = check_job_type(self.name, "task", function, type)
             self._check_unscheduled(name, "put @periodic above @task")
             try:
-                arguments = Arguments(function)
-                handler = job_handler(function, lambda job: arguments.call(function, job.payload))
+                task = Task(function, self, queue, name)
             except SettingsError as error:
                 raise SettingsError(f"consumer {self.name}: task {name}: {error}") from error.__cause__
-            self._register("job", name, retry, timeout_seconds, transaction=in_transaction, payload=arguments)(handler)
-            return Task(function, queue, name, arguments)
+            add = self._register(
+                "job", name, retry, timeout_seconds, transaction=in_transaction, payload=task.arguments
+            )
+            add(task.handler)
+            return task
 
         return register if function is None else register(function)
 
@@ -294,7 +297,7 @@ class Consumer:
                 right after the change, and one that is repeated runs once.
             timezone: The time zone of `cron`. Default: UTC.
             every: Instead of `cron`: an interval of at least a second, counted from the Unix epoch.
-            catch_up: Run every missed tick, in no guaranteed order, instead of only the latest.
+            catch_up: Run every missed tick, one at a time, instead of only the latest.
             type: The job type, which identifies the schedule. Default: the function's name.
             queue: Default: the consumer's first queue.
             transaction: As for `job`, but the default is True if the consumer has ``database``.
@@ -436,6 +439,11 @@ class Consumer:
     def transactional_functions(self) -> list[Registered | DeadCallback]:
         """The handlers that run in a transaction, and the `on_dead` callback."""
         return [each for each in self._functions if isinstance(each, DeadCallback) or each.transactional]
+
+    @property
+    def observes_dead_letters(self) -> bool:
+        """Whether only a worker may store a dead letter, because the consumer writes something with it."""
+        return self.dead_callback is not None
 
     @property
     def has_catch_all(self) -> bool:

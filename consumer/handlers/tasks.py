@@ -2,23 +2,49 @@
 
 from __future__ import annotations
 
+import copy
 import functools
+import inspect
 import uuid
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar
 
+from consumer.handlers import enqueueing
 from consumer.handlers.arguments import Arguments
-from outbox.envelope import Job, Priority
-from outbox.writer import record, record_async
+from consumer.handlers.signatures import job_handler
+from consumer.handlers.validation import check_own_queue
+from outbox.envelope import Envelope, Job, Priority
+from outbox.errors import InvalidEvent, SettingsError
 
 if TYPE_CHECKING:
+    from consumer.handlers.registry import Consumer
     from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 _USAGE = "The session comes first: enqueue(session, …), or await enqueue_async(session, …) for an async session."
+_current_job: ContextVar[Envelope | None] = ContextVar("current_job", default=None)
+
+
+class Runner(Protocol):
+    """Runs the calls of tasks instead of recording them, for `consumer.testing.eager`."""
+
+    def run(self, task: Task[..., Any], job: Job) -> None: ...
+
+    async def run_async(self, task: Task[..., Any], job: Job) -> None: ...
+
+
+#: Process-wide, because test clients call the application in other threads. Empty in production.
+runners: list[Runner] = []
+
+
+def current_job() -> Envelope | None:
+    """Return the job of the running task, with its ``id`` and ``attempt``, or None if the task was called directly."""
+    return _current_job.get()
 
 
 class Task(Generic[P, R]):
@@ -26,34 +52,77 @@ class Task(Generic[P, R]):
 
     Attributes:
         queue, type: Those of its jobs.
+        arguments, handler: Internal. The first converts a job's payload, and the second runs the converted job.
     """
 
-    def __init__(self, function: Callable[P, R], queue: str, type: str, arguments: Arguments, **options: Any) -> None:
+    def __init__(self, function: Callable[P, R], consumer: Consumer, queue: str, type: str) -> None:
         functools.update_wrapper(self, function)
         self.queue, self.type = queue, type
-        self._function, self._arguments, self._options = function, arguments, options
+        self._function, self._consumer = function, consumer
+        self._options: dict[str, Any] = {}
+        self.arguments = Arguments(function)
+        self.handler = job_handler(function, lambda job: self._run(job, self.arguments.call, function, job.payload))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self._function(*args, **kwargs)
+        if _current_job.get() is None:
+            return self._function(*args, **kwargs)
+        result: R = self._run(None, functools.partial(self._function, *args, **kwargs))
+        return result
+
+    def _run(self, job: Envelope | None, function: Callable[..., Any], *arguments: object) -> Any:
+        """Call the function with `job` as the current job."""
+        if inspect.iscoroutinefunction(self.handler):
+            return _await_as(job, function, *arguments)
+        token = _current_job.set(job)
+        try:
+            return function(*arguments)
+        finally:
+            _current_job.reset(token)
+
+    def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
+        """`enqueue` on the current connection of the consumer's ``database``: a Django alias or a scoped session.
+
+        The job commits with Django's atomic block, or with a Session's transaction that has changes or was begun
+        explicitly. Otherwise it commits at once.
+
+        Raises:
+            SettingsError: The consumer has no such database.
+        """
+        if not enqueueing.has_current_session(self._consumer.database):
+            raise SettingsError(
+                f"task {self.type}: delay needs a Django alias, a synchronous scoped session or Flask-SQLAlchemy's db "
+                f"as the database of consumer {self._consumer.name}. Otherwise pass a session or connection: "
+                f"{self.type}.enqueue(session, …), or await {self.type}.enqueue_async(session, …)"
+            )
+        job = self._job(args, kwargs)
+        if runners:
+            runners[-1].run(self, job)
+            return job.id
+        with enqueueing.current_session(self._consumer.database) as session:
+            enqueueing.record(session, self._consumer.name, job, is_delay=True)
+        return job.id
 
     def enqueue(self, session: SyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
-        """Record a call in the transaction of `session`, and return the job's ID. Raises as `job` and `record` do."""
-        try:
-            job = self.job(*args, **kwargs)
-            record(session, job)
-        except TypeError as error:
-            error.add_note(_USAGE)
-            raise
+        """Record a call in the transaction of `session`, and return the job's ID. Raises as `job` and `record` do.
+
+        In autocommit mode, the job commits at once.
+        """
+        with _explaining_usage():
+            job = self._job(args, kwargs)
+            if not runners:
+                enqueueing.record(session, self._consumer.name, job)
+                return job.id
+        runners[-1].run(self, job)
         return job.id
 
     async def enqueue_async(self, session: AsyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
         """`enqueue` for an async session or connection."""
-        try:
-            job = self.job(*args, **kwargs)
-            await record_async(session, job)
-        except TypeError as error:
-            error.add_note(_USAGE)
-            raise
+        with _explaining_usage():
+            job = self._job(args, kwargs)
+            if not runners:
+                await enqueueing.record_async(session, self._consumer.name, job)
+                return job.id
+        await runners[-1].run_async(self, job)
         return job.id
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
@@ -61,15 +130,19 @@ class Task(Generic[P, R]):
 
         Raises:
             TypeError: The function does not take these arguments.
-            InvalidEvent: An option is invalid, or an argument does not match its annotation or has no exact JSON form.
+            InvalidEvent: An option is invalid or is ``unique``, or an argument does not match its annotation or has no
+                exact JSON form.
         """
+        if "unique" in self._options:
+            raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")
+        return self._job(args, kwargs)
+
+    def _job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job:
         try:
-            payload = self._arguments.by_name(args, kwargs)
+            payload = self.arguments.by_name(args, kwargs)
         except TypeError as error:
             raise TypeError(f"task {self.type}: {error}") from None
-        job = Job(queue=self.queue, type=self.type, payload=payload, **self._options)
-        self._arguments.check(payload, job.data)
-        return job
+        return self.arguments.job(payload, queue=self.queue, type=self.type, **enqueueing.job_fields(**self._options))
 
     def using(
         self,
@@ -77,8 +150,42 @@ class Task(Generic[P, R]):
         run_at: datetime | timedelta | None = None,
         priority: Priority | None = None,
         id: uuid.UUID | None = None,
+        queue: str | None = None,
+        expires: datetime | timedelta | None = None,
+        unique: str | int | uuid.UUID | None = None,
     ) -> Task[P, R]:
-        """Return a copy whose jobs have these options; see `outbox.Job`. Omitted options keep their values."""
-        given = {"run_at": run_at, "priority": priority, "id": id}
-        options = self._options | {name: value for name, value in given.items() if value is not None}
-        return Task(self._function, self.queue, self.type, self._arguments, **options)
+        """Return a copy whose jobs have these options. Omitted options keep their values.
+
+        Args:
+            run_at, priority, id: See `outbox.Job`.
+            queue: Another of the consumer's queues.
+            expires: No attempt starts after this time, by PostgreSQL's clock. A timedelta counts from the call.
+            unique: A key of up to 200 characters. Of this task's waiting calls with that key, only one runs: the first
+                that a worker starts or, with `run_at`, the last that was made.
+
+        Raises:
+            SettingsError: The consumer does not read the queue.
+        """
+        given = {"run_at": run_at, "priority": priority, "id": id, "expires": expires, "unique": unique}
+        task = copy.copy(self)
+        task._options = self._options | {name: value for name, value in given.items() if value is not None}
+        if queue is not None:
+            task.queue = check_own_queue(self._consumer.name, queue, self._consumer.topics)
+        return task
+
+
+async def _await_as(job: Envelope | None, function: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
+    token = _current_job.set(job)
+    try:
+        return await function(*arguments)
+    finally:
+        _current_job.reset(token)
+
+
+@contextmanager
+def _explaining_usage() -> Iterator[None]:
+    try:
+        yield
+    except TypeError as error:
+        error.add_note(_USAGE)
+        raise

@@ -1,6 +1,6 @@
 """SQL for ``consumer_task_calls``, and the admission of jobs that are unique or expire.
 
-A unique call has a row, which its producer inserts in the job's transaction. It is *waiting* until it starts or the
+A unique call has a row, which its producer inserts together with the job. It is *waiting* until it starts or the
 ledger has a final outcome for it.
 
 Invariants:
@@ -37,10 +37,10 @@ def needs_admission(event: Envelope) -> bool:
 
 
 def insert_call(schema: str) -> str:
-    """Return a producer's statement for a unique call. It runs on any driver, takes only text, and locks nothing."""
+    """Return the statement that a producer adds to a unique job's. It takes only text, and waits for no row."""
     statement = """
         INSERT INTO {consumer_task_calls} (consumer, type, key, job_id, expires_at)
-        VALUES (%(consumer)s, %(type)s, %(key)s, (%(id)s)::text::uuid, (%(expires)s)::text::timestamptz) RETURNING 1
+        VALUES (%s, %s, %s, (%s)::text::uuid, (%s)::text::timestamptz)
     """
     return qualify(schema, statement)
 

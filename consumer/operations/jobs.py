@@ -220,12 +220,12 @@ class JobAdmin:
             after += _PAGE
 
     def _cancelled(self, queue: str, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Return the IDs that the ledger records as cancelled. The relay requeues such jobs if Redis loses data."""
+        """Return the IDs that the ledger records as cancelled, superseded or expired. Redis may still hold them."""
         cancelled: set[uuid.UUID] = set()
         for consumer in self.owners.get(queue, ()):
             with read_only_snapshot(self.connection):
                 outcomes = Operations(consumer, self.schema).actions.outcomes(self.connection, ids, lock=False)
-            cancelled.update(job_id for job_id, outcome in outcomes.items() if outcome == "cancelled")
+            cancelled.update(job_id for job_id, outcome in outcomes.items() if JOB_STATUS.get(outcome) == "cancelled")
         return cancelled
 
     def find_jobs(

@@ -194,7 +194,7 @@ def describe_cancellation(result: Cancelled, item: JobDetails, consumer: str, dr
         return "is running and could not be cancelled; check its status later"
     if result.status == "failed":
         return f"is already a dead letter; to delete it, run: consumer dead discard {consumer} --id {item.id}"
-    if result.status == "completed" or item.outcomes.get(consumer) == "cancelled":
+    if result.status == "completed" or item.outcomes.get(consumer) in ("cancelled", "stale"):
         return f"is already {result.status}"
     before = f", {'is' if dry_run else 'was'} {result.before}" if result.before else ", previous status unknown"
     if result.before == "running":
@@ -337,7 +337,8 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
                 f": {_escape_unsafe(state.result.decode())}" if payload else ""
             )
     for consumer in sorted(admin.owners[queue]):
-        yield f"  ledger    consumer {consumer}: {item.outcomes.get(consumer, 'not processed')}"
+        outcome = item.outcomes.get(consumer, "not processed")
+        yield f"  ledger    consumer {consumer}: {outcome}" + (" (superseded or expired)" if outcome == "stale" else "")
     for _, failure, _ in item.waiting:
         next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
         attempts = describe_attempts(failure.attempts)

@@ -4,6 +4,7 @@
 immediately. To test against PostgreSQL or with concurrent workers, use the pytest fixtures (docs/how-to/testing.md).
 
 * `rehearsal`: delivers events repeatedly and in random order.
+* `eager_tasks`: runs the calls of tasks at once.
 * `events`: converts events to envelopes.
 * `transactions`: runs each handler in a savepoint of the test's Session.
 * `joined`: runs it on the consumer's ``database`` instead.
@@ -12,8 +13,9 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 * `results`: collects and checks the results.
 """
 
+from consumer.testing.eager_tasks import eager
 from consumer.testing.events import envelope
 from consumer.testing.rehearsal import Rehearsal
 from consumer.testing.results import Failed, Result, Unfinished
 
-__all__ = ["Failed", "Rehearsal", "Result", "Unfinished", "envelope"]
+__all__ = ["Failed", "Rehearsal", "Result", "Unfinished", "eager", "envelope"]

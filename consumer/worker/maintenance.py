@@ -107,7 +107,7 @@ class Maintenance:
     def apply_retention(self) -> float | None:
         """Record this consumer's retention requirements and purge expired rows. Return a delay if more may remain.
 
-        Nothing is purged unless the oldest event that can be republished is known for at least one topic.
+        No ledger row is purged unless the oldest event that can be republished is known for at least one topic.
 
         Raises:
             SettingsError: Ledger retention is too short. Nothing is recorded or purged.
@@ -121,7 +121,7 @@ class Maintenance:
             if self._consumer.has_queues:
                 actions = OperatorActions(self._consumer.name, self._ledger.schema)
                 actions.inherit_cancellations(raw, self._consumer.topics)
-            has_on_dead = self._consumer.dead_callback is not None
+            has_on_dead = self._consumer.observes_dead_letters
             schedules = [schedule.type for schedule in self._consumer.schedules]
             new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead, schedules)
             if not self._consumer.has_queues and self._consumer.start is None:
@@ -129,6 +129,8 @@ class Maintenance:
             if new:
                 self._gaps.poll_soon()
             has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)
+            if self._consumer.has_queues:
+                has_more |= self._ledger.task_calls.purge(raw, _PURGE_ROWS) == _PURGE_ROWS
         return _PURGE_SECONDS if has_more else None
 
     def _log_new_topics(self, topics: Iterable[str]) -> None:

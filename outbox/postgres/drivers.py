@@ -95,11 +95,12 @@ _T = TypeVar("_T")
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 
 
-def connection_of(session: SyncCaller, function: str) -> Any:
+def connection_of(session: SyncCaller, function: str, *, autocommit: bool = False) -> Any:
     """Return the SQLAlchemy Connection or the driver connection of `session`, without executing a statement.
 
     Args:
         function: The calling function's name, for error messages.
+        autocommit: Accept a connection in autocommit mode.
 
     Raises:
         NoTransaction: The connection is in autocommit mode.
@@ -108,37 +109,53 @@ def connection_of(session: SyncCaller, function: str) -> Any:
     """
     connection: Any = _unwrap_django(session) if hasattr(session, "in_atomic_block") else session
     if isinstance(connection, psycopg.Connection):
-        refuse_autocommit(connection)
+        if not autocommit:
+            refuse_autocommit(connection)
         return connection
     if is_session(connection):
         connection = _session_connection(connection, function)
-    if is_sqlalchemy_connection(connection):
-        if connection.dialect.name != "sqlite":
-            refuse_autocommit(connection.connection.dbapi_connection)
-            return connection
-        if not connection.in_transaction():  # as the INSERT would; an application's hook may send the BEGIN
-            connection.begin()
-        _refuse_sqlite_autocommit(connection.connection.driver_connection)
-    elif is_instance(connection, "psycopg2.extensions", "connection"):
-        refuse_autocommit(connection)
-    elif is_instance(connection, "sqlite3", "Connection"):
-        if interceptors or running_test():
-            _refuse_sqlite_autocommit(connection)
-    elif connection is session:
+    elif connection is session and not (
+        is_sqlalchemy_connection(connection) or is_postgresql(connection) or is_sqlite(connection)
+    ):
         raise TypeError(
             f"{function} takes a SQLAlchemy Session or Connection, or a psycopg, psycopg2 or Django connection, not "
             f"{type(session).__name__}" + (f"; use `await {function}_async(…)`" if _is_async(session) else "")
         )
+    if is_sqlalchemy_connection(connection) and connection.dialect.name == "sqlite" and not connection.in_transaction():
+        connection.begin()  # as the INSERT would; an application's hook may send the BEGIN
+    if not autocommit:
+        _require_transaction(connection)
     return connection
 
 
+def _require_transaction(connection: Any) -> None:
+    if is_sqlalchemy_connection(connection):
+        if connection.dialect.name == "sqlite":
+            _refuse_sqlite_autocommit(connection.connection.driver_connection)
+        else:
+            refuse_autocommit(connection.connection.dbapi_connection)
+    elif is_postgresql(connection):
+        refuse_autocommit(connection)
+    elif is_sqlite(connection) and (interceptors or running_test()):
+        _refuse_sqlite_autocommit(connection)
+
+
 def _session_connection(session: Session | scoped_session[Any], function: str) -> Connection:
-    """Return the connection of the default bind or, if there is none, of the only PostgreSQL database in ``binds``."""
     try:
         return session.connection()
     except Exception as error:
         if not is_instance(error, "sqlalchemy.exc", "UnboundExecutionError"):
             raise
+    return session.connection(bind_arguments={"bind": session_bind(session, function)})
+
+
+def session_bind(session: Session | scoped_session[Any], function: str) -> Any:
+    """Return the default bind or, if there is none, the only PostgreSQL database in ``binds``."""
+    from sqlalchemy.exc import UnboundExecutionError
+
+    try:
+        return session.get_bind()
+    except UnboundExecutionError:
         actual = _unscoped(session)
         # SQLAlchemy 2.1 made `binds` public.
         binds = set((getattr(actual, "binds", None) or getattr(actual, "_Session__binds", {})).values())
@@ -150,7 +167,14 @@ def _session_connection(session: Session | scoped_session[Any], function: str) -
             f"{function} cannot choose among the Session's {len(candidates)} engines; set the Session's `bind`, or "
             "flush and pass `session.connection(bind_arguments={'mapper': YourModel})`"
         )
-    return session.connection(bind_arguments={"bind": candidates.pop()})
+    return candidates.pop()
+
+
+def has_written(connection: Connection) -> bool:
+    """Return whether the open transaction has written or locked a row."""
+    if connection.dialect.name == "postgresql":
+        return bool(connection.exec_driver_sql("SELECT pg_current_xact_id_if_assigned() IS NOT NULL").scalar())
+    return bool(getattr(connection.connection.driver_connection, "in_transaction", True))  # sqlite3 begins at a write
 
 
 def _unwrap_django(django: Any) -> Any:

@@ -1,0 +1,257 @@
+"""Tasks that are unique while pending or that expire, with a relay and workers."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+import redis
+import sqlalchemy
+
+from consumer import Consumer, Envelope, Retry
+from consumer.ledger import Ledger
+from consumer.ledger.task_calls import UNIQUE
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import Job
+from tests.support.drivers import dialect
+from tests.support.job_commands import JobCommands
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.waiting import eventually
+
+PAST = datetime(2020, 1, 1, tzinfo=UTC)
+NOW = timedelta(0)
+FINISHED = "completed", "cancelled", "waiting"
+
+
+class Site:
+    """A task that notes its calls, and then runs `during`."""
+
+    def __init__(self, jobs, **options):
+        self.jobs, self.db, self.url = jobs, jobs.db, jobs.addresses["database_url"]
+        retry = Retry(first_seconds=0.001, longest_seconds=0.001)
+        self.app = Consumer("mailer", queues=["mail"], retry=retry, database=options.pop("database", None))
+        self.ran, self.during = [], lambda number: None
+
+        @self.app.task(**options)
+        def index(number: int):
+            self.ran.append(number)
+            self.during(number)
+
+        self.task = index
+
+    def call(self, number, connection=None, **options):
+        return self.task.using(**{"unique": "key"} | options).enqueue(connection or self.db, number)
+
+    def outcomes(self, *ids):
+        stored = dict(self.db.execute("SELECT event_id, outcome FROM processed_messages").fetchall())
+        return [stored.get(each) for each in ids]
+
+    def finish(self, *ids, worker=None):
+        """Run a worker until the jobs are finished, and return their outcomes."""
+        worker = worker or self.jobs.worker(self.app)
+
+        def is_finished():
+            self.jobs.relay.run_once()
+            worker.run_once()
+            states = [self.jobs.lists.job("mail", each) for each in ids]
+            has_retries = self.jobs.count("SELECT count(*) FROM message_failures")
+            return not has_retries and all(state and state.status in FINISHED for state in states)
+
+        eventually(is_finished, timeout_seconds=20)
+        return self.outcomes(*ids)
+
+    def admit(self, job_id, connection=None, run_at=None):
+        """Admit a call, as a worker does just before it runs one."""
+        job = Envelope(job_id, "queue/mail", "index", b"{}", {}, headers={UNIQUE: "key"}, run_at=run_at)
+        return Ledger("mailer").task_calls.admit(connection or self.db, job)
+
+
+@pytest.fixture
+def jobs(database_url, redis_url, prefix):
+    with ExitStack() as stack:
+        yield JobCommands(database_url, redis_url, prefix, stack)
+
+
+@pytest.fixture(params=["no transaction", "transaction", "database"])
+def site(request, jobs, database_url):
+    engine = sqlalchemy.create_engine(dialect(database_url))
+    jobs.stack.callback(engine.dispose)
+    database = engine if request.param == "database" else None
+    return Site(jobs, transaction=request.param != "no transaction", database=database)
+
+
+@pytest.fixture
+def plain(jobs):
+    return Site(jobs)
+
+
+def actions(caplog, action):
+    return [record for record in caplog.records if getattr(record, "action", None) == action]
+
+
+def test_one_waiting_call_of_each_key_runs(site):
+    ids = [site.call(1), site.call(2), site.call(3, unique="other"), site.call(4, unique=None), site.call(5)]
+    assert site.finish(*ids) == ["applied", "stale", "applied", "applied", "stale"]
+    assert site.ran == [1, 3, 4]
+    assert site.jobs.lists.job("mail", ids[1]).status == "cancelled"
+
+
+def test_last_delayed_call_runs(site):
+    assert site.finish(*[site.call(number, run_at=NOW) for number in range(3)]) == ["stale", "stale", "applied"]
+    assert site.ran == [2]
+
+
+def test_rolled_back_call_replaces_nothing(site):
+    first = site.call(1, run_at=NOW)
+    with psycopg.connect(site.url) as connection:
+        site.call(2, connection, run_at=NOW)
+        connection.rollback()
+    assert (site.finish(first), site.ran) == (["applied"], [1])
+
+
+@pytest.mark.parametrize("run_at", [None, NOW])
+def test_call_that_commits_late_runs_and_blocks_nobody(site, run_at):
+    with psycopg.connect(site.url) as connection:
+        late = site.call(1, connection, run_at=run_at)
+        site.finish(site.call(2, run_at=run_at))
+    assert (site.finish(late), site.ran) == (["applied"], [2, 1])
+
+
+def test_call_made_during_the_run_is_kept(site):
+    later = []
+    site.during = lambda number: number == 1 and later.append(site.call(2))
+    site.finish(site.call(1))
+    assert (site.finish(*later), site.ran) == (["applied"], [1, 2])
+
+
+def test_retry_neither_replaces_a_call_nor_is_replaced(site):
+    later = []
+
+    def fail_once(number):
+        if not later:
+            later.append(site.call(2))
+            raise ValueError
+
+    site.during = fail_once
+    first = site.call(1)
+    site.finish(first)
+    assert (site.finish(first, *later), sorted(site.ran)) == (["applied", "applied"], [1, 1, 2])
+
+
+def test_call_that_started_before_a_crash_runs_without_replacing_later_ones(site):
+    first, second = site.call(1), site.call(2)
+    assert site.admit(first)
+    assert (site.finish(first, second, site.call(3)), site.ran) == (["applied", "stale", "applied"], [1, 3])
+
+
+@pytest.mark.long
+def test_lost_reply_of_the_admission_loses_no_call(jobs, database_url):
+    with Proxy(port_of(database_url)) as proxy:
+        site = Site(jobs, transaction=True)
+        proxy.cut_at(b"WITH waiting AS NOT MATERIALIZED", lambda number: "after" if number == 1 else None)
+        addresses = jobs.addresses | {"database_url": through(proxy, database_url)}
+        ids = site.call(1), site.call(2)
+        jobs.relay.run_once()
+        worker = Worker(site.app, ConsumerSettings(**addresses, block_seconds=0.02))
+        with ThreadPoolExecutor(1) as thread:
+            running = thread.submit(worker.run)
+            try:
+                eventually(lambda: jobs.relay.run_once() is not None and site.outcomes(*ids) == ["applied", "stale"])
+            finally:
+                worker.stop()
+            running.result()
+        worker.close()
+        assert (proxy.cuts, site.ran) == (1, [1])
+
+
+def test_replaced_call_stays_replaced_when_redis_loses_the_queue(site, redis_url, prefix):
+    first, second = site.call(1), site.call(2, run_at=timedelta(seconds=0.5))
+    site.jobs.relay.run_once()
+    assert site.admit(first)
+    with redis.Redis.from_url(redis_url) as client:
+        assert client.delete(*client.scan_iter(f"{prefix}*"))
+    assert (site.finish(first, second), site.ran) == (["applied", "stale"], [1])
+
+
+@pytest.mark.parametrize("run_at", [None, PAST])
+def test_of_calls_that_start_at_once_one_runs(plain, run_at):
+    with ExitStack() as stack, ThreadPoolExecutor(4) as threads:
+        connections = [stack.enter_context(psycopg.connect(plain.url, autocommit=True)) for _ in range(4)]
+        for _ in range(25):
+            ids = [plain.call(number, run_at=run_at) for number in range(4)]
+            admitted = list(threads.map(plain.admit, ids, connections, [run_at] * 4))
+            assert admitted.count(True) == 1
+            assert admitted[-1] or not run_at
+            assert plain.outcomes(*ids) == [None if runs else "stale" for runs in admitted]
+
+
+@pytest.mark.parametrize("run_at", [None, PAST - timedelta(1)])
+@pytest.mark.parametrize("kind", ["cancelled", "expired", "duplicate"])
+def test_call_that_will_not_run_replaces_nothing(plain, kind, run_at):
+    """It is the first that a worker sees or, with `run_at`, the last that was made."""
+    options = {"run_at": run_at, "priority": "low" if run_at else "high"}
+    if kind == "duplicate":
+        plain.finish(done := plain.call(0))
+        plain.ran.clear()
+        options["id"] = done
+    wanted = plain.call(1, run_at=run_at)
+    other = plain.call(2, expires=PAST if kind == "expired" else None, **options)
+    if kind == "cancelled":
+        plain.jobs.worker(Consumer("mailer", queues=["mail"])).run_once()
+        plain.jobs.output("cancel", "mailer", str(other), "--unseen")
+    assert (plain.finish(wanted), plain.ran) == (["applied"], [1])
+
+
+def test_parked_call_is_replaced(plain):
+    parked, old = plain.call(1), plain.jobs.worker(Consumer("mailer", queues=["mail"]))
+    eventually(lambda: (plain.jobs.relay.run_once(), old.run_once(), plain.outcomes(parked) == ["waiting"])[2])
+    assert plain.admit(second := plain.call(2))
+    assert (plain.finish(parked, second), plain.ran) == (["stale", "applied"], [2])
+
+
+def test_call_without_a_row_runs_with_one_warning(plain, caplog):
+    ids = plain.jobs.record(
+        *[Job(queue="mail", type="index", payload={"number": n}, headers={UNIQUE: "key"}) for n in (1, 2)]
+    )
+    worker = plain.jobs.worker(plain.app)
+    eventually(lambda: (plain.jobs.relay.run_once(), worker.run_once(), len(plain.ran) == len(ids))[2])
+    assert len(actions(caplog, "unique_call_missing")) == 1
+
+
+def test_maintenance_purges_only_finished_calls(plain):
+    plain.finish(plain.call(1), plain.call(2))
+    waiting = plain.call(3, run_at=timedelta(minutes=5))
+    worker = plain.jobs.worker(plain.app)
+    rows = "SELECT job_id FROM consumer_task_calls"
+    eventually(lambda: (worker.run_once(), plain.db.execute(rows).fetchall() == [(waiting,)])[1], timeout_seconds=10)
+
+
+def test_expired_job_does_not_run(site, caplog):
+    ids = site.call(1, unique=None, expires=PAST), site.call(2, unique=None, expires=timedelta(hours=1))
+    assert (site.finish(*ids), site.ran) == (["stale", "applied"], [2])
+    assert [record.event_id for record in actions(caplog, "job_expired")] == [str(ids[0])]
+
+
+@pytest.mark.long
+def test_job_expires_while_it_waits_for_a_retry(site):
+    worker = site.jobs.worker(site.app)
+    site.finish(site.call(0), worker=worker)  # the worker has started, so the first attempt is in time
+    expires = datetime.now(UTC) + timedelta(seconds=2)
+
+    def fail_late(number):
+        eventually(lambda: datetime.now(UTC) > expires)
+        raise ValueError
+
+    site.during = fail_late
+    assert (site.finish(site.call(1, expires=expires), worker=worker), site.ran) == (["stale"], [0, 1])
+
+
+def test_commands_report_a_replaced_call_as_cancelled(plain):
+    first, second = plain.call(1), plain.call(2, run_at=timedelta(minutes=5))
+    plain.finish(first)
+    assert plain.jobs.listed() == []
+    assert plain.jobs.json("show", "mail", str(second))[0]["status"] == "cancelled"
+    assert "superseded or expired" in plain.jobs.output("show", "mail", str(second))
+    assert "is already cancelled" in plain.jobs.output("cancel", "mailer", str(second))
