@@ -71,6 +71,17 @@ def test_task_snippet_enqueues_two_calls_and_runs_the_due_one(database_url: str,
     engine.dispose()
 
 
+def test_unique_snippet_runs_one_of_two_calls(database_url: str, outbox_run: Any) -> None:
+    app, indexed = Consumer("articles", queues=["articles"]), []
+    reindex = app.task(type="reindex")(lambda article_id: indexed.append(article_id))
+    notify = app.task(type="notify")(lambda article_id, title: None)
+    article_saved = run("unique", reindex=reindex, notify=notify, timedelta=timedelta)["article_saved"]
+    with psycopg.connect(database_url) as connection:
+        for title in "Draft", "Final":
+            article_saved(connection, SimpleNamespace(id=7, title=title))
+    assert (outbox_run(app), indexed) == ({"applied": 1, "duplicate": 1}, [7])
+
+
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
     settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     sent: list[tuple[str, str]] = []

@@ -378,17 +378,19 @@ def test_upgrade_grants_existing_roles_the_failure_history(
         assert {privilege for (privilege,) in granted} == expected
 
 
-def test_upgrade_grants_existing_roles_the_schedules(empty_database_url: str) -> None:
+@pytest.mark.parametrize(
+    ("release", "table"), [("consumer_0009", "consumer_schedules"), ("consumer_0015", "consumer_task_calls")]
+)
+def test_upgrade_grants_existing_roles_a_new_table(empty_database_url: str, release: str, table: str) -> None:
     config = schema._config("consumer", "public")
     with connections.engine(empty_database_url, "test", poolclass=NullPool).begin() as opened:
         config.attributes["connection"] = opened
-        alembic.command.upgrade(config, "consumer_0009")
+        alembic.command.upgrade(config, release)
         opened.exec_driver_sql("GRANT ALL ON consumer_lanes TO PUBLIC")
     schema.upgrade(empty_database_url, "consumer")
     with psycopg.connect(empty_database_url) as connection:
         granted = connection.execute(
-            "SELECT privilege_type FROM pg_class, aclexplode(relacl) "
-            "WHERE relname = 'consumer_schedules' AND grantee = 0"
+            "SELECT privilege_type FROM pg_class, aclexplode(relacl) WHERE relname = %s AND grantee = 0", (table,)
         )
         assert {privilege for (privilege,) in granted} == {"SELECT", "INSERT", "UPDATE", "DELETE"}
 
