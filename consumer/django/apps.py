@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
 
+import django
 from django.apps import AppConfig
 from django.core import checks
 from django.db import connections, transaction
@@ -22,6 +24,8 @@ class OutboxConfig(AppConfig):
     def ready(self) -> None:
         checks.register(check_setting)
         checks.register(check_driver)
+        if django.VERSION >= (6, 0):
+            import_module("django.tasks")  # Django checks the task backends only if this has been imported
         pre_migrate.connect(_migrate_tables, sender=self)
         post_migrate.connect(_create_result_tables, sender=self)
 
