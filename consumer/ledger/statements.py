@@ -27,7 +27,7 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
-_PLAIN_TEXT = re.compile(r"[\w *./-]*", re.ASCII)
+_PLAIN_TEXT = re.compile(r"[\w *./:+-]*", re.ASCII)
 TABLES = (
     "processed_messages",
     "entity_versions",

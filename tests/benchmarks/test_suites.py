@@ -11,6 +11,7 @@ import pytest
 from benchmarks import (
     consumer,
     dashboard,
+    django_tasks,
     growth,
     guard,
     jobs,
@@ -152,6 +153,13 @@ def test_tasks_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "_SLICES", 1)
     tasks.run(bench)
     assert_labels_match_recorded_results(bench, "tasks")
+
+
+@pytest.mark.usefixtures("_failing_pip")
+def test_django_tasks_rows(bench: Bench) -> None:
+    django_tasks.run(bench)
+    assert_labels_match_recorded_results(bench, "django_tasks")
+    assert [bool(each.rate) for each in bench.measurements] == [True] * 4 + [False]
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:
