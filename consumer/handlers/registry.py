@@ -295,9 +295,9 @@ class Consumer:
         Args:
             cron: A five-field cron expression. When daylight saving time changes, a fixed time that is skipped runs
                 right after the change, and one that is repeated runs once.
-            timezone: The time zone of `cron`. Default: UTC.
+            timezone: The time zone of `cron`, as a name or any tzinfo. Default: UTC.
             every: Instead of `cron`: an interval of at least a second, counted from the Unix epoch.
-            catch_up: Run every missed tick, one at a time, instead of only the latest.
+            catch_up: Run every missed tick, oldest first and one at a time, instead of only the latest.
             type: The job type, which identifies the schedule. Default: the function's name.
             queue: Default: the consumer's first queue.
             transaction: As for `job`, but the default is True if the consumer has ``database``.

@@ -130,8 +130,8 @@ class Task(Generic[P, R]):
 
         Raises:
             TypeError: The function does not take these arguments.
-            InvalidEvent: An option is invalid or is ``unique``, or an argument does not match its annotation or has no
-                exact JSON form.
+            InvalidEvent: An option is invalid or is ``unique``, or an argument does not match its annotation or
+                cannot be encoded.
         """
         if "unique" in self._options:
             raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")

@@ -176,7 +176,7 @@ class Deliveries:
         """Update the Redis status of jobs retried from PostgreSQL. On failure, lookups return a stale status."""
         by_queue: dict[str, dict[uuid.UUID, Settled]] = defaultdict(dict)
         for item in items:
-            if item.outcome not in (LOCKED, DUPLICATE, STALE):
+            if item.outcome not in (LOCKED, DUPLICATE, STALE) or item.ledger_outcome == "stale":
                 with suppress(ValueError):  # an external client's entry, without a job ID
                     job = item.event.id if item.event else uuid.UUID(item.delivery.receipt)
                     by_queue[item.delivery.stream][job] = item.settled

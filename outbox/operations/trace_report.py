@@ -336,6 +336,8 @@ def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
             yield TraceStep(row.processed_at, "consumer", text, "past", consumer=name)
     elif row.outcome == "stale":
         text = f"skipped as stale by {name}, which had applied this version or a later one"
+        if found.stream and is_queue(found.stream):
+            text = f"skipped by {name}: the job had expired, or another call with its unique key replaced it"
         yield TraceStep(row.processed_at, "consumer", text, consumer=name)
     elif row.outcome != "waiting":
         yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {name}", consumer=name)

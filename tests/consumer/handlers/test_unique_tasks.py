@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 NOW = timedelta(0)
-FINISHED = "completed", "cancelled", "waiting"
+FINISHED = "completed", "cancelled"
 
 
 class Site:
