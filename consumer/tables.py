@@ -102,7 +102,11 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("clock_timestamp()"),
             doc="when the consumer was last active",
         ),
-        Column("has_on_dead", Boolean, doc="whether the consumer has an `on_dead` callback; NULL if unknown"),
+        Column(
+            "has_on_dead",
+            Boolean,
+            doc="whether the consumer has an `on_dead` callback or runs Django's tasks; NULL if unknown",
+        ),
         PrimaryKeyConstraint("consumer", "topic"),
         info={"doc": "Retention requirements per consumer, so that cleanup keeps rows that any of them needs."},
     )
@@ -402,17 +406,22 @@ def metadata(schema: str = "public") -> MetaData:
         info={"doc": "The progress of each periodic job's schedule."},
     )
     Table(
-        "consumer_task_calls",
+        "consumer_unique_calls",
         meta,
         Column("consumer", Text, nullable=False, doc="the consumer"),
         Column("job_id", Uuid, nullable=False, doc="the job ID"),
         Column("position", BigInteger, Identity(always=True), nullable=False, doc="orders the calls of a key"),
         Column("type", Text, nullable=False, doc="the job type"),
         Column("key", Text, nullable=False, doc="the value of `unique`"),
+        Column("run_at", time, doc="when the job is due; NULL for at once"),
         Column("expires_at", time, doc="when the job expires; NULL for never"),
-        Column("started", Boolean, nullable=False, server_default=text("false"), doc="whether a worker started it"),
+        Column(
+            "state", Text, nullable=False, server_default=text("'waiting'"), doc="`waiting`, `started` or `superseded`"
+        ),
         PrimaryKeyConstraint("consumer", "job_id", "position"),
-        Index("consumer_task_calls_waiting", "consumer", "type", "key", "position", postgresql_where="NOT started"),
-        info={"doc": "The calls of tasks with `unique`, inserted with their jobs and purged once those finish."},
+        Index(
+            "consumer_unique_calls_waiting", "consumer", "type", "key", "position", postgresql_where="state = 'waiting'"
+        ),
+        info={"doc": "The calls of tasks with `unique`, kept until their jobs are due and finished."},
     )
     return meta

@@ -4,7 +4,7 @@
 - `configuration`: the ``OUTBOX`` setting.
 - `discovery`: the consumers that ``manage.py outbox_worker`` runs. The commands are in `management`.
 - `backend`, `options`: enqueueing the tasks of ``django.tasks``, through `framework`.
-- `execution`, `calls`, `own_locks`: running them.
+- `execution`, `calls`: running them.
 - `results`, `models`, `migrations`: the tasks' results.
 - `orm`: `orm_on`, which does not need the app.
 """

@@ -93,15 +93,16 @@ class TaskBackend(BaseTaskBackend):
             ]
         from consumer.django.options import check_paths
 
-        if (alias := configuration.database()) in connections and not configuration.has_result_tables(alias):
-            message = f"DATABASE_ROUTERS keep the tables of the app 'outbox_consumer' out of the database {alias!r}."
-            hint = "Allow them there, or set OUTBOX['DATABASE'] to the alias that has them."
-            return [checks.Error(message, hint, id="outbox_consumer.E006")]
         try:
             self.queue_consumers()
             check_paths(self.options)
         except OutboxError as error:
             return [checks.Error(f"TASKS[{self.alias!r}]: {error}", id="outbox_consumer.E005")]
+        # Only a warning: another alias, such as one without a pooler, may migrate the same database.
+        if (alias := configuration.database()) in connections and not configuration.has_result_tables(alias):
+            message = f"DATABASE_ROUTERS keep the tables of the app 'outbox_consumer' out of the database {alias!r}."
+            hint = "Allow them there, or set OUTBOX['DATABASE'] to the alias that has them."
+            return [checks.Warning(message, hint, id="outbox_consumer.W002")]
         return []
 
     def queue_consumers(self) -> list[Consumer]:

@@ -27,9 +27,8 @@ from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.utils import timezone
 
-from consumer.django.framework import Task, TaskContext, normalize_json, signals
+from consumer.django.framework import Task, TaskContext, has_finished_receivers, normalize_json, signals
 from consumer.django.models import TaskAttempt, TaskCall
-from consumer.django.own_locks import failing_on_own_lock
 from consumer.django.results import task_result
 from consumer.handlers import Registered
 from consumer.ledger import Connection, Ledger
@@ -51,6 +50,7 @@ _START = """
             SELECT FROM {processed_messages} WHERE consumer = $4::text AND event_id = $1 AND outcome <> $5::text)
     RETURNING set_config('synchronous_commit', 'off', true)
 """
+_UNDO_START = "DELETE FROM outbox_consumer_taskattempt WHERE call_id = $1::uuid AND started_at = $2::timestamptz"
 _ERROR = """
     UPDATE outbox_consumer_taskattempt SET error_class = $3::text, traceback = $4::text
     WHERE call_id = $1::uuid AND started_at = $2::timestamptz
@@ -94,8 +94,15 @@ class Call:
     """
 
     def __init__(
-        self, item: Item, row: TaskCall, attempts: list[TaskAttempt], task: Task[Any, Any] | None, ledger: Ledger
+        self,
+        item: Item,
+        row: TaskCall,
+        attempts: list[TaskAttempt],
+        task: Task[Any, Any] | None,
+        gateway: Gateway,
+        ledger: Ledger,
     ) -> None:
+        self.has_receivers, self._gateway = has_finished_receivers(), gateway
         self.task, self._row, self._attempts, self._ledger = task, row, attempts, ledger
         self._is_retry = item.leased_retry is not None
         self._next: TaskAttempt | None = None  # recorded by `start`, until the task is called
@@ -107,23 +114,23 @@ class Call:
 
     def start(self) -> list[Insert]:
         attempt = self._next = self._next or _new_attempt()
-        values = [*self._key(attempt), attempt.worker, self._ledger.consumer, "waiting" if self._is_retry else ""]
+        own_outcome = "waiting" if self._is_retry else "none"  # a ledger row with any other makes it a duplicate
+        values = [*self._key(attempt), attempt.worker, self._ledger.consumer, own_outcome]
         return [*self._errors(self._own), (qualify(self._ledger.schema, _START), values)]
 
-    def run(self, handler: Registered, gateway: Gateway) -> None:
+    def run(self, handler: Registered) -> None:
         """Call the task as Django's immediate backend does."""
         self._error = None
         if not handler.transactional:
             for statement in self.start():
-                gateway.query(execute, *with_names(statement))
+                self._gateway.query(execute, *with_names(statement))
         assert self.task is not None
         assert self._next is not None
         attempt, self._next = self._next, None
         self._attempts.append(attempt)
         self._own.append(attempt)
         try:
-            with failing_on_own_lock() if handler.transactional else nullcontext():
-                value = self._call(self.task, handler.timeout_seconds)
+            value = self._call(self.task, handler.timeout_seconds)
         except BaseException as error:
             self._fail(attempt, error)
             raise
@@ -151,6 +158,9 @@ class Call:
         return statements
 
     def announce(self, item: Item) -> None:
+        if unused := self._next:  # another worker has the job
+            self._next = None
+            self._gateway.query(execute, *with_names((_UNDO_START, self._key(unused))))
         if self._is_announced or self.task is None or item.outcome not in (APPLIED, DEAD):
             return
         self._is_announced = True
@@ -158,7 +168,8 @@ class Call:
             self._row.return_value = self._return_value
         else:
             self._row.failed_after = len(self._attempts)
-        with RequestCycle():
+        # After a task's transaction, the end of the fetch ends the request.
+        with RequestCycle() if item.is_direct else nullcontext():
             self._context.run(
                 self._send_finished, self.task, _dead_letter_error(item) if item.outcome is DEAD else None
             )

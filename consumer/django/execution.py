@@ -15,7 +15,6 @@ from consumer.django.calls import Call, read_calls
 from consumer.django.framework import Task
 from consumer.django.models import TaskCall
 from consumer.django.options import parse_options
-from consumer.django.own_locks import watch_connections
 from consumer.django.results import CONSUMER_PREFIX, task_of
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
@@ -71,19 +70,17 @@ class _QueueConsumer(JournaledConsumer):
 
     def load(self, items: Sequence[Item], ledger: Ledger) -> None:
         calls = self._gateway.query(read_calls, [item.event.id for item in items if item.event])
-        missing: set[str] = set()  # importing them again would only fail again
+        missing: set[tuple[str, str]] = set()  # importing them again would only fail again
         for item in items:
             if item.event is None or item.event.id not in calls:
                 continue
             row, attempts = calls[item.event.id]
-            task = None if row.path in missing else self._import(row)
+            task = None if (row.path, row.backend) in missing else self._import(row)
             if task is None:
-                missing.add(row.path)
+                missing.add((row.path, row.backend))
             item.handler = self.handler(row.path) if task else None
-            item.entry = Call(item, row, list(attempts), task, ledger)
+            item.entry = Call(item, row, list(attempts), task, self._gateway, ledger)
             item.event = msgspec.structs.replace(item.event, type=row.path, payload=item.entry)
-        if self.transactional_functions:
-            watch_connections()
 
     def _import(self, row: TaskCall) -> Task[Any, Any] | None:
         """Return the task of a call, or None if it may belong to another release of the application."""
@@ -103,7 +100,7 @@ class _QueueConsumer(JournaledConsumer):
             raise Reject("the job was not enqueued by TaskBackend on this database")
         handler = self.handler(job.type)
         assert handler is not None
-        job.payload.run(handler, self._gateway)
+        job.payload.run(handler)
 
 
 def _delete_expired(job: Envelope) -> None:

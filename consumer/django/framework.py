@@ -33,6 +33,12 @@ __all__ = [
     "TaskResult",
     "TaskResultDoesNotExist",
     "TaskResultStatus",
+    "has_finished_receivers",
     "normalize_json",
     "signals",
 ]
+
+
+def has_finished_receivers() -> bool:
+    """Return whether ``task_finished`` has a receiver besides the framework's logger. No documented method tells."""
+    return len(signals.task_finished.receivers) > 1

@@ -13,7 +13,8 @@ class _NoRows(models.Manager[Any]):
 class _JobRecord(models.Model):
     """A row that is useless without its job, and so, like the job, is neither dumped nor flushed.
 
-    ``dumpdata`` reads the first manager, and ``flush`` skips unmanaged models.
+    ``dumpdata`` reads the first manager, and ``flush`` skips unmanaged models. Migrations skip those too, so a change
+    of the tables needs ``RunSQL``.
     """
 
     dumped = _NoRows()

@@ -30,16 +30,16 @@ _USAGE = "The session comes first: enqueue(session, …), or await enqueue_async
 _current_job: ContextVar[Envelope | None] = ContextVar("current_job", default=None)
 
 
-class Runner(Protocol):
+class EagerMode(Protocol):
     """Runs the calls of tasks instead of recording them, for `consumer.testing.eager`."""
 
-    def run(self, task: Task[..., Any], job: Job) -> None: ...
+    def run(self, task: Task[..., Any], job: Job, database: object, session: object) -> None: ...
 
     async def run_async(self, task: Task[..., Any], job: Job) -> None: ...
 
 
 #: Process-wide, because test clients call the application in other threads. Empty in production.
-runners: list[Runner] = []
+eager_modes: list[EagerMode] = []
 
 
 def current_job() -> Envelope | None:
@@ -88,18 +88,18 @@ class Task(Generic[P, R]):
         Raises:
             SettingsError: The consumer has no such database.
         """
-        if not enqueueing.has_current_session(self._consumer.database):
+        database = self._consumer.database
+        if not (isinstance(database, str) or enqueueing.scoped_of(database)):
             raise SettingsError(
                 f"task {self.type}: delay needs a Django alias, a synchronous scoped session or Flask-SQLAlchemy's db "
                 f"as the database of consumer {self._consumer.name}. Otherwise pass a session or connection: "
                 f"{self.type}.enqueue(session, …), or await {self.type}.enqueue_async(session, …)"
             )
         job = self._job(args, kwargs)
-        if runners:
-            runners[-1].run(self, job)
-            return job.id
-        with enqueueing.current_session(self._consumer.database) as session:
-            enqueueing.record(session, self._consumer.name, job, is_delay=True)
+        if eager_modes:
+            eager_modes[-1].run(self, job, database, enqueueing.awaited_session(database))
+        else:
+            enqueueing.delay(database, self._consumer.name, job)
         return job.id
 
     def enqueue(self, session: SyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
@@ -109,20 +109,20 @@ class Task(Generic[P, R]):
         """
         with _explaining_usage():
             job = self._job(args, kwargs)
-            if not runners:
+            if not eager_modes:
                 enqueueing.record(session, self._consumer.name, job)
                 return job.id
-        runners[-1].run(self, job)
+        eager_modes[-1].run(self, job, self._consumer.database, session)
         return job.id
 
     async def enqueue_async(self, session: AsyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
         """`enqueue` for an async session or connection."""
         with _explaining_usage():
             job = self._job(args, kwargs)
-            if not runners:
+            if not eager_modes:
                 await enqueueing.record_async(session, self._consumer.name, job)
                 return job.id
-        await runners[-1].run_async(self, job)
+        await eager_modes[-1].run_async(self, job)
         return job.id
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:

@@ -13,7 +13,7 @@
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
-* `task_calls`: tasks that are unique or expire (``consumer_task_calls``).
+* `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
 * `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.
@@ -26,6 +26,7 @@
 
 from __future__ import annotations
 
+from consumer.ledger.admission import Admission
 from consumer.ledger.dead_letters import MAX_EVENT_BYTES, TRUNCATED_BYTES, DeadLetter, DeadLetters
 from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
@@ -36,7 +37,6 @@ from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHold
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.selection import FailedMessage, Selection
 from consumer.ledger.statements import TABLES, Connection
-from consumer.ledger.task_calls import TaskCalls
 from consumer.ledger.versions import Entity, Versions
 from outbox.postgres.restores import RestoreGuard
 
@@ -82,7 +82,7 @@ class Ledger:
         self.dead_letters = DeadLetters(consumer, schema)
         self.retention = Retention(consumer, schema)
         self.gaps = Gaps(consumer, schema)
-        self.task_calls = TaskCalls(consumer, schema)
+        self.admission = Admission(consumer, schema)
         self.restores = RestoreGuard("consumer", schema, TABLES)
         self.partitions = LedgerPartitions(schema)
         self.cleanup = RowCleanup(consumer, self.partitions)

@@ -24,7 +24,7 @@ CONSUMING: Final[Privileges] = {
     "consumer_lanes": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_outboxes": "SELECT, INSERT, UPDATE",
     "consumer_schedules": "SELECT, INSERT, UPDATE, DELETE",
-    "consumer_task_calls": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_unique_calls": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: The part of those that is used in a handler's transaction, and so by the application's role with ``database=``.
 HANDLING: Final[Privileges] = {

@@ -44,7 +44,7 @@ TABLES = (
     "consumer_lanes",
     "consumer_outboxes",
     "consumer_schedules",
-    "consumer_task_calls",
+    "consumer_unique_calls",
 )
 
 

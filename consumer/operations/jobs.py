@@ -220,7 +220,7 @@ class JobAdmin:
             after += _PAGE
 
     def _cancelled(self, queue: str, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Return the IDs that the ledger records as cancelled, superseded or expired. Redis may still hold them."""
+        """Return the IDs that the ledger records as cancelled, superseded or expired. Redis may list them again."""
         cancelled: set[uuid.UUID] = set()
         for consumer in self.owners.get(queue, ()):
             with read_only_snapshot(self.connection):

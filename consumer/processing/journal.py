@@ -5,7 +5,7 @@ The record needs no second connection while a task's transaction is open::
     `JournaledConsumer.load`    once per fetch, before any transaction
     `Entry.start`               committed just before the task's transaction, on the same connection
     `Entry.end`                 in the transaction that stores the job's outcome
-    `Entry.announce`            when that outcome is durable
+    `Entry.announce`            when that outcome is durable, and at the latest at the end of the fetch
 
 A handler without a transaction executes `Entry.start` itself.
 """

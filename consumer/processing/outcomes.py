@@ -22,10 +22,10 @@ from consumer.ledger import (
     ScheduledRetry,
     size,
 )
+from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.processed import Insert
 from consumer.ledger.retries import POSTPONED
-from consumer.ledger.task_calls import needs_admission
 from consumer.processing.errors import class_name, is_transient, location
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, UndecodableEntry
@@ -141,6 +141,9 @@ READY, CALLED, SET_ASIDE, INVALID, FAILED = Stage
 class Entry(Protocol):
     """A job's record in a `consumer.processing.journal`. Its statements may be repeated or rolled back."""
 
+    #: The application waits for `announce`, which must then follow the outcome's commit at once, like a commit hook.
+    has_receivers: bool
+
     def start(self) -> list[Insert]:
         """Return the statements that record the start of an attempt."""
 
@@ -148,7 +151,7 @@ class Entry(Protocol):
         """Return the statements that record an outcome."""
 
     def announce(self, item: Item) -> None:
-        """Tell the application if the job has finished. Only the first call has an effect."""
+        """Tell the application, once, that the job has finished. Undo a start that no call has followed."""
 
 
 @dataclass(slots=True, eq=False)

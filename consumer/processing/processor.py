@@ -124,7 +124,9 @@ class Processor:
         progress: Callable[[], None] = lambda: None,
     ) -> None:
         """Like `run`. Detached items are removed from the list. After DatabaseUnavailable, pass the list again."""
-        callbacks = Callbacks(stopping, progress, self._starting, self._exit_overdue, self._call_directly, self._admit)
+        callbacks = Callbacks(
+            stopping, progress, self._starting, self._exit_overdue, self._call_directly, self._admit, self._announce
+        )
         runner = self._running = self._runner(self._transactions, callbacks)
         try:
             runner.run(items)
@@ -167,10 +169,8 @@ class Processor:
 
     def _admit(self, item: Item) -> bool:
         assert item.event is not None
-        is_admitted = self.gateway.query(self._ledger.task_calls.admit, item.event)
-        if not is_admitted:
-            item.ledger_outcome = "stale"  # for a retry, which the barrier does not look up
-        return is_admitted
+        item.ledger_outcome = self.gateway.query(self._ledger.admission.refuse, item.event)
+        return item.ledger_outcome is None
 
     def skip_duplicates(self, items: Sequence[Item]) -> None:
         """Mark as DUPLICATE each job that the ledger shows as finished, cancelled or scheduled elsewhere."""

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
 from consumer.processing.advice import advice_for
-from consumer.processing.errors import brief
+from consumer.processing.errors import brief, exceeded_transaction_limit
 from consumer.processing.outcomes import (
     CRASH_REASONS,
     DEAD,
@@ -54,7 +54,7 @@ class Reporter:
                 self._retry(item, item.next_retry, item.failure)
             elif item.outcome is PARKED and item.event and item.handler is None:
                 self._no_handler(item.event.type)
-            elif item.outcome is DUPLICATE and item.failure and item.failure.cause is Cause.EVENT:
+            elif item.outcome is DUPLICATE and item.failure and _is_handlers_fault(item.failure):
                 text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
                 _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
             if item.failure:
@@ -169,6 +169,11 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
         extra={"action": action, "event_id": event and str(event.id)},
         exc_info=None if error is None else SafeError(error).exception(),
     )  # fmt: skip
+
+
+def _is_handlers_fault(failure: Failure) -> bool:
+    """A frozen process also exceeds the limits on transactions, and another worker then takes its job."""
+    return failure.cause is Cause.EVENT and not exceeded_transaction_limit(failure.error)
 
 
 def _awaits_callback(item: Item) -> bool:

@@ -74,6 +74,7 @@ class Callbacks:
         call_directly: Calls a job's handler without a transaction. The job is recorded before the next one starts, so
             that a crash repeats at most one call.
         admit: Called with an item that `Item.needs_admission`, while no transaction is open.
+        announce: Called with items whose outcome is durable and whose entries have receivers, likewise.
     """
 
     stopping: Callable[[], bool] = lambda: False
@@ -82,6 +83,7 @@ class Callbacks:
     overdue: Callable[[Sequence[Item]], None] = lambda _: None
     call_directly: Callable[[Item], None] | None = None
     admit: Callable[[Item], object] = lambda _: None
+    announce: Callable[[Sequence[Item]], None] = lambda _: None
 
 
 class Runner:
@@ -204,6 +206,9 @@ class Runner:
         unit, started = self._queue.popleft(), time.monotonic()
         self._queue.extendleft(reversed(self._attempt(unit)))
         self._latest = unit[0].outcome
+        if self._latest and _has_receivers(unit[0]):
+            with self._transactions.after_transaction():
+                self._detachable(unit, self._callbacks.announce, unit)
         if self._latest is not APPLIED:
             self._stop_key(unit)
         self.single_seconds += time.monotonic() - started if unit[0].is_single else 0.0
@@ -279,7 +284,9 @@ class Runner:
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
     def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None, call_seconds: float = 0.0) -> None:
-        has_hooks = invocation is not None and invocation.has_after_commit_hooks
+        has_hooks = (invocation is not None and invocation.has_after_commit_hooks) or _has_receivers(
+            next(iter(outcomes))
+        )
         following = self._queue[0] if self._queue else None
         if following and (following[0].needs_direct_call or following[0].needs_admission):
             following = None
@@ -421,6 +428,10 @@ def _barrier_cannot_verify(outcomes: dict[Item, Outcome]) -> bool:
         item.leased_retry or item.reverted or outcome not in (APPLIED, DUPLICATE, STALE)
         for item, outcome in outcomes.items()
     )
+
+
+def _has_receivers(item: Item) -> bool:
+    return item.entry is not None and item.entry.has_receivers
 
 
 def _take_rerun(item: Item, error: Exception) -> bool:

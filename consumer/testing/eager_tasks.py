@@ -11,27 +11,45 @@ from contextlib import contextmanager
 from contextvars import copy_context
 from typing import Any
 
-from consumer.handlers import tasks
+from sqlalchemy.orm import Session, scoped_session
+
+from consumer.handlers import enqueueing, tasks
 from consumer.testing.events import envelope
 from outbox.envelope import Job
 
 
 @contextmanager
 def eager() -> Iterator[None]:
-    """Within the block, ``delay``, ``enqueue`` and ``enqueue_async`` run the task before they return, in any thread.
+    """Within the block, ``delay``, ``enqueue`` and ``enqueue_async`` run the task and record nothing, in any thread.
 
-    Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Nothing is recorded. Retries,
+    A call that would commit with a synchronous SQLAlchemy Session runs when that commits, and any other at once.
+
+    Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Retries,
     time-outs, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
     """
-    tasks.runners.append(runner := _EagerRunner())
+    tasks.eager_modes.append(mode := _EagerMode())
     try:
         yield
     finally:
-        tasks.runners.remove(runner)
+        tasks.eager_modes.remove(mode)
 
 
-class _EagerRunner:
-    def run(self, task: tasks.Task[..., Any], job: Job) -> None:
+class _EagerMode:
+    def run(self, task: tasks.Task[..., Any], job: Job, database: object, session: object) -> None:
+        def call(ending: enqueueing.Ending = "commit") -> None:
+            if ending == "commit":
+                with _own_session(database):
+                    self._call(task, job)
+
+        session = session() if isinstance(session, scoped_session) else session
+        if isinstance(session, Session) and session.is_active:
+            if not session.in_transaction():  # as recording the job would
+                session.begin()
+            enqueueing.after_transaction(session, call)
+        else:
+            call()
+
+    def _call(self, task: tasks.Task[..., Any], job: Job) -> None:
         if not inspect.iscoroutinefunction(task.handler):
             task.handler(task.arguments.typed(envelope(job)))
             return
@@ -41,7 +59,7 @@ class _EagerRunner:
             pass
         else:  # the caller blocks its own loop
             with ThreadPoolExecutor(1) as thread:
-                thread.submit(copy_context().run, self.run, task, job).result()
+                thread.submit(copy_context().run, self._call, task, job).result()
             return
         _to_sync(self.run_async)(task, job)
 
@@ -49,7 +67,22 @@ class _EagerRunner:
         if inspect.iscoroutinefunction(task.handler):
             await task.handler(task.arguments.typed(envelope(job)))
         else:  # as in a worker, no event loop runs in its thread
-            await asyncio.to_thread(self.run, task, job)
+            await asyncio.to_thread(self._call, task, job)
+
+
+@contextmanager
+def _own_session(database: object) -> Iterator[None]:
+    """Give the task a scoped session of its own, as a worker does, so that it cannot commit the caller's changes."""
+    if (scoped := enqueueing.scoped_of(database)) is None:
+        yield
+        return
+    callers = scoped()
+    scoped.registry.clear()
+    try:
+        yield
+    finally:
+        scoped.remove()
+        scoped.registry.set(callers)
 
 
 def _to_sync(function: Callable[..., Any]) -> Callable[..., Any]:

@@ -130,7 +130,7 @@ class Maintenance:
                 self._gaps.poll_soon()
             has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)
             if self._consumer.has_queues:
-                has_more |= self._ledger.task_calls.purge(raw, _PURGE_ROWS) == _PURGE_ROWS
+                has_more |= self._ledger.admission.purge(raw, _PURGE_ROWS) == _PURGE_ROWS
         return _PURGE_SECONDS if has_more else None
 
     def _log_new_topics(self, topics: Iterable[str]) -> None:

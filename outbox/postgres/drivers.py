@@ -171,8 +171,11 @@ def session_bind(session: Session | scoped_session[Any], function: str) -> Any:
 
 
 def has_written(connection: Connection) -> bool:
-    """Return whether the open transaction has written or locked a row."""
+    """Return whether the open transaction has written or locked a row, and has not failed."""
     if connection.dialect.name == "postgresql":
+        info = getattr(connection.connection.driver_connection, "info", None)
+        if getattr(info, "transaction_status", None) == TransactionStatus.INERROR:
+            return False
         return bool(connection.exec_driver_sql("SELECT pg_current_xact_id_if_assigned() IS NOT NULL").scalar())
     return bool(getattr(connection.connection.driver_connection, "in_transaction", True))  # sqlite3 begins at a write
 

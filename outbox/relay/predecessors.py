@@ -17,7 +17,7 @@ from outbox.store import Connection, Store
 from outbox.transport import Transport
 from outbox.transport.capabilities import capabilities_of
 
-#: The owner of a stream. All but ``other`` were in a database with this one's name.
+#: The owner of a stream. It is ``other`` unless it was in a database with this one's name and one of these applies:
 #:
 #: * ``dropped``: it last published from this run of this PostgreSQL server, which no longer has it.
 #: * ``silent``: it has had no relay since this outbox was created, but may still exist on another server.

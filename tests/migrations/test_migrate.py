@@ -379,7 +379,7 @@ def test_upgrade_grants_existing_roles_the_failure_history(
 
 
 @pytest.mark.parametrize(
-    ("release", "table"), [("consumer_0009", "consumer_schedules"), ("consumer_0015", "consumer_task_calls")]
+    ("release", "table"), [("consumer_0009", "consumer_schedules"), ("consumer_0015", "consumer_unique_calls")]
 )
 def test_upgrade_grants_existing_roles_a_new_table(empty_database_url: str, release: str, table: str) -> None:
     config = schema._config("consumer", "public")

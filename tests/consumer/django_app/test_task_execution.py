@@ -15,6 +15,10 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 both_modes = pytest.mark.parametrize("transaction", [True, False], ids=["transaction", "autocommit"])
+#: For behaviour that both modes share. CI runs the mode that the guide recommends.
+either_mode = pytest.mark.parametrize(
+    "transaction", [pytest.param(True, marks=pytest.mark.extended), False], ids=["transaction", "autocommit"]
+)
 _OUTCOME = """
 def outcome(result):
     result = finished(result)
@@ -38,7 +42,7 @@ def _use_port(project, port):
     project.configure(f"DATABASES['default']['OPTIONS']['port'] = {port}")
 
 
-@both_modes
+@either_mode
 def test_one_task_can_have_its_own_options(project, transaction):
     tasks = """
         @task
@@ -96,23 +100,23 @@ _LOCKING = """
         update("other")
 
     @task
-    def slow():
+    def slow(waits_for_thread):
         update()
         open("locked", "w").close()
         blocked = "SELECT FROM pg_locks WHERE waitstart < clock_timestamp() - interval '4.5 s'"
         while not connection.cursor().execute(blocked).rowcount:
-            time.sleep(0.1)
+            threading.Event().wait(0.1) if waits_for_thread else time.sleep(0.1)
 
     @task
-    def behind_slow():
+    def behind_slow(uses_thread):
         while not os.path.exists("locked"):
             time.sleep(0.02)
         with ThreadPoolExecutor() as pool:
-            pool.submit(update).result()
+            pool.submit(update).result() if uses_thread else update()
 """
 
 
-@pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pooled"])
+@pytest.mark.parametrize("pooled", [pytest.param(False, marks=pytest.mark.extended), True], ids=["direct", "pooled"])
 def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project, own_bouncer, pooled):
     if pooled:
         _use_port(project, own_bouncer(project.database_url, pool_size=10).port)
@@ -121,16 +125,73 @@ def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project, own_boun
     _start(project, _LOCKING, "--concurrency=2", RETRY={"attempts": 1})
     assert _outcomes(project, "in_thread.enqueue()", "on_alias.enqueue()") == [["FAILED", 1, ["HandlerMisuse"]]] * 2
     assert project.effects() == ["++"]  # only the other connections' writes
-    assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%its own transaction%'") == [(2,)]
+    assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%own transaction%'") == [(2,)]
 
 
-def test_thread_that_waits_for_another_task_fails_neither(project):
+@pytest.mark.parametrize("uses_thread", [True, False])
+def test_waiting_for_another_task_fails_neither(project, uses_thread):
     project.configure("TASKS['default']['QUEUES'] = ['default', 'other']")
     project.sql("INSERT INTO effects VALUES ('')")
-    _start(project, _LOCKING)
-    code = "results = slow.enqueue(), behind_slow.using(queue_name='other').enqueue()\n[*map(outcome, results)]"
+    _start(project, _LOCKING, TASKS={"shop.work.behind_slow": {"TRANSACTION": False}})
+    calls = f"slow.enqueue({not uses_thread}), behind_slow.using(queue_name='other').enqueue({uses_thread})"
+    code = f"[*map(outcome, ({calls}))]"
     assert project.shell("from shop.work import *\n" + _OUTCOME + code) == [["SUCCESSFUL", 1, []]] * 2
     assert project.effects() == ["++"]
+
+
+def test_consumer_task_that_waits_for_its_own_lock_fails_too(project):
+    project.sql("INSERT INTO effects VALUES ('')")
+    project.module(
+        "tasks",
+        """
+        from consumer import Consumer, Retry
+        from shop import work
+        app = Consumer("app", queues=["app"], database="default", retry=Retry(attempts=1))
+        in_thread = app.task(work.in_thread.func)
+        """,
+    )
+    _start(project, _LOCKING, "app")
+    project.shell("from shop.tasks import in_thread; in_thread.delay()")
+    eventually(lambda: project.sql("SELECT 1 FROM dead_letters WHERE error LIKE '%own transaction%'"))
+
+
+def test_second_delivery_of_a_running_task_is_no_attempt(tmp_path, empty_database_url, own_valkey):
+    tasks = """
+        @task
+        def wait():
+            open("started", "w").close()
+            while not os.path.exists("go"):
+                time.sleep(0.01)
+    """
+    server = own_valkey()
+    with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
+        _start(project, tasks, "--processes=2")
+        [[result_id]] = project.shell("from shop.work import wait; show(wait.enqueue().id)")
+        eventually((project.folder / "started").exists)
+        with redis.Redis.from_url(server.url) as client:
+            client.flushall()
+        eventually(lambda: "ledger_held" in project.log.read_text())
+        (project.folder / "go").touch()
+        _outcomes(project, f"wait.get_result({result_id!r})")
+        eventually(lambda: project.sql("SELECT count(*) FROM outbox_consumer_taskattempt") == [(1,)])
+
+
+@both_modes
+def test_receiver_hears_of_each_task_before_the_next_starts(project, transaction):
+    tasks = """
+        @task
+        def note(number):
+            write(f"task {number}")
+
+        def remember(task_result, **_):
+            write(f"signal {task_result.args[0]}")
+
+        importlib.import_module(framework.__name__ + ".signals").task_finished.connect(remember)
+    """
+    _start(project, tasks, TRANSACTION=transaction)
+    project.shell("from shop.work import note\nwith transaction.atomic(): [*map(note.enqueue, range(20))]")
+    eventually(lambda: len(project.effects()) == 40)
+    assert [key.split()[0] for (key,) in project.sql("SELECT key FROM effects")] == ["task", "signal"] * 20
 
 
 def test_transaction_that_the_server_ends_for_idling_uses_an_attempt(project):
@@ -177,7 +238,7 @@ def test_more_tasks_than_pooled_connections_take_turns(project, own_bouncer, tra
 
 
 @both_modes
-@pytest.mark.parametrize("when", ["before", "after"])
+@pytest.mark.parametrize("when", [pytest.param("before", marks=pytest.mark.extended), "after"])
 def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transaction, when):
     server = conninfo_to_dict(project.database_url)
     with Proxy(int(server["port"]), server["host"]) as proxy:
@@ -233,7 +294,7 @@ def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss
         assert project.effects()[:2] == ["1", "2"]
 
 
-@both_modes
+@either_mode
 def test_time_limit_cancels_an_async_task(project, transaction):
     tasks = """
         import asyncio
@@ -250,7 +311,7 @@ def test_time_limit_cancels_an_async_task(project, transaction):
     assert worker.poll() is None
 
 
-@both_modes
+@either_mode
 def test_task_that_an_old_worker_cannot_import_waits_for_a_new_one(project, transaction):
     old = _start(project, "@task\ndef existing(): ...", TRANSACTION=transaction, RETRY={"attempts": 1})
     _outcomes(project, "existing.enqueue()")
@@ -290,7 +351,7 @@ def test_receiver_sees_the_exception_and_its_writes_commit(project, transaction)
     eventually(lambda: project.effects() == ["FAILED LookupError", "FAILED OutboxError"])
 
 
-@both_modes
+@either_mode
 def test_worker_assumes_the_role_of_the_alias(project, transaction):
     owner = urlsplit(project.database_url).path[1:]
     project.sql(f"""
@@ -304,6 +365,13 @@ def test_worker_assumes_the_role_of_the_alias(project, transaction):
     project.configure(f"DATABASES['default']['OPTIONS'] |= {login!r}")
     _start(project, "@task\ndef note(): write('ran')", TRANSACTION=transaction)
     assert _outcomes(project, "note.enqueue()") == [["SUCCESSFUL", 1, []]]
+
+
+def test_pooler_that_refuses_the_role_option_still_works(project, own_bouncer):
+    _use_port(project, own_bouncer(project.database_url, pool_mode="session", pool_size=20).port)
+    project.configure(f"DATABASES['default']['OPTIONS']['assume_role'] = {project.sql('SELECT user')[0][0]!r}")
+    project.manage("migrate")
+    assert project.manage("outbox", "queues", check=False).returncode == 0
 
 
 _ROUTER = """
@@ -331,7 +399,7 @@ def test_tasks_are_stored_where_the_routers_put_them(project, empty_databases):
     project.start("outbox_worker")
     assert _outcomes(project, "noop.enqueue()") == [["SUCCESSFUL", 1, []]]
     project.configure("OUTBOX['DATABASE'] = 'default'")
-    assert "outbox_consumer.E006" in project.manage("check", check=False).stderr
+    assert "outbox_consumer.W002" in project.manage("check").stderr
 
 
 def test_dumpdata_and_flush_leave_calls_with_their_jobs(project):

@@ -49,7 +49,9 @@ def test_call_commits_alone_in_autocommit_mode(kind, database_url, db):
         await enqueue(mail_task(), doing)
         job_id = await enqueue(mail_task().using(unique="50% :é'", expires=timedelta(hours=1)), doing)
         assert count(db) == 2
-        rows = db.execute("SELECT consumer, type, key, job_id, expires_at > now() FROM consumer_task_calls").fetchall()
+        rows = db.execute(
+            "SELECT consumer, type, key, job_id, expires_at > now() FROM consumer_unique_calls"
+        ).fetchall()
         assert rows == [("app", "mail", "50% :é'", job_id, True)]
         with pytest.raises(NoTransaction):
             await doing.record(Job(queue="work", type="mail", payload={}))
@@ -63,7 +65,7 @@ def test_unique_call_is_part_of_the_transaction(kind, database_url, db):
         for end, rows in (doing.rollback, 0), (doing.commit, 1):
             await enqueue(mail_task().using(unique=7), doing)
             await end()
-            assert (count(db), count(db, "consumer_task_calls")) == (rows, rows)
+            assert (count(db), count(db, "consumer_unique_calls")) == (rows, rows)
 
     run_on(kind, database_url, scenario)
 
@@ -96,7 +98,7 @@ def test_unique_call_uses_the_configured_schemas(database_url, db, monkeypatch):
 
         settings.OUTBOX = {"OUTBOX_SCHEMA": "tenant", "CONSUMER_SCHEMA": "ledger"}
         mail_task("own").using(unique="a").delay(1)
-    assert [count(db, table) for table in ("outbox", "tenant.outbox", "ledger.consumer_task_calls")] == [0, 2, 2]
+    assert [count(db, table) for table in ("outbox", "tenant.outbox", "ledger.consumer_unique_calls")] == [0, 2, 2]
 
 
 def test_delay_follows_the_atomic_blocks_of_django(database_url, db):
@@ -159,6 +161,63 @@ def test_delay_joins_a_transaction_that_awaits_a_commit(site, db, change):
             assert count(db) == 0
             getattr(session, end)()
         assert count(db) == jobs
+
+
+@pytest.mark.parametrize(("end", "warnings"), [("commit", 0), ("rollback", 0), ("close", 1), ("failed commit", 0)])
+def test_delay_warns_if_its_session_is_closed_without_a_decision(site, caplog, end, warnings):
+    app, extension, User = site
+    with app.app_context():
+        session = extension.session
+        session.add(User(id=1))
+        mail_task(extension).delay(1)
+        session.begin_nested().commit()
+        if end == "failed commit":
+            session.add(User(id=2**40))
+            with pytest.raises(sa.exc.DataError):
+                session.commit()
+        else:
+            getattr(session, end)()
+    assert [getattr(record, "action", "") for record in caplog.records].count("job_not_committed") == warnings
+
+
+def test_delay_after_a_failed_statement_commits_alone(site, db):
+    app, extension, _ = site
+    with app.app_context():
+        with pytest.raises(sa.exc.DataError):
+            extension.session.execute(sa.text("SELECT 1 / 0"))
+        mail_task(extension).delay(1)
+    assert count(db) == 1
+
+
+def test_delay_joins_changes_on_another_bind(site, database_url, db):
+    _, _, User = site
+    default, other = (sa.create_engine(dialect(database_url), poolclass=sa.NullPool) for _ in range(2))
+    scoped = scoped_session(sessionmaker(default, binds={User: other}))
+    scoped.add(User())
+    mail_task(scoped).delay(1)
+    scoped.rollback()
+    assert count(db) == 0
+
+
+def test_eager_call_follows_its_session_and_has_another(site, db):
+    app, extension, User = site
+    session, seen = extension.session, []
+
+    @Consumer("app", queues=["work"], database=extension).task
+    def note(label: str):
+        seen.append((label, session.query(User).count()))
+        session.commit()
+
+    with eager(), app.app_context():
+        for end in "rollback", "commit":
+            session.add(User())
+            note.delay(end)
+            getattr(session, end)()
+        note.enqueue(session, "enqueued")
+        sa.event.listen(session(), "after_commit", lambda _: note.delay("hook"), once=True)
+        session.commit()
+    assert sorted(seen) == [("commit", 1), ("enqueued", 1), ("hook", 1)]
+    assert count(db) == 0
 
 
 def test_delay_in_an_after_commit_hook_commits_alone(site, db):

@@ -11,7 +11,7 @@ import sqlalchemy
 
 from consumer import Consumer, Envelope, Retry
 from consumer.ledger import Ledger
-from consumer.ledger.task_calls import UNIQUE
+from consumer.ledger.admission import UNIQUE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job
@@ -65,7 +65,7 @@ class Site:
     def admit(self, job_id, connection=None, run_at=None):
         """Admit a call, as a worker does just before it runs one."""
         job = Envelope(job_id, "queue/mail", "index", b"{}", {}, headers={UNIQUE: "key"}, run_at=run_at)
-        return Ledger("mailer").task_calls.admit(connection or self.db, job)
+        return Ledger("mailer").admission.refuse(connection or self.db, job) is None
 
 
 @pytest.fixture
@@ -101,6 +101,21 @@ def test_one_waiting_call_of_each_key_runs(site):
 def test_last_delayed_call_runs(site):
     assert site.finish(*[site.call(number, run_at=NOW) for number in range(3)]) == ["stale", "stale", "applied"]
     assert site.ran == [2]
+
+
+def test_replaced_call_that_is_due_after_the_ledger_retention_does_not_run(plain):
+    late, first = plain.call(1, run_at=timedelta(days=400)), plain.call(2)
+    assert plain.finish(first) == ["applied"]
+    Ledger("mailer").admission.purge(plain.db, 100)
+    plain.db.execute("DELETE FROM processed_messages")  # as retention does
+    assert not plain.admit(late)
+
+
+def test_refusal_of_a_finished_job_names_its_outcome(plain):
+    job_id = plain.call(1)
+    assert plain.finish(job_id) == ["applied"]
+    job = Envelope(job_id, "queue/mail", "index", b"{}", {}, headers={UNIQUE: "key"})
+    assert Ledger("mailer").admission.refuse(plain.db, job) == "applied"
 
 
 def test_rolled_back_call_replaces_nothing(site):
@@ -224,7 +239,7 @@ def test_maintenance_purges_only_finished_calls(plain):
     plain.finish(plain.call(1), plain.call(2))
     waiting = plain.call(3, run_at=timedelta(minutes=5))
     worker = plain.jobs.worker(plain.app)
-    rows = "SELECT job_id FROM consumer_task_calls"
+    rows = "SELECT job_id FROM consumer_unique_calls"
     eventually(lambda: (worker.run_once(), plain.db.execute(rows).fetchall() == [(waiting,)])[1], timeout_seconds=10)
 
 

@@ -4,5 +4,5 @@
   `sqlalchemy_sessions` follows their Sessions.
 * `async_drivers`: the driver's connection under an async engine.
 * `flask_extension`: Flask-SQLAlchemy's ``db``.
-* `django_alias`: an entry of Django's ``DATABASES``.
+* `django_alias`: an entry of Django's ``DATABASES``. `django_locks` ends a task that waits for its own lock.
 """

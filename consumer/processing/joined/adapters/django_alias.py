@@ -19,11 +19,12 @@ from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionDoesNotExist
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.joined import database
+from consumer.processing.joined.adapters import django_locks
 from consumer.processing.joined.connection import LentConnection, LentCursor
 from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
@@ -54,11 +55,9 @@ class DjangoDatabase(Database):
         if self._driver_class is Sqlite:
             raise SettingsError("database: must be PostgreSQL; only a Rehearsal can use SQLite")
         wrapper = connections[self._alias]
-        parameters = wrapper.get_connection_params()
-        if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
-            escaped = re.sub(r"[\s\\]", r"\\\g<0>", role)
-            parameters["options"] = f"{parameters.get('options', os.environ.get('PGOPTIONS', ''))} -c role={escaped}"
-        return make_conninfo(**{name: value for name, value in parameters.items() if name in _LIBPQ_OPTIONS})
+        options = {name: value for name, value in wrapper.get_connection_params().items() if name in _LIBPQ_OPTIONS}
+        url, role = make_conninfo(**options), wrapper.settings_dict["OPTIONS"].get("assume_role")
+        return _with_role(url, role) if role else url
 
     def check_out(self) -> Driver:
         wrapper: Any = connections[self._alias]
@@ -88,6 +87,9 @@ class DjangoDatabase(Database):
 
     def lend(self, loan: Loan) -> Scope:
         return _DjangoScope(connections[self._alias], loan)
+
+    def request(self) -> AbstractContextManager[object]:
+        return django_locks.without_transaction()
 
     def end_fetch(self) -> None:
         with suppress(Error), RequestCycle():
@@ -130,6 +132,9 @@ class _DjangoScope(Scope):
 
     def open_session(self, config: SessionConfig) -> Any:
         return self.session
+
+    def watch_locks(self, *, is_async: bool) -> AbstractContextManager[object]:
+        return django_locks.in_transaction(self.loan, is_async=is_async)
 
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         return await run_with_connections({self.session.alias: self.session}, call)
@@ -186,6 +191,19 @@ class _DjangoScope(Scope):
         if not wrapper.in_atomic_block:
             with suppress(Error):
                 wrapper.rollback()
+
+
+def _with_role(url: str, role: str) -> str:
+    """Add a role as a startup option, unless a pooler accepts the login only without it."""
+    options, escaped = (
+        conninfo_to_dict(url).get("options", os.environ.get("PGOPTIONS", "")),
+        re.sub(r"[\s\\]", r"\\\g<0>", role),
+    )
+    with_role = make_conninfo(url, options=f"{options} -c role={escaped}")
+    for candidate in with_role, url:
+        with suppress(psycopg.OperationalError), psycopg.connect(candidate, connect_timeout=5):
+            return candidate
+    return with_role
 
 
 @contextmanager

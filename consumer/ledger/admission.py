@@ -1,4 +1,4 @@
-"""SQL for ``consumer_task_calls``, and the admission of jobs that are unique or expire.
+"""SQL for ``consumer_unique_calls``, and the admission of jobs that are unique or expire.
 
 A unique call has a row, which its producer inserts together with the job. It is *waiting* until it starts or the
 ledger has a final outcome for it.
@@ -7,7 +7,8 @@ Invariants:
 
 * A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts after
   every call that it replaces has committed. No clocks are compared.
-* A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data.
+* A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data. A
+  superseded call keeps its own row until it is due, which may be after its ledger row has expired.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
 """
 
@@ -32,32 +33,32 @@ EXPIRES: Final = "taskexpires"
 
 
 def needs_admission(event: Envelope) -> bool:
-    """Return whether `TaskCalls.admit` must precede every call of this job's handler."""
+    """Return whether `Admission.refuse` must precede every call of this job's handler."""
     return (UNIQUE in event.headers or EXPIRES in event.headers) and is_queue(event.topic)
 
 
 def insert_call(schema: str) -> str:
     """Return the statement that a producer adds to a unique job's. It takes only text, and waits for no row."""
     statement = """
-        INSERT INTO {consumer_task_calls} (consumer, type, key, job_id, expires_at)
-        VALUES (%s, %s, %s, (%s)::text::uuid, (%s)::text::timestamptz)
+        INSERT INTO {consumer_unique_calls} (consumer, type, key, job_id, run_at, expires_at)
+        VALUES (%s, %s, %s, (%s)::text::uuid, (%s)::text::timestamptz, (%s)::text::timestamptz)
     """
     return qualify(schema, statement)
 
 
-class TaskCalls(ConsumerQueries):
+class Admission(ConsumerQueries):
     """The calls of one consumer's tasks. Every method is idempotent, and needs a connection in autocommit mode."""
 
     # The lock has its own statement, so that the snapshot of the next includes the previous holder's decision.
     _ADMIT = """
         SELECT pg_advisory_xact_lock(%(lock)s::bigint);
         WITH waiting AS NOT MATERIALIZED (
-            SELECT job_id, position, expires_at FROM {consumer_task_calls} c
-            WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND NOT started
+            SELECT job_id, position, expires_at FROM {consumer_unique_calls} c
+            WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND state = 'waiting'
                 AND NOT EXISTS (  -- a job ID that was enqueued again is not another call
-                    SELECT FROM {consumer_task_calls} same
+                    SELECT FROM {consumer_unique_calls} same
                     WHERE same.consumer = c.consumer AND same.job_id = c.job_id
-                        AND (same.started OR same.position < c.position))
+                        AND (same.state <> 'waiting' OR same.position < c.position))
                 AND NOT EXISTS (
                     SELECT FROM {processed_messages} p
                     WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
@@ -65,7 +66,10 @@ class TaskCalls(ConsumerQueries):
             SELECT CASE
                 WHEN outcome <> 'waiting' THEN 'finished'
                 WHEN %(expires)s::timestamptz <= clock_timestamp() THEN 'expired'
-                WHEN own.position IS NULL THEN 'runs'
+                WHEN EXISTS (
+                    SELECT FROM {consumer_unique_calls}
+                    WHERE consumer = %(consumer)s AND job_id = %(id)s AND state = 'superseded') THEN 'superseded'
+                WHEN own.position IS NULL THEN 'runs alone'
                 WHEN %(debounces)s AND EXISTS (
                     SELECT FROM waiting
                     WHERE position > own.position AND coalesce(expires_at > clock_timestamp(), true)) THEN 'superseded'
@@ -83,16 +87,16 @@ class TaskCalls(ConsumerQueries):
             SELECT %(consumer)s, job_id, 'stale' FROM dropped ORDER BY job_id
             ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'stale', processed_at = now()
             WHERE p.outcome = 'waiting'
-        ), deleted AS (
-            DELETE FROM {consumer_task_calls}
+        ), superseded AS (
+            UPDATE {consumer_unique_calls} SET state = 'superseded'
             WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM dropped))
         ), marked AS (
-            UPDATE {consumer_task_calls} SET started = true
+            UPDATE {consumer_unique_calls} SET state = 'started'
             WHERE consumer = %(consumer)s AND job_id = %(id)s AND (SELECT decision = 'starts' FROM decided)
         )
         -- A requeued dead letter has a ledger row, and its call's row may have been purged.
-        SELECT decision, outcome IS NOT NULL OR EXISTS (
-            SELECT FROM {consumer_task_calls} WHERE consumer = %(consumer)s AND job_id = %(id)s)
+        SELECT decision, outcome, outcome IS NOT NULL OR EXISTS (
+            SELECT FROM {consumer_unique_calls} WHERE consumer = %(consumer)s AND job_id = %(id)s)
         FROM decided
     """
 
@@ -100,19 +104,19 @@ class TaskCalls(ConsumerQueries):
         super().__init__(consumer, schema)
         self._warnings = Throttle(SECONDS)
 
-    def admit(self, connection: Connection, event: Envelope) -> bool:
-        """Return whether to call the job's handler now. If not, the job is finished in the ledger.
+    def refuse(self, connection: Connection, event: Envelope) -> str | None:
+        """Return None if the job's handler is to be called now, and otherwise the job's final outcome in the ledger.
 
         An expired job becomes stale. So does a waiting call with ``run_at`` if a later call of its key is waiting. Any
         other waiting call starts, and the rest of its key's become stale. A call that has started only runs again.
 
         Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys and
-        consumer_task_calls_waiting.
+        consumer_unique_calls_waiting.
         """
         key = event.headers.get(UNIQUE)
         # Keys of `Order.KEY` belong to topics, so they do not share these locks: a consumer has topics or queues.
         lock = lock_id(self.schema, self.consumer, (event.type, key or event.id.hex))
-        [(decision, is_known)] = self._transact(
+        [(decision, outcome, is_known)] = self._transact(
             connection,
             self._ADMIT,
             lock=str(lock),
@@ -127,21 +131,23 @@ class TaskCalls(ConsumerQueries):
                 "job %s (%s) expired at %s and will not run", event.id, event.type, event.headers[EXPIRES],
                 extra={"action": "job_expired", "event_id": str(event.id), "type": event.type},
             )  # fmt: skip
-        elif decision == "runs" and key and not is_known and self._warnings.allows(event.type):
+        elif decision == "runs alone" and key and not is_known and self._warnings.allows(event.type):
             _log.warning(
                 "job %s (%s) runs without regard to `unique`, because schema %r has no record of its call. "
                 "Enqueue it in the consumer's database, with the worker's CONSUMER_SCHEMA",
                 event.id, event.type, self.schema,
                 extra={"action": "unique_call_missing", "event_id": str(event.id), "type": event.type},
             )  # fmt: skip
-        return decision in ("starts", "runs")
+        if decision in ("starts", "runs alone"):
+            return None
+        return str(outcome) if decision == "finished" else "stale"
 
     def purge(self, connection: Connection, limit: int) -> int:
-        """Delete up to `limit` rows of finished jobs. Scans the consumer's rows, and skips locked ones."""
+        """Delete up to `limit` rows of jobs that are due and finished. Scans the consumer's, and skips locked ones."""
         statement = """
-            DELETE FROM {consumer_task_calls} WHERE ctid = ANY (ARRAY(
-                SELECT ctid FROM {consumer_task_calls} c
-                WHERE consumer = %s AND EXISTS (
+            DELETE FROM {consumer_unique_calls} WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {consumer_unique_calls} c
+                WHERE consumer = %s AND coalesce(run_at < now() - interval '1 hour', true) AND EXISTS (
                     SELECT FROM {processed_messages} p
                     WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
                 LIMIT %s FOR UPDATE SKIP LOCKED))

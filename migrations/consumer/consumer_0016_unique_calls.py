@@ -11,26 +11,28 @@ depends_on = None
 def upgrade(schema: str) -> None:
     """`schema` is already quoted."""
     op.execute(f"""
-    CREATE TABLE {schema}.consumer_task_calls (
+    CREATE TABLE {schema}.consumer_unique_calls (
         consumer   text    NOT NULL,
         job_id     uuid    NOT NULL,
         position   bigint  GENERATED ALWAYS AS IDENTITY,
         type       text    NOT NULL,
         key        text    NOT NULL,
+        run_at     timestamptz,
         expires_at timestamptz,
-        started    boolean NOT NULL DEFAULT false,
-        CONSTRAINT consumer_task_calls_pkey PRIMARY KEY (consumer, job_id, position)
+        state      text    NOT NULL DEFAULT 'waiting',
+        CONSTRAINT consumer_unique_calls_state CHECK (state IN ('waiting', 'started', 'superseded')),
+        CONSTRAINT consumer_unique_calls_pkey PRIMARY KEY (consumer, job_id, position)
     )
     """)
     op.execute(f"""
-    CREATE INDEX consumer_task_calls_waiting ON {schema}.consumer_task_calls (consumer, type, key, position)
-    WHERE NOT started
+    CREATE INDEX consumer_unique_calls_waiting ON {schema}.consumer_unique_calls (consumer, type, key, position)
+    WHERE state = 'waiting'
     """)
     op.execute(COPY_GRANTS.replace("{quoted}", schema.replace("'", "''")))
 
 
 def downgrade(schema: str) -> None:
-    op.execute(f"DROP TABLE {schema}.consumer_task_calls")
+    op.execute(f"DROP TABLE {schema}.consumer_unique_calls")
 
 
 #: Gives the new table the grants of consumer_lanes, which only workers change, so that existing roles keep working.
@@ -46,7 +48,7 @@ COPY_GRANTS = """
             WHERE c.oid = (prefix || 'consumer_lanes')::regclass
               AND a.privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')
         LOOP
-            EXECUTE 'GRANT ' || granted.privilege_type || ' ON ' || prefix || 'consumer_task_calls TO '
+            EXECUTE 'GRANT ' || granted.privilege_type || ' ON ' || prefix || 'consumer_unique_calls TO '
                 || granted.grantee;
         END LOOP;
     END $copy_grants$

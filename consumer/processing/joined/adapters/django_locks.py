@@ -2,9 +2,10 @@
 
 PostgreSQL cannot detect this deadlock, because half of it is in Python. When a statement on another connection has run
 for `_WAIT_SECONDS`, the task's idle connection asks the server whether it blocks that statement. If so, the task's
-transaction is rolled back. The statement itself continues, so it loses nothing if it belongs to another task.
+transaction is rolled back. The statement itself continues.
 
-A statement can be a task's if it runs in that task's context, or if the task is waiting for a thread.
+A statement is a task's if it runs in that task's context. Python does not record who started a thread, so a statement
+outside every task's context counts for any task that is waiting for a thread. If it was another's, an attempt is lost.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,8 +36,9 @@ _BLOCKS = """
     WHERE NOT granted AND (pid = %s OR starts_with(query, %s)) AND pg_backend_pid() = ANY (pg_blocking_pids(pid))
 """
 _CAUSE = (
-    f"the task waited {_WAIT_SECONDS:g} s for a lock that its own transaction holds, in a statement on another "
-    'database alias or in another thread. Run this task with "TRANSACTION": False in the backend\'s OPTIONS'
+    f"a statement on another database alias or in another thread waited {_WAIT_SECONDS:g} s for a lock of the task's "
+    'own transaction. If the task needs such statements, give it transaction=False, or "TRANSACTION": False in '
+    "TaskBackend's OPTIONS"
 )
 
 
@@ -49,29 +52,41 @@ class _Statement:
     started: float
 
 
-#: The thread of each task that runs in a transaction.
-_tasks: dict[Loan, int] = {}
+class _PerThread(threading.local):
+    is_started = False
+
+
+_watching = _PerThread()
+#: The tasks that run in a transaction, and the thread of each synchronous one.
+_tasks: dict[Loan, int | None] = {}
 _statements: set[_Statement] = set()
 _monitors: dict[int, threading.Thread] = {}  # by process ID
-
-
-def watch_connections() -> None:
-    """Watch the connections of this thread, and all that are opened from now on."""
-    connection_created.connect(_watch)
-    for connection in connections.all(initialized_only=True):
-        _watch(connection)
+_is_without_transaction: ContextVar[bool] = ContextVar("is_without_transaction", default=False)
 
 
 @contextmanager
-def failing_on_own_lock() -> Iterator[None]:
+def in_transaction(loan: Loan, *, is_async: bool) -> Iterator[None]:
     """The context of a task's call in a transaction."""
-    loan = current_loan.get()
-    assert loan is not None
-    _tasks[loan] = threading.get_ident()
+    if not _watching.is_started:
+        _watching.is_started = True
+        connection_created.connect(_watch)
+        for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
+            _watch(connection)
+    _tasks[loan] = None if is_async else threading.get_ident()
     try:
         yield
     finally:
         del _tasks[loan]
+
+
+@contextmanager
+def without_transaction() -> Iterator[None]:
+    """The context of any other task's call, whose statements may wait for as long as they need."""
+    token = _is_without_transaction.set(True)
+    try:
+        yield
+    finally:
+        _is_without_transaction.reset(token)
 
 
 def _watch(connection: Any, **_: object) -> None:
@@ -81,7 +96,8 @@ def _watch(connection: Any, **_: object) -> None:
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     native = context["connection"].connection
-    if not _tasks or native is None or isinstance(native, LentConnection) or is_separate.get():
+    is_exempt = is_separate.get() or _is_without_transaction.get()  # the first has its own time-out
+    if not _tasks or is_exempt or native is None or isinstance(native, LentConnection):
         return execute(sql, params, many, context)
     monitor = threading.Thread(target=_monitor, name="task lock monitor", daemon=True)
     if _monitors.setdefault(os.getpid(), monitor) is monitor:
@@ -100,7 +116,8 @@ def _monitor() -> None:
         slow = [each for each in _statements.copy() if time.monotonic() - each.started >= _WAIT_SECONDS]
         for statement in slow:
             for loan, thread in _tasks.copy().items():
-                if statement.loan is loan or (statement.loan is None and timeouts.is_waiting_for_thread(thread)):
+                is_awaited = statement.loan is None and thread and timeouts.is_waiting_for_thread(thread)
+                if statement.loan is loan or is_awaited:
                     with suppress(Exception):  # the task meets the same error
                         _end_if_blocking(loan, statement)
 
