@@ -5,7 +5,7 @@ The worker executes the statements; see `consumer.processing.journal`. They use 
 
 Invariants:
 
-* An attempt is identified by its call and start time, so recording it again changes nothing.
+* An attempt is identified by its call and start time. A start that no call of the task follows is deleted again.
 * A call's outcome commits with its job's ledger row.
 """
 
@@ -20,6 +20,7 @@ import uuid
 from collections.abc import Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any
 
@@ -31,34 +32,26 @@ from consumer.django.framework import Task, TaskContext, has_finished_receivers,
 from consumer.django.models import TaskAttempt, TaskCall
 from consumer.django.results import task_result
 from consumer.handlers import Registered
-from consumer.ledger import Connection, Ledger
+from consumer.ledger import Connection
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import with_names
-from consumer.ledger.statements import execute, qualify, uuid_array
+from consumer.ledger.statements import execute, uuid_array
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
 from consumer.processing.session.django_orm import RequestCycle
 from outbox.errors import HandlerTimeout, OutboxError, Reject
 from outbox.text.exceptions import SafeError
 
-#: A duplicate starts nothing. The commit does not wait for the disk, because that of the outcome flushes it.
-_START = """
-    INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker)
-    SELECT $1::uuid, $2::timestamptz, $3::text
-    WHERE NOT EXISTS (SELECT FROM outbox_consumer_taskattempt WHERE call_id = $1 AND started_at = $2)
-        AND NOT EXISTS (
-            SELECT FROM {processed_messages} WHERE consumer = $4::text AND event_id = $1 AND outcome <> $5::text)
-    RETURNING set_config('synchronous_commit', 'off', true)
-"""
+_ADD = (
+    "INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker) VALUES ($1::uuid, $2::timestamptz, $3::text)"
+)
+#: Its commit does not wait for the disk, because that of the outcome flushes it.
+_START = _ADD + " RETURNING set_config('synchronous_commit', 'off', true)"
 _UNDO_START = "DELETE FROM outbox_consumer_taskattempt WHERE call_id = $1::uuid AND started_at = $2::timestamptz"
 _ERROR = """
     UPDATE outbox_consumer_taskattempt SET error_class = $3::text, traceback = $4::text
     WHERE call_id = $1::uuid AND started_at = $2::timestamptz
 """
-#: For a call that is dead-lettered without having started.
-_ADD = (
-    "INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker) VALUES ($1::uuid, $2::timestamptz, $3::text)"
-)
 _SUCCEEDED = (
     "UPDATE outbox_consumer_taskcall SET finished_at = $2::timestamptz, return_value = $3::text WHERE id = $1::uuid"
 )
@@ -72,7 +65,7 @@ _FAILED = """
 def read_calls(connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, tuple[TaskCall, list[TaskAttempt]]]:
     """Return the calls and their attempts. Unlike the ORM, this needs no new connection for each fetch."""
     statement = """
-        SELECT c.id, path, backend, queue_name, priority, run_after, arguments, enqueued_at,
+        SELECT c.id, path, backend, queue_name, priority, run_after, arguments, enqueued_at, finished_at,
                a.id, c.id, worker, started_at, error_class, traceback
         FROM outbox_consumer_taskcall c LEFT JOIN outbox_consumer_taskattempt a ON call_id = c.id
         WHERE c.id = ANY (%s::uuid[]) ORDER BY a.id
@@ -80,9 +73,9 @@ def read_calls(connection: Connection, ids: Sequence[uuid.UUID]) -> dict[uuid.UU
     calls: dict[uuid.UUID, tuple[TaskCall, list[TaskAttempt]]] = {}
     for row in execute(connection, statement, [uuid_array(ids)], binary=True):
         values = [_as_in_orm(value) if isinstance(value, datetime) else value for value in row]
-        _, attempts = calls.setdefault(row[0], (TaskCall(*values[:8]), []))
-        if row[8] is not None:
-            attempts.append(TaskAttempt(*values[8:]))
+        _, attempts = calls.setdefault(row[0], (TaskCall(*values[:9]), []))
+        if row[9] is not None:
+            attempts.append(TaskAttempt(*values[9:]))
     return calls
 
 
@@ -100,11 +93,10 @@ class Call:
         attempts: list[TaskAttempt],
         task: Task[Any, Any] | None,
         gateway: Gateway,
-        ledger: Ledger,
     ) -> None:
         self.has_receivers, self._gateway = has_finished_receivers(), gateway
-        self.task, self._row, self._attempts, self._ledger = task, row, attempts, ledger
-        self._is_retry = item.leased_retry is not None
+        self.task, self._row, self._attempts = task, row, attempts
+        self._is_duplicate = row.finished_at is not None and not item.leased_retry  # unless it was requeued
         self._next: TaskAttempt | None = None  # recorded by `start`, until the task is called
         self._own: list[TaskAttempt] = []  # the attempts in which this object has called the task
         self._error: BaseException | None = None  # of the last of those
@@ -113,17 +105,15 @@ class Call:
         self._is_announced = False
 
     def start(self) -> list[Insert]:
-        attempt = self._next = self._next or _new_attempt()
-        own_outcome = "waiting" if self._is_retry else "none"  # a ledger row with any other makes it a duplicate
-        values = [*self._key(attempt), attempt.worker, self._ledger.consumer, own_outcome]
-        return [*self._errors(self._own), (qualify(self._ledger.schema, _START), values)]
+        statements = [*self._errors(self._own), *self._undo_start()]  # an earlier start may have lost only its reply
+        attempt = self._next = _new_attempt()
+        return [] if self._is_duplicate else [*statements, (_START, [*self._key(attempt), attempt.worker])]
 
     def run(self, handler: Registered) -> None:
         """Call the task as Django's immediate backend does."""
         self._error = None
         if not handler.transactional:
-            for statement in self.start():
-                self._gateway.query(execute, *with_names(statement))
+            self._gateway.query(lambda connection: _execute(connection, self.start()))
         assert self.task is not None
         assert self._next is not None
         attempt, self._next = self._next, None
@@ -158,9 +148,9 @@ class Call:
         return statements
 
     def announce(self, item: Item) -> None:
-        if unused := self._next:  # another worker has the job
+        if self._next:  # the job is a duplicate, another worker has it, or this one has stopped before it
+            self._gateway.query(_execute, self._undo_start())
             self._next = None
-            self._gateway.query(execute, *with_names((_UNDO_START, self._key(unused))))
         if self._is_announced or self.task is None or item.outcome not in (APPLIED, DEAD):
             return
         self._is_announced = True
@@ -176,13 +166,14 @@ class Call:
 
     def _send_finished(self, task: Task[Any, Any], error: BaseException | None) -> None:
         result = task_result(task, self._row, self._attempts)
+        send = partial(signals.task_finished.send, type(task.get_backend()), task_result=result)
         if error is None:
-            signals.task_finished.send(type(task.get_backend()), task_result=result)
+            send()
             return
         try:
             raise self._error or error
         except BaseException:  # receivers, including Django's own, read sys.exc_info()
-            signals.task_finished.send(type(task.get_backend()), task_result=result)
+            send()
 
     def _call(self, task: Task[Any, Any], timeout_seconds: float | None) -> object:
         result = task_result(task, self._row, self._attempts)
@@ -212,6 +203,9 @@ class Call:
         is_stored = last.pk is not None or any(last is each for each in self._own)
         return [*([] if is_stored else [(_ADD, [*self._key(last), last.worker])]), *self._errors([last])]
 
+    def _undo_start(self) -> list[Insert]:
+        return [(_UNDO_START, self._key(self._next))] if self._next else []
+
     def _errors(self, attempts: Sequence[TaskAttempt]) -> list[Insert]:
         return [
             (_ERROR, [*self._key(each), each.error_class, each.traceback or ""])
@@ -238,3 +232,8 @@ def _text(time: datetime) -> str:
 
 def _as_in_orm(time: datetime) -> datetime:
     return time.astimezone(UTC) if settings.USE_TZ else time.astimezone().replace(tzinfo=None)
+
+
+def _execute(connection: Connection, statements: Sequence[Insert]) -> None:
+    for statement in statements:
+        execute(connection, *with_names(statement))

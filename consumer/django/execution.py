@@ -68,7 +68,7 @@ class _QueueConsumer(JournaledConsumer):
         yield
         engine.dispose()
 
-    def load(self, items: Sequence[Item], ledger: Ledger) -> None:
+    def load(self, items: Sequence[Item]) -> None:
         calls = self._gateway.query(read_calls, [item.event.id for item in items if item.event])
         missing: set[tuple[str, str]] = set()  # importing them again would only fail again
         for item in items:
@@ -79,7 +79,7 @@ class _QueueConsumer(JournaledConsumer):
             if task is None:
                 missing.add((row.path, row.backend))
             item.handler = self.handler(row.path) if task else None
-            item.entry = Call(item, row, list(attempts), task, self._gateway, ledger)
+            item.entry = Call(item, row, list(attempts), task, self._gateway)
             item.event = msgspec.structs.replace(item.event, type=row.path, payload=item.entry)
 
     def _import(self, row: TaskCall) -> Task[Any, Any] | None:

@@ -16,7 +16,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from consumer.handlers import Consumer
-from consumer.ledger import Ledger
 from consumer.processing.outcomes import Item
 
 
@@ -28,7 +27,7 @@ class JournaledConsumer(Consumer, ABC):
         return True
 
     @abstractmethod
-    def load(self, items: Sequence[Item], ledger: Ledger) -> None:
+    def load(self, items: Sequence[Item]) -> None:
         """Give each item its ``entry``, and remove the ``handler`` of those that this process cannot run.
 
         Raises:

@@ -114,7 +114,7 @@ class Processor:
     def decode(self, deliveries: Sequence[Delivery]) -> list[Item]:
         items = [decode(delivery, self._consumer, self._limits) for delivery in deliveries]
         if items and isinstance(self._consumer, JournaledConsumer):
-            self._consumer.load(items, self._ledger)
+            self._consumer.load(items)
         return items
 
     def run_items(

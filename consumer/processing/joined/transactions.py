@@ -90,10 +90,10 @@ class JoinedTransactions:
         if not self._can_chain:
             self._query(READ_COMMITTED)
         elif not begun:
-            starting, opening = self._starting(unit), self._opening(unit)
-            if starting or opening:
+            opening = self._opening(unit)
+            if statements := opening or self._starting(unit):
                 self._call(self._driver.begin)
-                rows = self._call(self._driver.send, *starting, *opening)
+                rows = self._call(self._driver.send, *statements)
                 begun = (unit, rows) if opening else None
         self._ends_with_savepoint = begun is not None
         return InsertResult(b"%d" % begun[1]) if begun else None
@@ -153,8 +153,7 @@ class JoinedTransactions:
         statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
         chains = self._can_chain and following is not None and _has_handler(following)
         # If these fail, this unit runs again as a duplicate, which must not fail in the same way.
-        # An attempt's start is never recorded in advance, because the worker may stop before it.
-        opening = self._opening(following) if chains and following and invocation and not following[0].entry else []
+        opening = self._opening(following) if chains and following and invocation else []
         if not all(map(str.isascii, opening)):  # an encoding error would reject the whole script, with this commit
             opening = []
             self._scripts.end_chain()
@@ -261,7 +260,7 @@ class JoinedTransactions:
     def _opening(self, unit: Unit) -> list[str]:
         """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
         insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
-        return self._scripts.script(insert, FIRST_SAVEPOINT) if insert else []
+        return [*self._starting(unit), *self._scripts.script(insert, FIRST_SAVEPOINT)] if insert else []
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None
