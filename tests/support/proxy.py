@@ -58,6 +58,13 @@ class Proxy:
             link.half_open = True
         return len(found)
 
+    def deafen(self) -> int:
+        """Like `forget`, but a client does not even learn that the server has closed its connection."""
+        with self._lock:
+            for link in self._links:
+                link.hides_close = True
+        return self.forget()
+
     def redirect(self, port: int) -> None:
         """Simulate a failover: close all connections and forward new ones to `port`."""
         self._target = (self._target[0], port)
@@ -130,7 +137,8 @@ class Proxy:
                 for original, replacement in self.lies.items():
                     data = data.replace(original, replacement)
                 link.client.sendall(data)
-        self._finish(link)
+        if not link.hides_close:
+            self._finish(link)
 
     def _cut_point(self, data: bytes) -> When | None:
         with self._lock:
@@ -166,7 +174,7 @@ class _Link:
 
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
         self.client, self.server = client, server
-        self.cut_at_reply = self.half_open = False
+        self.cut_at_reply = self.half_open = self.hides_close = False
 
 
 def _disconnect(connection: socket.socket) -> None:
