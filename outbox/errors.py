@@ -132,7 +132,28 @@ class NotYetSafe(TransportUnavailable):
 
 
 class StreamUnusable(TransportError):
-    """A stream is unusable, for example because its key has the wrong type. Other streams are unaffected.
+    """A stream is unusable. Other streams are unaffected. The subclasses distinguish the known causes.
+
+    To do: follow the advice for the subclass. Otherwise diagnose the server using the message.
+    """
+
+
+class NodeUnavailable(StreamUnusable):
+    """The cluster node that holds a key is down or timed out, or the key's slot is migrating.
+
+    To do: nothing if the outage is temporary. The node's streams wait, and those on other nodes continue.
+    """
+
+
+class AccessDenied(StreamUnusable):
+    """The server denies a command or a key to this user, or does not have the command.
+
+    To do: apply the output of ``outbox acl`` again. `outbox doctor` and `consumer doctor` list what is missing.
+    """
+
+
+class WrongKeyType(StreamUnusable):
+    """A key holds a value of another type.
 
     To do: inspect the key named in the message with ``TYPE``, and ``DEL`` it if no application needs it. The relay then
     republishes the stream.

@@ -9,7 +9,7 @@ from consumer.ledger.checkpoints import Checkpoints
 from consumer.settings import ConsumerSettings
 from consumer.worker.restores.takeover import Comparison
 from outbox.doctor import Finding, connect, error, ok, warning
-from outbox.errors import TransportError
+from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.transport import Router
 
 
@@ -40,6 +40,8 @@ def check_checkpoints(
             "own REDIS_URL or OUTBOX_KEY_PREFIX.",
         )
     elif failure := next((reply for reply in replies.values() if isinstance(reply, TransportError)), None):
+        if not isinstance(failure, AccessDenied | WrongKeyType):
+            raise failure
         yield warning(
             "checkpoints",
             f"the checkpoints cannot be read, so a restored or copied database is not detected: {failure}",

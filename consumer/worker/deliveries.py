@@ -119,15 +119,19 @@ class Deliveries:
     def acknowledge(self) -> None:
         """Save a checkpoint that covers the finished deliveries, then acknowledge them, with the status of jobs.
 
+        Those whose checkpoint could not be saved stay pending in Redis, and are later claimed and deduplicated.
+
         Raises:
             StaleConsumer: See `Checkpointer.save`.
         """
         with self._lock:
             items = list(self._finished.values())
         if deliveries := [item.delivery for item in items]:
-            self._checkpointer.save(deliveries)
+            if unsaved := self._checkpointer.save(deliveries):
+                items = [item for item in items if item.delivery.stream not in unsaved]
             settled = [[item.settled for item in items]] if self._context.consumer.has_queues else []
-            self._transport.ack(self._group, deliveries, *settled)
+            if items:
+                self._transport.ack(self._group, [item.delivery for item in items], *settled)
             self.forget(deliveries)
 
     def release(self, *states: State, only: Callable[[Delivery], bool] = lambda _: True) -> None:

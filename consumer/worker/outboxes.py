@@ -20,7 +20,7 @@ from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.gaps import record_start
 from consumer.worker.subscription import Subscription
-from outbox.errors import StreamUnusable, TransportError
+from outbox.errors import NodeUnavailable, StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import StreamInfo
@@ -65,7 +65,8 @@ class OutboxTracker:
     def reset(self) -> None:
         """Call after an outage. The database may have been restored, and relays could not reach Redis either."""
         self._load_timer.trigger()
-        self._signs = {key: sign for key, sign in self._signs.items() if key in self._absent}
+        for topic in self._consumer.topics:
+            self._restart_watch(topic)
 
     def discover(self) -> None:
         """Read the registry, and subscribe to new outboxes.
@@ -78,7 +79,9 @@ class OutboxTracker:
         if self._load_timer.is_due():
             self._load()
         for topic, entries in self._registry.read(self._consumer.topics).items():
-            if isinstance(entries, TransportError):
+            if isinstance(entries, NodeUnavailable):  # relays cannot register either
+                self._restart_watch(topic)
+            elif isinstance(entries, TransportError):
                 self._log_unreadable(topic, entries)
             else:
                 self._update(topic, entries)
@@ -225,6 +228,9 @@ class OutboxTracker:
                 absent = AbsentOutbox(key[0], key[1] or None)
                 extra = {"action": "outbox_absent", "outbox": key[1], "topic": key[0]}
                 _log.warning("%s. %s", absent.problem(self._consumer.name), absent.remedy, extra=extra)
+
+    def _restart_watch(self, topic: str) -> None:
+        self._signs = {key: sign for key, sign in self._signs.items() if key[0] != topic or key in self._absent}
 
     def _forget_signs(self, key: _Key) -> None:
         self._signs.pop(key, None)

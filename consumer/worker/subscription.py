@@ -63,6 +63,7 @@ class Subscription:
         self._usable: list[str] | None = None  # None until the consumer groups are (re)opened
         self._was_opened = False  # this worker's name may be registered in the groups
         self._unreadable: list[str] = []
+        self._withheld: dict[str, TransportError] = {}
         self._unreadable_log = Throttle(_REMIND_SECONDS)
         self._refused: set[str] = set()  # streams in which the server refuses to reclaim deliveries
         self._lanes_timer = context.pace.timer(6)
@@ -102,6 +103,12 @@ class Subscription:
         """Make the next `refresh` open the groups again."""
         self._usable = None
 
+    def withhold(self, errors: dict[str, TransportError]) -> None:
+        """Treat these streams as unreadable, from the next `refresh` until the next call."""
+        if errors.keys() != self._withheld.keys():
+            self.invalidate()
+        self._withheld = errors
+
     def refresh(self) -> None:
         """Open the groups if necessary; otherwise check the lane counts when due."""
         if self._usable is None:
@@ -115,7 +122,7 @@ class Subscription:
 
     def open(self) -> None:
         """Create missing consumer groups, find the usable streams, and check the lane counts."""
-        unusable = self._transport.open(self._consumer.name, self.streams)
+        unusable = self._withheld | self._transport.open(self._consumer.name, self.streams)
         self._was_opened, self._unreadable = True, list(unusable)
         self._unreadable_log.retain(unusable)
         for stream, error in unusable.items():
@@ -128,6 +135,7 @@ class Subscription:
                 )
         self._usable = [stream for stream in self.streams if stream not in unusable] or None
         if self._usable is None:
+            self._withheld = {}  # or the worker would never reach its next check, which follows every error
             raise next(iter(unusable.values()))
         self._check_lanes()
 

@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
-from outbox.errors import SettingsError, StreamUnusable, TransportError
+from outbox.errors import AccessDenied, SettingsError, TransportError, WrongKeyType
 from outbox.operations.connections import opened
 from outbox.operations.consumer_status import count_workers
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
@@ -64,7 +64,7 @@ def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
             "Stop the consumer, or use --force"
         )
     for stream in streams:
-        with suppress(StreamUnusable):
+        with suppress(AccessDenied, WrongKeyType):
             for group in transport.inspect(stream).groups:
                 if group.name == name and group.idle_seconds is not None and group.idle_seconds < _ACTIVE_SECONDS:
                     raise SettingsError(

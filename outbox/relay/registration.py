@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from outbox.errors import SettingsError, StreamUnusable, TransportError
+from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable, TransportError
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
@@ -72,7 +72,8 @@ class Registrar:
         connection, lanes = self._context.connect(), self._context.settings.lanes
         self._verify_claim(connection)
         streams = [name for name in {*self._streams, *self._streams.declared} if namespace.is_named(name)]
-        self._declare_consumers(connection, streams)
+        with suppress(NodeUnavailable):  # the node of the reports; the next registration reads them again
+            self._declare_consumers(connection, streams)
         topics = {topic: lanes.get(topic, 1) for topic in map(topic_of, streams)}
         errors = _registry(self._context.transport).register(namespace.outbox, topics)
         self._timer.reset(_REGISTER_SECONDS)

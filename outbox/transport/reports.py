@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
 from outbox.defaults import SUMMARY_ROWS as SUMMARY_ROWS
-from outbox.errors import StreamUnusable
+from outbox.errors import AccessDenied, WrongKeyType
 from outbox.transport.redis.servers import Servers, run_command
 
 #: The key, after the prefix. No topic starts with ``@``.
@@ -270,7 +270,7 @@ class ConsumerReports:
         """Return the Redis time and the hash, which is empty if the ACL denies access."""
         try:
             now, flat = run_command(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
-        except StreamUnusable:
+        except (AccessDenied, WrongKeyType):
             return 0, {}
         return int(now), dict(zip(flat[::2], flat[1::2], strict=True))
 
@@ -279,7 +279,7 @@ class ConsumerReports:
         fields = name, name + _REFUSED, name + _GAPS
         try:
             return bool(run_command(self._servers, self._key, (b"HDEL", self._key, *fields)))
-        except StreamUnusable:
+        except (AccessDenied, WrongKeyType):
             return False
 
 

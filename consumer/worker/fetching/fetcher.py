@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, Deliveries, leased
+from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries, leased
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
@@ -67,7 +67,9 @@ class Fetcher:
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
         found = self._fetch(max_wait_seconds)
-        self._lost_events.check(found)
+        if unchecked := self._lost_events.check(found):
+            self._deliveries.release(FETCHED, BLOCKED, only=lambda delivery: delivery.stream in unchecked)
+            return [delivery for delivery in found if delivery.stream not in unchecked]
         return found
 
     def _fetch(self, max_wait_seconds: float) -> list[Delivery]:

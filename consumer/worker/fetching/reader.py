@@ -13,7 +13,7 @@ from consumer.worker.batch_size import FETCH_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import PREFETCHED, Deliveries
 from consumer.worker.subscription import Subscription
-from outbox.errors import GroupLost, StreamUnusable, TransportError
+from outbox.errors import GroupLost, NodeUnavailable, StreamUnusable, TransportError
 from outbox.transport import Delivery, decode_ahead
 from outbox.transport.types import READ_BYTES, bytes_of
 
@@ -61,12 +61,9 @@ class DeliveryReader:
             self._failed_reads += 1
             if self._failed_reads > _MAX_REOPENS:
                 raise
-            _log.warning(
-                "consumer %s is recreating its consumer groups: %s",
-                self._consumer.name,
-                error,
-                extra={"action": "group_lost"},
-            )
+            if not isinstance(error, NodeUnavailable):  # `open` reports the streams of that node
+                text = "consumer %s is recreating its consumer groups: %s"
+                _log.warning(text, self._consumer.name, error, extra={"action": "group_lost"})
             self._subscription.open()
             return []
 

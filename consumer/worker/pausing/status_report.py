@@ -8,7 +8,7 @@ from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.inspection import summarize_failures
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
-from outbox.errors import StreamUnusable, TransportError
+from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
 
@@ -56,7 +56,7 @@ class StatusReporter:
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
-            if isinstance(error, StreamUnusable) and self._denial_log.allows():
+            if isinstance(error, AccessDenied | WrongKeyType) and self._denial_log.allows():
                 _log.warning(
                     "cannot write the status report of consumer %s, so `outbox status` may miss its failures and "
                     "pauses: %s. Apply the output of `outbox acl` again",

@@ -8,7 +8,9 @@ Invariants:
 
 * A checkpoint commits after the outcomes that it covers, so a database that has it also has them.
 * A checkpoint is deleted from Redis only after a gap covers it, or in favour of a later commit in the same database.
-* A position advances only while no checkpoint is foreign.
+* A position advances only while no checkpoint is foreign, and no outage hides one.
+* A delivery is acknowledged without a checkpoint only if Redis denies it or its key has the wrong type. After any other
+  failure, the stream is not read until a check has succeeded on it. The other streams continue.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from consumer.processing.gateway import Gateway
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.takeover import Comparison
 from consumer.worker.subscription import Subscription
-from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError, TransportUnavailable
+from outbox.errors import AccessDenied, DatabaseUnavailable, StaleConsumer, StreamUnusable, TransportError, WrongKeyType
 from outbox.postgres.connections import response_timeout
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
@@ -120,9 +122,10 @@ class Checkpointer:
 
         Raises:
             StaleConsumer: This database must not process events now.
+            TransportError, DatabaseUnavailable: A server failed.
         """
         if self._store:
-            self._check(self._store, has_unacknowledged)
+            self._subscription.withhold(self._check(self._store, has_unacknowledged))
             self.is_replaced = False
             self._touch_timer.reset(self._takeover_seconds / CHECKS)
 
@@ -139,11 +142,13 @@ class Checkpointer:
             return False
         return self._store.rest(self._group, self._subscription.published, writer.id, self._takeover_seconds)
 
-    def save(self, deliveries: Collection[Delivery]) -> None:
+    def save(self, deliveries: Collection[Delivery]) -> Collection[str]:
         """Commit a checkpoint and save it in the streams of the deliveries that are about to be acknowledged.
 
+        Returns the streams in which that failed. Their deliveries must not be acknowledged.
+
         Raises:
-            TransportUnavailable, DatabaseUnavailable, StaleConsumer: Acknowledge nothing.
+            TransportError, DatabaseUnavailable, StaleConsumer: Acknowledge nothing.
         """
         for delivery in deliveries:
             label = delivery.fields.get(b"batch", b"")[:_LABEL_BYTES]  # only a batch's last entry has one
@@ -152,13 +157,12 @@ class Checkpointer:
                 self._batches[source] = max(self._batches.get(source, 0), number)
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
         if not (self._store and streams):
-            return
+            return ()
         if not (self._writer and self._writer.advance(self._batches) and self._writer.server == self._server):
             self._check(self._store, has_unacknowledged=True)
-        if self._writer:
-            errors = self._store.save(self._group, list(streams), self._writer.id, self._writer.seq)
-            if unavailable := self._handle_errors(errors):
-                raise unavailable
+        if not self._writer:
+            return streams.difference(self._rejected)
+        return self._handle_errors(self._store.save(self._group, list(streams), self._writer.id, self._writer.seq))
 
     def touch(self) -> None:
         """From another thread: stay active during a slow handler, so that a copy cannot take over.
@@ -187,14 +191,14 @@ class Checkpointer:
         if self._store and writer:
             self._store.leave(self._group, self._subscription.streams, writer.id)
 
-    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> None:
-        """Compare Redis with the database, open any gaps, and save a new checkpoint in every stream."""
+    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> dict[str, TransportError]:
+        """Compare Redis with the database, open any gaps, and save a new checkpoint. Return the streams that failed."""
         self._gateway.query(self._gateway.ledger.restores.require_complete)
         # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
         positions = self._read_positions(self._take_due_positions())
-        found = self._read_checkpoints(store)
+        found, failed = self._read_checkpoints(store)
         if not found:
-            return
+            return failed
         writers = {checkpoint.writer for stream in found.values() for checkpoint in stream.checkpoints}
         own = {self._writer.id} if self._writer else set()
         stored = self._gateway.query(self._queries.load, writers | own)
@@ -228,12 +232,13 @@ class Checkpointer:
             for name, stream in found.items()
         }
         errors = store.save_verified(self._group, replaced, writer.id, writer.seq)
-        self._handle_errors(errors)
+        unsaved = self._handle_errors(errors)
         verified = {name: positions[name] for name in positions if name in found and name not in errors}
-        if verified and not comparison.foreign:
+        if verified and not (comparison.foreign or failed):
             self._gateway.query(self._queries.save_positions, verified, writer.id, writer.seq)
             for name in verified:
                 self._stored_positions.setdefault(name, Timer()).reset(self._takeover_seconds)
+        return failed | unsaved
 
     def _take_due_positions(self) -> list[str]:
         """Return the streams whose positions to read: all that this worker has not stored, and the most outdated."""
@@ -254,14 +259,20 @@ class Checkpointer:
                 positions[stream] = f"{group.acked}/{group.basis}" if group and is_known else None
         return positions
 
-    def _read_checkpoints(self, store: CheckpointStore) -> dict[str, StreamCheckpoints]:
+    def _read_checkpoints(
+        self, store: CheckpointStore
+    ) -> tuple[dict[str, StreamCheckpoints], dict[str, TransportError]]:
+        """Return the checkpoints, and the streams that failed. Raise an error if too few remain for a comparison."""
         streams = [name for name in self._subscription.streams if self._rejected.get(name, Timer()).is_due()]
         replies = store.read(self._group, streams)
-        self._handle_errors({name: reply for name, reply in replies.items() if isinstance(reply, TransportError)})
+        failed = self._handle_errors({name: each for name, each in replies.items() if isinstance(each, TransportError)})
         found = {name: reply for name, reply in replies.items() if isinstance(reply, StreamCheckpoints)}
         for name in found:
             self._rejected.pop(name, None)
-        return found
+        # A resting worker stays active only in the published streams, so admission needs one of those.
+        if failed and found.keys().isdisjoint(streams if self._writer else self._subscription.published):
+            raise next(iter(failed.values()))
+        return found, failed
 
     def _admit(self, comparison: Comparison) -> None:
         """Raise `StaleConsumer` unless this database may process events."""
@@ -307,9 +318,11 @@ class Checkpointer:
             self._gateway.query(self._gaps.open, stream, stored.positions.get(stream), cause)
             self._on_gap()
 
-    def _handle_errors(self, errors: Mapping[str, TransportError]) -> TransportUnavailable | None:
-        """Continue without the checkpoints that Redis rejects. Return the first error that is an outage."""
-        rejected = {name: error for name, error in errors.items() if not isinstance(error, TransportUnavailable)}
+    def _handle_errors(self, errors: Mapping[str, TransportError]) -> dict[str, TransportError]:
+        """Continue without the checkpoints that Redis rejects. Return other errors of streams, and raise a server's."""
+        if outage := next((error for error in errors.values() if not isinstance(error, StreamUnusable)), None):
+            raise outage
+        rejected = {name: error for name, error in errors.items() if isinstance(error, AccessDenied | WrongKeyType)}
         if rejected and not self._rejected:
             stream, error = next(iter(rejected.items()))
             _log.warning(
@@ -321,4 +334,4 @@ class Checkpointer:
             )
         for name in rejected:
             self._rejected.setdefault(name, Timer()).reset(_REMIND_SECONDS)
-        return next((error for error in errors.values() if isinstance(error, TransportUnavailable)), None)
+        return {name: error for name, error in errors.items() if name not in rejected}

@@ -21,7 +21,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.pending_gaps import PendingGapReporter
 from consumer.worker.subscription import Subscription
-from outbox.errors import StreamUnusable
+from outbox.errors import NodeUnavailable, StreamUnusable
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.telemetry.repeats import Throttle
@@ -121,6 +121,8 @@ class GapTracker:
                     continue
                 try:
                     wait, served = self._step(connection, self._channel, gap)
+                except NodeUnavailable:  # older events may be missing, but the backfill has not stalled
+                    must_wait = self._consumer.has_key_order
                 except StreamUnusable as error:
                     self._ledger.gaps.start_clock(connection, gap)
                     self._log_unusable(gap, error)

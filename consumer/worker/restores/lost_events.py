@@ -24,7 +24,7 @@ from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import DAY_SECONDS, Subscription
-from outbox.errors import StreamUnusable, TransportError
+from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery
@@ -61,14 +61,17 @@ class LostEventTracker:
         """Read the lists again, because the consumer's database may have lost its records of them."""
         self._cursors = {}
 
-    def check(self, deliveries: Sequence[Delivery], *, all_streams: bool = False) -> None:
+    def check(self, deliveries: Sequence[Delivery], *, all_streams: bool = False) -> set[str]:
         """Record the newly listed events of the deliveries' streams, and revive those that the deliveries contain.
+
+        Returns the streams whose deliveries must not run, because the node that has their list is unavailable.
 
         Raises:
             TransportError, DatabaseUnavailable: Repeat the call before processing the deliveries.
         """
+        unchecked = set[str]()
         if self._lists is None:
-            return
+            return unchecked
         if not self._cursors:
             stored = self._gateway.query(self._queries.receipts)  # Redis may have lost the lists
             self._listed_ms = {event_id: _milliseconds(receipt) + 1 for event_id, receipt in stored.items()}
@@ -82,13 +85,16 @@ class LostEventTracker:
             pages = self._lists.read({name: self._cursors[name] for name in streams})
             streams = []
             for name, page in pages.items():
-                if isinstance(page, TransportError):
+                if isinstance(page, NodeUnavailable):
+                    unchecked.add(name)
+                elif isinstance(page, TransportError):
                     self._handle_error(name, page, is_required=name in required)
                 elif page:
                     self._record(self._lists, name, page)
                     streams.append(name)
         if self._listed_ms and (revived := [each for each in deliveries if self._follows_listing(each)]):
             self._revive(revived)
+        return unchecked & required
 
     def trim(self) -> None:
         """Delete the listed entries of which the ledger may no longer know."""
@@ -104,7 +110,7 @@ class LostEventTracker:
         return f"{max(0, round((time.time() - self._retention_seconds) * 1000))}-0"
 
     def _handle_error(self, stream: str, error: TransportError, *, is_required: bool) -> None:
-        if not isinstance(error, StreamUnusable):
+        if not isinstance(error, AccessDenied | WrongKeyType):
             if is_required:
                 raise error
         elif error.code == "NOPERM" and self._denial_log.allows():

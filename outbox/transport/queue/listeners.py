@@ -39,6 +39,7 @@ class ListenerPool:
         """Wait up to `seconds` for a notification. Sleep instead if pub/sub is unavailable."""
         try:
             if listener.subscribe(channels):
+                self._failure_logged = False
                 return  # a new subscription may have missed a notification
         except TransportError as error:
             if not self._failure_logged:

@@ -36,7 +36,7 @@ from typing import Final
 import redis
 
 from outbox.envelope import Event, wire
-from outbox.errors import StreamUnusable, TransportError
+from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace
 from outbox.transport.queue.admin import JobAdministration
@@ -152,7 +152,7 @@ class ListTransport(RelayedTransport):
         """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
             return bool(self._scripts.on_queue(stream, GROUP, "drop", group) == 1)
-        except StreamUnusable:  # there is no such queue
+        except (AccessDenied, WrongKeyType):  # there is no such queue
             return False
 
     # --- consumer operations ---
@@ -219,7 +219,7 @@ class ListTransport(RelayedTransport):
             try:
                 if self.reclaim() >= RECLAIM_LIMIT:
                     delay = 0
-            except StreamUnusable:  # permission denied: the server logs each denial, so do not retry early
+            except (AccessDenied, WrongKeyType):  # the server logs each denial, so do not retry early
                 pass
             except TransportError:
                 delay = _RECLAIM_RETRY_SECONDS

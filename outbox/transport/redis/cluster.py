@@ -5,8 +5,8 @@ must connect lazily, and it cannot block on streams of several slots in one read
 the failure handling. Here, each node is a separate `Server`.
 
 * The slot map is loaded from any node (CLUSTER SLOTS) at first use and after a failure. MOVED and ASK are followed.
-* A node failure or slot migration gives `StreamUnusable` for the affected streams. The transport is unavailable only if
-  no node reports a healthy cluster.
+* A node failure or slot migration gives `NodeUnavailable` for the affected streams. The transport is unavailable only
+  if no node reports a healthy cluster.
 * A command is resent only after MOVED or ASK, which guarantee that it did not run.
 * A command can address only one slot, so streams are read with `ParallelReads`.
 """
@@ -24,7 +24,7 @@ from typing import Any
 import redis
 from redis.crc import key_slot
 
-from outbox.errors import StreamUnusable, TransportError, TransportUnavailable
+from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.settings.redis_url import Host
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
 from outbox.transport.redis.servers import Call, Command, Server
@@ -96,7 +96,7 @@ class Cluster:
             self._current.clear()
             self._refresh_slots()
             for number in failed:
-                replies[number] = _as_stream_error(replies[number])
+                replies[number] = _as_node_error(replies[number])
         return [*replies, *trailing]
 
     def _run_on_nodes(
@@ -230,8 +230,8 @@ def _redirection(error: TransportError, queried: Host) -> tuple[int, Host]:
     return int(slot), (host or queried[0], int(port))
 
 
-def _as_stream_error(error: TransportUnavailable) -> StreamUnusable:
-    found = StreamUnusable(str(error), error.code)
+def _as_node_error(error: TransportUnavailable) -> NodeUnavailable:
+    found = NodeUnavailable(str(error), error.code)
     found.__cause__ = error
     return found
 

@@ -2,23 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Any
 
-from outbox.errors import (
-    GroupLost,
-    StreamUnusable,
-    TransportError,
-)
-from outbox.transport.redis.servers import Server, run_command
-
-#: The codes NOPERM and ERR are also used for single keys and bad arguments, so only the text identifies a refusal.
-_REFUSAL = re.compile(
-    r"no permissions to run|can't run this command|unknown (redis )?(sub)?command|unsupported command"
-    r"|command .*(not allowed|not supported|disabled)",
-    re.IGNORECASE,
-)
+from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportError
+from outbox.transport.redis.servers import REFUSAL, Server, run_command
 
 
 def is_too_old(version: str) -> bool:
@@ -28,7 +16,7 @@ def is_too_old(version: str) -> bool:
 
 
 def query_optional(server: Server, *command: Any) -> Any:
-    """Return the reply, or None if the command is unsupported or denied."""
+    """Return the reply, or None if the command is unsupported or denied. A single server's outage raises."""
     try:
         return run_command(server, "", command)
     except StreamUnusable:
@@ -37,7 +25,7 @@ def query_optional(server: Server, *command: Any) -> Any:
 
 def is_refusal(reply: object) -> bool:
     """Return whether the server denies or lacks the command itself, whatever its keys."""
-    return isinstance(reply, StreamUnusable) and _REFUSAL.search(str(reply)) is not None
+    return isinstance(reply, AccessDenied) and REFUSAL.search(str(reply)) is not None
 
 
 def parse_info(reply: bytes) -> dict[str, str]:

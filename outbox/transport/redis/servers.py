@@ -7,6 +7,7 @@ version. A failed call returns a `TransportError` as its reply.
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -19,7 +20,8 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError, RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from outbox.errors import GroupLost, StreamUnusable, TransportError, TransportUnavailable
+from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportError, TransportUnavailable, WrongKeyType
+from outbox.scheduler import Timer
 from outbox.text.redaction import redact
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
 
@@ -27,6 +29,8 @@ Command = tuple[Any, ...]
 Call = tuple[str, Command]
 #: SUBSCRIBE timeout. On a dead connection, a read can exceed its blocking time by this much.
 _SUBSCRIBE_SECONDS = 1.0
+#: Interval for repeating SUBSCRIBE. Nothing else reveals a peer that stays connected and no longer answers.
+_RESUBSCRIBE_SECONDS = 30.0
 #: Redis enlarges the query buffer of a connection for arguments above this size.
 _LARGE_BYTES = 32 * 1024
 
@@ -79,6 +83,8 @@ class Server:
                     add(_command_name(name), *arguments, **{NEVER_DECODE: True})
                 replies = pipeline.execute(raise_on_error=False)
         except RedisError as error:  # connection-level whatever its code, so not specific to a stream
+            if isinstance(error, RedisTimeoutError):  # each idle connection would cost another timeout
+                self._disconnect_idle()
             found = translated(error)
             raise TransportUnavailable(str(found), found.code) from error
         if any(isinstance(reply, OutOfMemoryError) for reply in replies):
@@ -88,8 +94,11 @@ class Server:
     def _release_query_buffer(self, calls: Sequence[Call]) -> None:
         """Disconnect after a large request. Its buffer counts as used memory for as long as the connection is busy."""
         if any(isinstance(value, bytes) and len(value) > _LARGE_BYTES for _, command in calls for value in command):
-            with suppress(TypeError):  # an application's own pool may be unable to spare the connections in use
-                self._client.connection_pool.disconnect(inuse_connections=False)
+            self._disconnect_idle()
+
+    def _disconnect_idle(self) -> None:
+        with suppress(TypeError):  # an application's own pool may be unable to spare the connections in use
+            self._client.connection_pool.disconnect(inuse_connections=False)
 
     def read(
         self, reader: tuple[str, str], keys: Sequence[str], command: ReadBuilder, block_seconds: float
@@ -126,6 +135,7 @@ class Listener:
         self._servers = servers
         self._channels: frozenset[str] = frozenset()
         self._pubsub: PubSub | None = None
+        self._resubscribe = Timer()
 
     def subscribe(self, channels: Sequence[str]) -> bool:
         """Subscribe to channels. Return whether the subscription is new and may have missed messages.
@@ -133,7 +143,7 @@ class Listener:
         Raises:
             TransportError: Subscribing failed.
         """
-        if self._channels == frozenset(channels):
+        if self._channels == frozenset(channels) and not self._resubscribe.is_due():
             return False
         with self._translated():
             if self._pubsub is None:
@@ -146,6 +156,7 @@ class Listener:
                     raise RedisTimeoutError("SUBSCRIBE timed out")
                 unconfirmed -= message is not None and message["type"] == "subscribe"
         self._channels = frozenset(channels)
+        self._resubscribe.reset(_RESUBSCRIBE_SECONDS)
         return True
 
     def wait(self, seconds: float) -> bool:
@@ -202,6 +213,12 @@ def run_command(server: Server | Servers, key: str, command: Command) -> Any:
 
 #: Error codes that affect one stream, not the whole server.
 _STREAM_CODES = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "ERR"})
+#: The codes NOPERM and ERR are also used for single keys and bad arguments, so only the text identifies a refusal.
+REFUSAL = re.compile(
+    r"no permissions to run|can't run this command|unknown (redis )?(sub)?command|unsupported command"
+    r"|command .*(not allowed|not supported|disabled)",
+    re.IGNORECASE,
+)
 #: Error codes that the caller handles.
 _OTHER_CODES = frozenset({"BUSYGROUP", "NOSCRIPT"})
 #: redis-py drops the code from the text of the errors that it has classes for.
@@ -239,7 +256,10 @@ def translated(error: RedisError) -> TransportError:
         message = "this server is a cluster node; set REDIS_URL to redis+cluster://host:port"
         return _with_cause(StreamUnusable(f"Redis: {message}", code), error)
     if code in _STREAM_CODES and isinstance(error, ResponseError):
-        return _with_cause(StreamUnusable(f"Redis: {text}", code), error)
+        if code == "NOPERM" or REFUSAL.search(text):
+            return _with_cause(AccessDenied(f"Redis: {text}", code), error)
+        kind = WrongKeyType if code == "WRONGTYPE" else StreamUnusable
+        return _with_cause(kind(f"Redis: {text}", code), error)
     if code in _OTHER_CODES:
         return _with_cause(TransportError(f"Redis: {text}", code), error)
     return _with_cause(TransportUnavailable(f"Redis: {text}", code), error)

@@ -19,7 +19,7 @@ from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
-from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportUnavailable
+from outbox.errors import AccessDenied, DatabaseUnavailable, TransportUnavailable
 from outbox.operations.problems import consumer_problems
 from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store
@@ -462,7 +462,7 @@ def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch)
 
 
 def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog):
-    denied = StreamUnusable("no permissions", "NOPERM")
+    denied = AccessDenied("no permissions", "NOPERM")
     monkeypatch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, denied))
     _, first = begin(failover, Order.ANY)
     assert (failover.effects(), actions(caplog) & {"lost_events_denied"}) == (first, {"lost_events_denied"})
