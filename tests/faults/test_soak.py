@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import subprocess
 from collections import Counter
 
 import pytest
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import sabotage
-from tests.faults.soak import restores, scenarios
+from tests.faults.soak import hangs, logs, processes, restores, scenarios
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.invariants import APPLIED_TWICE, LOST
@@ -32,10 +33,18 @@ def run_each_fault_once(soak: Soak) -> Counter[str]:
 
 
 class WithoutScenarios(Soak):
-    """The scenarios are slow, and have their own test."""
+    """The scenarios and the long hangs are slow, and have their own tests."""
 
     def faults(self) -> dict[str, Fault]:
-        return {name: fault for name, fault in super().faults().items() if name not in scenarios.NAMES}
+        return {name: fault for name, fault in super().faults().items() if name not in (*scenarios.NAMES, *hangs.SLOW)}
+
+
+class KeyOrderWithoutSlowHangs(WithoutScenarios, KeyOrderSoak):
+    pass
+
+
+class Hanging(Sabotaged):
+    with_faults = (hangs.REDIS_FROZEN, hangs.REDIS_DEAF, hangs.POSTGRES_DEAF)
 
 
 class Restored(Sabotaged):
@@ -89,6 +98,52 @@ def test_commits_lost_before_a_barrier_run_again() -> None:
 
 
 @pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_every_invariant_holds_through_hangs() -> None:
+    with Hanging(kind="cluster", joined=True) as soak:
+        run_each_fault_once(soak)
+
+
+TRACEBACK = "\n  Traceback (most recent call last):\n  KeyError: 1"
+
+
+@pytest.mark.parametrize(
+    ("record", "fault", "is_false"),
+    [
+        ("INFO outbox: started action=relay_started", "", False),
+        ("WARNING outbox: will retry action=relay_waits", hangs.REDIS_FROZEN, False),
+        ("WARNING outbox: will retry action=relay_waits" + TRACEBACK, hangs.REDIS_FROZEN, True),
+        ("WARNING consumer: a\n  second line action=checkpoints_denied", hangs.REDIS_REPLACED, True),
+        ("WARNING consumer: lacks commits action=database_restored", restores.RESTORED_RUNNING, False),
+        ("WARNING consumer: lacks commits action=database_restored", restores.CONSUMER_MOVED, True),
+        ("WARNING consumer: lacks commits action=database_restored", hangs.POSTGRES_FROZEN, True),
+        ("WARNING consumer: recreating action=group_lost", "flushes", False),
+        ("WARNING consumer: recreating action=group_lost", hangs.REDIS_FROZEN, True),
+        (f"ERROR consumer: {logs.INJECTED} action=handler_failed" + TRACEBACK, "", False),
+        ("ERROR consumer: KeyError action=handler_failed", "relays killed", True),
+        ("WARNING consumer: something action=unheard_of", "relays killed", True),
+        ("CRITICAL consumer: no action", "relays killed", True),
+    ],
+)
+def test_a_warning_needs_a_fault_that_justifies_it(record: str, fault: str, is_false: bool) -> None:
+    line = f"2026-01-01 12:00:00,000 {record}"
+    assert logs.false_warnings(f"{line}\n" * 2, [fault]) == [line] * 2 * is_false
+
+
+def test_output_that_is_not_a_record_is_a_false_warning() -> None:
+    assert logs.false_warnings("error: cannot start\n", ["relays killed"]) == ["error: cannot start"]
+
+
+def test_a_process_that_ignores_sigterm_is_reported_and_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "_STOP_SECONDS", 0.1)
+    with subprocess.Popen(["sh", "-c", "trap '' TERM; echo; exec sleep 60"], stdout=subprocess.PIPE) as process:
+        assert process.stdout
+        process.stdout.readline()
+        assert len(processes.stop([process])) == 1
+        assert process.returncode == -9
+
+
+@pytest.mark.extended
 def test_one_hour_covers_every_configuration_in_repeatable_slices() -> None:
     hour = list(slices(options(["3600"]), seed=1))
     assert len(hour) == 12
@@ -127,7 +182,7 @@ def test_soak_detects_sabotage(kind: type[Sabotaged], name: str, fault: str) -> 
 @pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_key_order_holds_under_faults() -> None:
-    with KeyOrderSoak(concurrency=4) as soak:
+    with KeyOrderWithoutSlowHangs(concurrency=4) as soak:
         run_each_fault_once(soak)
 
 
@@ -151,7 +206,7 @@ FORGERIES = {
 @pytest.mark.extended
 @pytest.mark.xdist_group("soak")
 def test_every_invariant_holds_while_outboxes_fail_independently() -> None:
-    with ShardSoak(seed=1) as soak:
+    with ShardSoak(seed=1, slow_hangs=False) as soak:
 
         def violated() -> list[str]:
             return [name for name, number in soak.violations().items() if number]

@@ -10,7 +10,7 @@ import sys
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,9 @@ import psycopg
 
 from outbox.transport import ListTransport
 from tests.faults.fire.work import IDLE_QUEUE, QUEUE, TABLES, Journal, sender
+from tests.faults.soak import logs
+from tests.faults.soak.network import Fault
+from tests.faults.soak.processes import stop
 from tests.support.forkserver import ROOT, Child
 from tests.support.waiting import eventually
 
@@ -27,7 +30,9 @@ PREFIX = "fire:"
 _STALL_SECONDS = 60.0
 #: Minimum and maximum interval between kills.
 _KILL_INTERVAL_SECONDS = (0.05, 0.4)
-_KILLS_PER_FLUSH = 5
+_KILLS_PER_FLUSH, _KILLS_PER_HANG = 5, 20
+#: The worker that uses ``database=``.
+_JOINED = "worker1"
 #: A run continues until it reaches these counts, so that a slow machine does not weaken it.
 _MIN_KILLS, _MIN_JOBS_PER_PRODUCER = 10, 50
 _COMMANDS: dict[str, tuple[int, tuple[str, ...]]] = {
@@ -48,11 +53,12 @@ class KillRun:
     """Kills and restarts processes, then checks the invariants. Use as a context manager.
 
     Args:
-        clients: One client per Redis primary.
+        clients: One client per Redis server.
         folder: Directory for the producers' journals.
         flush: Also flush Redis repeatedly. All producers then use the outbox, because enqueued jobs would be lost.
         max_per_role: Maximum number of workers, of schedulers and of relays.
         log: File for process output.
+        proxied: ``DATABASE_URL`` and ``REDIS_URL`` for workers and relays, if they connect through proxies.
 
     Attributes:
         tally: Statistics of the run.
@@ -70,10 +76,12 @@ class KillRun:
         seed: int = 1,
         max_per_role: int = 4,
         log: Path | None = None,
+        proxied: Mapping[str, str] | None = None,
     ) -> None:
         self.tally: Counter[str] = Counter()
         self._database_url, self._clients, self._flush, self._random = database_url, clients, flush, random.Random(seed)
         self._violations: list[str] = []
+        self._proxied, self._log_path = dict(proxied or {}), log or folder / "log"
         self._environment = os.environ | {
             "DATABASE_URL": database_url,
             "REDIS_URL": redis_url,
@@ -103,7 +111,8 @@ class KillRun:
             self.db.execute(TABLES)
             self._transport = ListTransport.from_url(redis_url, prefix=PREFIX)
             stack.callback(self._transport.close)
-            self._log = stack.enter_context((log or Path(os.devnull)).open("ab"))
+            self._log = stack.enter_context(self._log_path.open("ab"))
+            self._log.truncate(0)
             self._processes: dict[str, Child] = {}
             stack.callback(lambda: [self._kill(name) for name in list(self._processes)])
             self._stack = stack.pop_all()
@@ -114,8 +123,14 @@ class KillRun:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def run(self, seconds: float) -> Counter[str]:
+    def run(
+        self, seconds: float, hangs: Sequence[tuple[str, Fault]] = (), before_sigterm: Fault = lambda: None
+    ) -> Counter[str]:
         """Kill processes for at least `seconds`, wait for the queue to drain, and check the invariants.
+
+        Args:
+            hangs: Faults and their tally keys. Each is injected once, between kills, and extends the run.
+            before_sigterm: A fault during which the processes must exit.
 
         Raises:
             AssertionError: Lists every violated invariant.
@@ -129,7 +144,7 @@ class KillRun:
         for name, command in self._producers.items():
             self._start(name, command)
         eventually(self._count_applied, message="the first job is applied")
-        end = time.monotonic() + seconds
+        end, upcoming = time.monotonic() + seconds, self._random.sample(hangs, len(hangs))
         for kills, name in enumerate(self._kill_order(list(commands)), 1):
             time.sleep(self._random.uniform(*_KILL_INTERVAL_SECONDS))
             self._kill(name)
@@ -138,21 +153,41 @@ class KillRun:
             if kills % 8 == 0:
                 self._check_keys()
                 self._sample_queues()
+            if upcoming and kills % _KILLS_PER_HANG == 0:
+                (hang, inject), began = upcoming.pop(), time.monotonic()
+                self.tally[hang] += 1
+                with self._violation():
+                    inject()
+                end += time.monotonic() - began
             if self._flush and kills % _KILLS_PER_FLUSH == 0:
-                for client in self._clients:
+                for client in self._primaries():
                     client.flushall()
                 self.tally["flushes"] += 1
-            elif time.monotonic() >= end and kills >= max(_MIN_KILLS, len(commands)):
+            elif time.monotonic() >= end and not upcoming and kills >= max(_MIN_KILLS, len(commands)):
                 break
         eventually(self._has_enough_jobs)
         for name in self._producers:
             self._kill(name)
         self._check()
         for name in self._services:
-            self._kill(name)
+            self._check_running(name)
+        before_sigterm()
+        self._violations += stop([self._processes.pop(name) for name in self._services])
+        warnings = logs.false_warnings(self._log_path.read_text(errors="replace"), self.tally)
+        self.tally["false warnings"] = len(warnings)
+        self._violations += logs.describe(warnings)
         violations = self._take_violations()
         assert not violations, "\n".join(violations)
         return self.tally
+
+    def wait_for_recovery(self) -> None:
+        """Wait until every job accepted so far is applied, and a new one of each producer."""
+        before = {path: path.read_text().count("\n+") for path in self._journals}
+        eventually(lambda: all(path.read_text().count("\n+") > n for path, n in before.items()), poll_seconds=0.2)
+        ids = [line[1:] for path in self._journals for line in path.read_text().splitlines() if line[0] == "+"]
+        query = "SELECT unnest(%s::uuid[]) EXCEPT SELECT id FROM effects"
+        message = "the accepted jobs are applied around a hang"
+        eventually(lambda: not self.db.execute(query, (ids,)).rowcount, _STALL_SECONDS, message, poll_seconds=0.2)
 
     def recheck(self) -> list[str]:
         """Return the current violations. Call after `run`, when no process can repair them."""
@@ -174,10 +209,11 @@ class KillRun:
         return violations
 
     def _start(self, name: str, command: Sequence[str]) -> None:
+        environment = self._environment | (self._proxied if name in self._services else {})
         self._processes[name] = Child(
             [sys.executable, "-m", *command],
             cwd=ROOT,
-            env=self._environment,
+            env=environment | {"SOAK_DRIVER": "psycopg2" if name == _JOINED else ""},
             stdin=subprocess.DEVNULL,
             stdout=self._log,
             stderr=self._log,
@@ -185,11 +221,13 @@ class KillRun:
         )
 
     def _kill(self, name: str) -> None:
+        self._check_running(name)
         process = self._processes.pop(name)
-        code = process.poll()
         process.kill()
         process.wait()
-        if code is not None:
+
+    def _check_running(self, name: str) -> None:
+        if (code := self._processes[name].poll()) is not None:
             self._violations.append(f"{name} exited unexpectedly with status {code}")
 
     def _check(self) -> None:
@@ -245,6 +283,9 @@ class KillRun:
         except AssertionError as error:
             self._violations.append(str(error))
 
+    def _primaries(self) -> list[Any]:
+        return [client for client in self._clients if client.role()[0] == b"master"]
+
     def _rows(self, query: str) -> list[tuple[Any, ...]]:
         return self.db.execute(query).fetchall()  # type: ignore[arg-type]  # callers pass literals
 
@@ -271,7 +312,7 @@ class KillRun:
 
     def _check_keys(self) -> None:
         """Check the name and TTL of every key."""
-        for client in self._clients:
+        for client in self._primaries():
             keys = [key.decode() for key in client.scan_iter(count=1000)]
             names = [key.removeprefix(PREFIX) for key in keys]
             undocumented = [name for name in names if not (_DOCUMENTED.fullmatch(name) or _METADATA.fullmatch(name))]
@@ -310,7 +351,7 @@ class KillRun:
             f"{base}:completed",
             f"{base}:failed",
         }
-        actual = {key.decode() for client in self._clients for key in client.scan_iter(count=1000)}
+        actual = {key.decode() for client in self._primaries() for key in client.scan_iter(count=1000)}
         expected |= {key for key in actual if _METADATA.fullmatch(key.removeprefix(PREFIX))}
         actual.add(f"{base}:failed")  # absent unless a job failed
         assert actual == expected, (

@@ -22,6 +22,8 @@ from outbox import Job, jobs, record
 from outbox.envelope import uuid7
 from outbox.errors import TransportError
 from outbox.transport import ListTransport
+from tests.faults.soak.logs import INJECTED
+from tests.support.committing_service import CommittingService
 from tests.support.waiting import fault_seconds
 
 QUEUE, IDLE_QUEUE = "mail", "idle"
@@ -34,14 +36,19 @@ DELAY_SECONDS, PAUSE_SECONDS = fault_seconds(1, 2), 0.03
 #: Probabilities per job.
 _RESEND, _SHARED_ID, _SLOW, _FAILING = 0.1, 0.05, 0.03, 0.01
 
-worker = Consumer("worker", queues=[QUEUE], retry=Retry(attempts=1000, first_seconds=0.1, longest_seconds=1))
+_driver = os.environ.get("SOAK_DRIVER")
+_service = CommittingService(_driver, os.environ["DATABASE_URL"]) if _driver else None
+_retry = Retry(attempts=1000, first_seconds=0.1, longest_seconds=1)
+worker = Consumer("worker", queues=[QUEUE], retry=_retry, database=_service and _service.database)
 scheduler = Consumer("scheduler", queues=[IDLE_QUEUE])
 
 
-@worker.job("letter")
 def write(job: Envelope, session: Session) -> dict[str, str]:
     started = datetime.now(UTC)  # Redis is local, so it uses the same clock
-    found = jobs.state(_transport(), QUEUE, job.id)
+    try:
+        found = jobs.state(_transport(), QUEUE, job.id)
+    except TransportError:  # Redis hangs, and a failure would count as a false warning
+        found = None
     session.execute(
         text("INSERT INTO public.effects VALUES (:id, :due, :claimed, :started, :count)"),
         {
@@ -55,8 +62,11 @@ def write(job: Envelope, session: Session) -> dict[str, str]:
     if random.random() < _SLOW:
         time.sleep(random.uniform(0.05, 0.3))  # lets kills interrupt handlers
     if random.random() < _FAILING:
-        raise RuntimeError("random failure")
+        raise RuntimeError(INJECTED)
     return {"to": str(job.key)}
+
+
+worker.job("letter", transaction=True)(_service.handler(write) if _service else write)
 
 
 @scheduler.job("unused")

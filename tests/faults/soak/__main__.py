@@ -19,14 +19,14 @@ from tests.faults import soak
 from tests.faults.soak.invariants import APPLIED_TWICE, LOST, WRONG_PROJECTIONS
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.restores import LOST_ROWS
-from tests.faults.soak.run import FALSE_ALARMS, KINDS, LOST_COMMITS, FaultInjectionError, Soak
+from tests.faults.soak.run import FALSE_ALARMS, FALSE_WARNINGS, KINDS, LOST_COMMITS, FaultInjectionError, Soak
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
 #: Progress of an unfinished run.
 PROGRESS = ROOT / "build/soak.json"
 #: Tally keys that must be zero.
-RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, WRONG_PROJECTIONS)
+RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, FALSE_WARNINGS, WRONG_PROJECTIONS)
 
 
 class Slice(NamedTuple):
@@ -176,7 +176,7 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool, target: str = "soak"
         figures = {name: tally[name] for name in names}
         record(target, {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
-        print("every invariant holds: no lost, duplicated or reordered events, false alarms or manual restarts")
+        print("every invariant holds: no lost, duplicated or reordered events, false reports or manual restarts")
     return int(bool(violated))
 
 

@@ -58,7 +58,9 @@ class Database:
     """Holds a consumer's ledger and balances and, unless it is `separate`, the outbox and the producer's accounts.
 
     Attributes:
-        url: Connection URL for relays, consumers and writers.
+        url: Connection URL for writers.
+        service_proxy, service_url: A further proxy and its URL, for relays and consumers. Writers have no deadlines,
+            and would hang on a deaf connection.
         server: The current primary.
         switches: Number of times that another server became the primary, or the outbox was rewritten.
         loss_windows: `time.monotonic` intervals in which commits did not reach the next primary.
@@ -86,6 +88,8 @@ class Database:
         self._pooler = self._stack.enter_context(Bouncer(self.url, pool_size=30)) if pooled else None
         if self._pooler:
             self.url = self._pooler.through(self.url)
+        self.service_proxy = self._stack.enter_context(Proxy(port_of(self.url)))
+        self.service_url = through(self.service_proxy, self.url)
         self._copied_at: dict[PostgresServer, float] = {}
         self.switches = 0
         self.loss_windows: list[tuple[float, float]] = []
@@ -108,7 +112,6 @@ class Database:
 
     def faults(self) -> dict[str, Fault]:
         return {
-            # Kept short: detecting a silent open connection is left to the operating system.
             **connection_faults("PostgreSQL", self._proxy, self._rng, blackhole_seconds=(0.5, 3)),
             "PostgreSQL killed": self.kill,
             "backends terminated": self._terminate,

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
+from tests.faults.soak.logs import INJECTED
 from tests.support.committing_service import CommittingService
 from tests.support.relay_harness import LATEST, TOPIC
 
@@ -26,14 +27,14 @@ TABLES = """
 #: Fraction of handler calls that fail after writing their effect.
 FAILURE_RATE = 0.02
 
-_service = None
+service = None
 if _driver := os.environ.get("SOAK_DRIVER"):
-    _service = CommittingService(_driver, os.environ["DATABASE_URL"], pooled=bool(os.environ["SOAK_POOLED"]))
+    service = CommittingService(_driver, os.environ["DATABASE_URL"], pooled=bool(os.environ.get("SOAK_POOLED")))
 
 
 def fail_randomly() -> None:
     if random.random() < FAILURE_RATE:
-        raise RuntimeError("injected failure")
+        raise RuntimeError(INJECTED)
 
 
 def credit(event: Envelope, session: Session) -> None:
@@ -86,9 +87,9 @@ def limit(event: Envelope, session: Session) -> None:
 
 def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> Consumer:
     retry = Retry(attempts=1000, first_seconds=0.2, longest_seconds=1)
-    made = Consumer(name, topics=[TOPIC], retry=retry, database=_service and _service.database)
-    made.on("credited", order=order)(_service.handler(credit) if _service else credit)
-    made.on(LATEST, order=Order.LATEST)(_service.handler(limit) if _service else limit)
+    made = Consumer(name, topics=[TOPIC], retry=retry, database=service and service.database)
+    made.on("credited", order=order)(service.handler(credit) if service else credit)
+    made.on(LATEST, order=Order.LATEST)(service.handler(limit) if service else limit)
     return made
 
 

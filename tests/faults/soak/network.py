@@ -1,4 +1,4 @@
-"""Network faults, injected by a proxy."""
+"""Network faults, injected by a proxy or by suspending a server."""
 
 from __future__ import annotations
 
@@ -7,9 +7,19 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from outbox.embedded import PostgresServer, ValkeyServer
 from tests.support.proxy import Proxy
 
 Fault = Callable[[], None]
+
+
+def freeze(server: PostgresServer | ValkeyServer, seconds: float) -> None:
+    """Suspend all processes of a server for `seconds`."""
+    server.pause()
+    try:
+        time.sleep(seconds)
+    finally:
+        server.resume()
 
 
 def connection_faults(

@@ -15,11 +15,26 @@ Process = subprocess.Popen[bytes]
 _STOP_SECONDS = 90.0
 
 
+def stop(processes: Sequence[Process], number: signal.Signals = signal.SIGTERM) -> list[str]:
+    """Signal the processes and wait for them. Kill those that do not exit, and return a description of each."""
+    for process in processes:
+        process.send_signal(number)
+    deadline, stuck = time.monotonic() + _STOP_SECONDS, []
+    for process in processes:
+        try:
+            process.wait(max(0, deadline - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            stuck.append(f"{process.args!r} did not exit within {_STOP_SECONDS:g} s of {number.name}")
+            process.kill()
+            process.wait()
+    return stuck
+
+
 class Deployment:
     """Processes that run the same command.
 
     Attributes:
-        unexpected_exits: A description of each process that exited by itself.
+        unexpected_exits: A description of each process that exited by itself, or did not exit after SIGTERM.
     """
 
     def __init__(self, start: Callable[[], Process], rng: random.Random, size: int = 2) -> None:
@@ -71,8 +86,7 @@ class Deployment:
 
     def _stop(self, process: Process, number: signal.Signals) -> None:
         self._check_running(process)
-        process.send_signal(number)
-        process.wait(_STOP_SECONDS)
+        self.unexpected_exits += stop([process], number)
 
     def _check_running(self, process: Process) -> None:
         if process.poll() is not None:

@@ -40,6 +40,7 @@ NAMES = (
 )  # fmt: skip
 #: Tally key: acknowledged work that the restores destroyed.
 LOST_ROWS = "ledger rows lost in restores"
+_LEASE_STAMP = "SELECT max(stamp) FROM public.outbox_lease"
 _ANY_PROCESSED = """
     SELECT EXISTS (SELECT FROM public.processed_messages WHERE consumer = %s AND event_id = ANY (%s::uuid[]))
 """
@@ -135,6 +136,11 @@ class Restores:
         with self._staging(self._outbox, self._rng.choice((CopyMethod.DUMP, CopyMethod.SNAPSHOT))) as (staging, log):
             with psycopg.connect(staging.url) as connection:
                 record(connection, Event(topic=TOPIC, type="credited", key="staging", version=1, payload={"amount": 1}))
+                [(copied,)] = connection.execute(_LEASE_STAMP)
+            # A snapshot with the last renewal counts as a restart. The second renewal proves that Redis has the first.
+            self.expect(lambda: self._outbox.rows(_LEASE_STAMP)[0][0] > copied, "production renews its lease")
+            [(renewed,)] = self._outbox.rows(_LEASE_STAMP)
+            self.expect(lambda: self._outbox.rows(_LEASE_STAMP)[0][0] > renewed, "production renews its lease again")
             self._expect_refusal(self._soak.start_relay(staging.url, log), log, "a relay")
 
     @contextmanager

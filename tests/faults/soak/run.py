@@ -21,11 +21,12 @@ from typing import Self
 import redis
 
 from outbox.embedded import redis_servers
+from tests.faults.soak import hangs, logs
 from tests.faults.soak.alarms import Alarms
 from tests.faults.soak.database import Database
-from tests.faults.soak.invariants import Invariants
+from tests.faults.soak.invariants import Invariants, committed_events, wait_until_processed
 from tests.faults.soak.network import Fault
-from tests.faults.soak.processes import Deployment, Process
+from tests.faults.soak.processes import Deployment, Process, stop
 from tests.faults.soak.recorder import StreamRecorder
 from tests.faults.soak.restores import RecoveryError, Restores
 from tests.faults.soak.scenarios import Scenarios
@@ -41,7 +42,7 @@ WRITERS = 6
 MAX_RARE_FAULTS = 2
 #: Tally keys: a fault, and the number of commits that it destroyed.
 BEFORE_BARRIER, LOST_COMMITS = "PostgreSQL killed before a barrier", "commits lost before a barrier"
-FALSE_ALARMS = "false alarms"
+FALSE_ALARMS, FALSE_WARNINGS = "false alarms", "false warnings"
 _BARRIER_ATTEMPTS = 10
 #: Exit code of `consumer reconcile` if it found missing or extra events.
 _DIFFERENCES = 3
@@ -110,6 +111,7 @@ class Soak:
         self.stall_seconds = 60.0
         self._random = random.Random(seed)
         self._lost_commits = 0
+        self._injected: set[str] = set()
         self._failed_recoveries: list[str] = []
         with ExitStack() as stack:
             self.database = Database(self._random, KEYS, name=postgres, pooled=pooled)
@@ -122,6 +124,7 @@ class Soak:
             self._scenarios = Scenarios(self, self._restores, self._random) if self._restores else None
             self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
             self._log.touch()
+            self._log_offset = self._log.stat().st_size  # earlier slices share the file
             self.alarms = Alarms(self, self._log)
             self.servers = KINDS[kind](redis_servers()[server], self._random)
             stack.callback(self.servers.close)
@@ -129,10 +132,10 @@ class Soak:
             stack.callback(self.recorder.close)
             # The harness's Redis client is unused, so pass a placeholder.
             self.harness = stack.enter_context(RelayHarness(self.database.url, self.servers.url, client=ExitStack()))
-            self.relays = Deployment(partial(self.start_relay, self.database.url), self._random)
+            self.relays = Deployment(partial(self.start_relay, self.database.service_url), self._random)
             self.consumers = {
                 name: Deployment(
-                    partial(self.start_consumer, name, database.url), self._random, self.consumer_processes
+                    partial(self.start_consumer, name, database.service_url), self._random, self.consumer_processes
                 )
                 for name, database in self.databases.items()
             }
@@ -201,12 +204,26 @@ class Soak:
             **(self._restores.faults() if self._restores else {}),
             **self._scenario_faults(),
             **of_servers,
+            **hangs.hang_faults(
+                self.servers, lambda: self.database.server, self.database.service_proxy, self._wait_for_recovery
+            ),
             "entries deleted unread": lambda: self._unread(of_servers["external deletions"]),
             "streams deleted unread": lambda: self._unread(of_servers["streams deleted with their markers"]),
         }
 
     def _scenario_faults(self) -> dict[str, Fault]:
         return self._scenarios.faults() if self._scenarios else {}
+
+    def _wait_for_recovery(self) -> None:
+        """Wait until every consumer has processed all earlier events and some new ones."""
+        self.writers.wait_for_commits()
+        with self.database.connect() as connection:
+            events = committed_events(connection)
+        try:
+            for name, database in self.databases.items():
+                wait_until_processed(name, database, events, self.stall_seconds)
+        except AssertionError as error:
+            raise RecoveryError(str(error)) from None
 
     def _on_consumers(self, fault: Callable[[Deployment], None]) -> None:
         for consumers in self.consumers.values():
@@ -283,7 +300,7 @@ class Soak:
             return db.execute(query, (self.groups,)).fetchone() == (len(self.groups) * len(self.servers.streams),)
 
     def _inject_faults(self, seconds: float, max_pause_seconds: float) -> None:
-        faults, rare = self.faults(), self.database.rare_faults() | self._scenario_faults()
+        faults, rare = self.faults(), {*self.database.rare_faults(), *self._scenario_faults(), *hangs.SLOW}
         begin, names = time.monotonic(), list(faults)
         while names:
             self._random.shuffle(names)
@@ -298,6 +315,7 @@ class Soak:
                         self._all_have_servers, 60, "every stream has a server", ignoring=(redis.RedisError, ValueError)
                     )
                     self.writers.wait_for_commits()
+                    self._injected.add(name)
                     faults[name]()
                 except RecoveryError as error:
                     raise RecoveryError(f"{name}: {error}") from error
@@ -337,4 +355,12 @@ class Soak:
             violations.append(
                 f"{len(self.alarms.false)} false alarms, such as:\n  " + "\n  ".join(self.alarms.false[:5])
             )
+        if hangs.POSTGRES_DEAF in self._injected:  # SIGTERM must also work during a hang
+            self.database.service_proxy.deafen()
+            self.servers.deafen()
+        violations += stop([process for deployment in self.deployments for process in deployment.processes])
+        output = self._log.read_bytes()[self._log_offset :].decode(errors="replace")
+        warnings = logs.false_warnings(output, self._injected)
+        self.tally[FALSE_WARNINGS] = len(warnings)
+        violations += logs.describe(warnings)
         assert not violations, "\n".join(violations)

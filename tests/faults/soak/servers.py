@@ -6,14 +6,15 @@ import random
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import redis
 
 from outbox.embedded import ValkeyServer
 from outbox.transport import streams_of
-from tests.faults.soak.network import Fault
+from tests.faults.soak.network import Fault, freeze
+from tests.support.proxy import Proxy, port_of
 from tests.support.relay_harness import TOPIC
 from tests.support.waiting import eventually
 
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 #: Command timeout. Generous, because a failure to restore a setting would make a fault permanent.
 _SECONDS = 20.0
+#: How a port appears in a redirection, in CLUSTER SLOTS and in SENTINEL MASTERS.
+_ADDRESS_FORMS = (b"127.0.0.1:%d", b"127.0.0.1\r\n:%d", b"port\r\n$5\r\n%d")
 #: Errors raised while a stream's server is unavailable.
 UNAVAILABLE = (redis.RedisError, OSError, LookupError, ValueError)
 
@@ -40,6 +43,7 @@ class Servers(ABC):
     def __init__(self, rng: random.Random) -> None:
         self.streams = [f"{{{stream}}}" for stream in streams_of(TOPIC, self.lanes)]
         self._rng, self._stack = rng, ExitStack()
+        self._proxies: list[Proxy] = []
 
     def close(self) -> None:
         self._stack.close()
@@ -55,6 +59,35 @@ class Servers(ABC):
     @abstractmethod
     def _wait_until_healthy(self) -> None:
         """Wait until replication is restored, so that another failover is possible."""
+
+    @abstractmethod
+    def freeze_and_replace(self, seconds: float) -> None:
+        """Fail over from a frozen primary, which stays frozen for at least `seconds`."""
+
+    def _without_failover(self) -> AbstractContextManager[None]:
+        """Keep a silent primary in office during the block."""
+        return nullcontext()
+
+    def freeze(self, seconds: float) -> None:
+        """Freeze a primary without a failover."""
+        with self._without_failover():
+            freeze(self._random_primary(), seconds)
+
+    def deafen(self) -> None:
+        """Silence the existing connections to `url` permanently. New connections work."""
+        for proxy in self._proxies:
+            proxy.deafen()
+
+    def _behind_proxies(self, url: str, servers: Sequence[ValkeyServer]) -> str:
+        """Put a proxy before each server, and return the new URL. Servers still reach each other directly."""
+        lies: dict[bytes, bytes] = {}
+        for server in servers:
+            proxy = self._stack.enter_context(Proxy(port_of(server.url)))
+            proxy.lies = lies
+            self._proxies.append(proxy)
+            url = url.replace(f":{server.port}", f":{proxy.port}")
+            lies |= {form % port_of(server.url): form % proxy.port for form in _ADDRESS_FORMS}
+        return url
 
     def client(self, stream: str, timeout_seconds: float = _SECONDS) -> redis.Redis:
         return self._connect(self.node(stream), timeout_seconds)

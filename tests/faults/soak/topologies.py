@@ -7,17 +7,18 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import redis
 from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
-from tests.faults.soak.network import Fault, connection_faults
+from tests.faults.soak.network import Fault, connection_faults, freeze
 from tests.faults.soak.servers import Servers
 from tests.support.cluster import Cluster
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.sentinels import Watched
+from tests.support.sentinels import NAME, Watched
 from tests.support.waiting import eventually
 
 
@@ -36,6 +37,7 @@ class Single(Servers):
             self._stack.enter_context(ValkeyServer(program=program, settings=settings)) for _ in range(2)
         )
         self._proxy = self._stack.enter_context(Proxy(port_of(self.primary.url)))
+        self._proxies.append(self._proxy)
         self.url = through(self._proxy, self.primary.url)
         self._replicate()
 
@@ -119,12 +121,16 @@ class Single(Servers):
     def _wait_until_healthy(self) -> None:
         self._replicate()
 
-    def _fail_over(self) -> None:
+    def freeze_and_replace(self, seconds: float) -> None:
+        self._fail_over(seconds)
+
+    def _fail_over(self, frozen_seconds: float = 0) -> None:
         """Promote a lagging replica and demote the primary."""
         self.replica.pause()
         time.sleep(self._rng.uniform(0.2, 1))
         self.primary.pause()
         self.replica.resume()
+        time.sleep(frozen_seconds)
         self._command(self.replica, "REPLICAOF", "NO", "ONE")
         self._proxy.redirect(port_of(self.replica.url))
         self.primary.resume()
@@ -133,12 +139,12 @@ class Single(Servers):
 
 
 class Sentinels(Servers):
-    """A primary and a replica monitored by Sentinel, without a proxy."""
+    """A primary and a replica monitored by Sentinel."""
 
     def __init__(self, program: Path, rng: random.Random) -> None:
         super().__init__(rng)
         self._watched = self._stack.enter_context(Watched(program, {"enable-protected-configs": "yes"}))
-        self.url = self._watched.url
+        self.url = self._behind_proxies(self._watched.url, [*self._watched.servers, *self._watched.sentinels])
 
     def node(self, stream: str) -> ValkeyServer:
         return self._watched.primary()
@@ -150,6 +156,20 @@ class Sentinels(Servers):
             "Redis killed and empty": self._empty,
             "sentinels paused": self._pause_sentinel,
         }
+
+    def freeze_and_replace(self, seconds: float) -> None:
+        self._lose_primary(ValkeyServer.pause, partial(freeze, seconds=seconds))
+
+    @contextmanager
+    def _without_failover(self) -> Iterator[None]:
+        def set_down_after(milliseconds: int) -> None:
+            for sentinel in self._watched.sentinels:
+                self._command(sentinel, "SENTINEL", "SET", NAME, "down-after-milliseconds", milliseconds)
+
+        set_down_after(60_000)
+        yield
+        time.sleep(1.5)  # lets the primary answer the pings, which are a second apart
+        set_down_after(500)
 
     def _lose_primary(self, stop: Callable[[ValkeyServer], object], restart: Callable[[ValkeyServer], object]) -> None:
         old = self._watched.primary()
@@ -192,7 +212,7 @@ class Clustered(Servers):
         # Only `_lose_primary` allows automatic failover. A node that lost the CPU would cause one during other faults.
         settings = {"enable-protected-configs": "yes", "cluster-replica-no-failover": "yes"}
         self.cluster = self._stack.enter_context(Cluster(program=program, settings=settings))
-        self.url = self.cluster.url
+        self.url = self._behind_proxies(self.cluster.url, self.cluster.nodes)
 
     def node(self, stream: str) -> ValkeyServer:
         return self.cluster.nodes[self.cluster.owner(stream)]
@@ -205,6 +225,17 @@ class Clustered(Servers):
             "primaries killed and empty": self._empty,
             "failovers by command": self._fail_over,
         }
+
+    def freeze_and_replace(self, seconds: float) -> None:
+        self._lose_primary(ValkeyServer.pause, partial(freeze, seconds=seconds))
+
+    @contextmanager
+    def _without_failover(self) -> Iterator[None]:
+        """Also keep the cluster up, so that clients get time-outs instead of CLUSTERDOWN."""
+        self.cluster.set_node_timeout(60)
+        yield
+        self.cluster.set_node_timeout(1)
+        self._wait_until_healthy()
 
     def _move(self) -> None:
         """Migrate a stream's slot to another primary, pausing between steps."""

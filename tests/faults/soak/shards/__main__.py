@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.faults.soak import shards
+from tests.faults.soak import logs, shards
 from tests.faults.soak.shards.run import ISOLATED, LANES, ShardSoak
 from tests.proof.evidence import record
 
@@ -26,6 +26,7 @@ def main() -> int:
     with ShardSoak(args.seed, server=args.server, log=args.log and args.log.resolve()) as soak:
         soak.run(args.seconds)
         violations = soak.violations()
+        print(*logs.describe(soak.false_warnings()), sep="\n")
     for name, number in (dict(soak.faults.most_common()) | soak.facts | violations).items():
         print(f"{number:12,} {name}")
     if args.record:

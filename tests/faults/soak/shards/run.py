@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
+import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -19,13 +21,16 @@ import redis
 
 from outbox.embedded import PostgresServer, redis_servers
 from outbox.postgres import schema as schemas
+from tests.faults.soak import hangs, logs
 from tests.faults.soak.network import Fault
-from tests.faults.soak.processes import Deployment
-from tests.faults.soak.run import ENVIRONMENT, FaultInjectionError
+from tests.faults.soak.processes import Deployment, Process, stop
+from tests.faults.soak.run import ENVIRONMENT, FALSE_WARNINGS, MAX_RARE_FAULTS, FaultInjectionError
 from tests.faults.soak.shards.handlers import TABLES
 from tests.faults.soak.shards.shard import Outage, Shard
 from tests.faults.soak.shards.verdict import Change, count_violations
 from tests.faults.soak.topologies import Clustered
+from tests.support.committing_service import DRIVERS
+from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
@@ -34,6 +39,8 @@ LANES = {None: 2, "eu": 3, "us": 1}
 #: Tally keys.
 ISOLATED, STALLED = "outages during which another outbox delivered", "outages that stalled another outbox"
 DEAD_LETTERS, OPEN_GAPS, EXITS = "dead letters", "open gaps", "unexpected exits"
+UNRECOVERED, IGNORED_SIGTERM = "hangs without recovery", "processes that ignored SIGTERM"
+OUTBOX_DEAF = "outbox databases deaf"
 #: New events that each healthy outbox must deliver before an outage ends.
 _PROBE_EVENTS = 5
 #: Longest wait for progress.
@@ -49,14 +56,17 @@ class ShardSoak:
         seed: Determines the order of each outbox's faults and of the shared ones, but not their timing.
         server: A key of `redis_servers()`.
         log: File for relay and consumer output.
+        slow_hangs: Include the hangs that last until a time-out.
 
     Attributes:
         faults: Counts of the injected faults.
         facts: Other counts that show what the run covered.
     """
 
-    def __init__(self, seed: int = 1, *, server: str = "valkey9", log: Path | None = None) -> None:
-        self._seed = seed
+    def __init__(
+        self, seed: int = 1, *, server: str = "valkey9", log: Path | None = None, slow_hangs: bool = True
+    ) -> None:
+        self._seed, self._slow_hangs = seed, slow_hangs
         self.faults: Counter[str] = Counter()
         self.facts: Counter[str] = Counter()
         self._counting, self._aborted = threading.Lock(), threading.Event()
@@ -70,11 +80,20 @@ class ShardSoak:
             harness = RelayHarness(self._database.url, self._servers.url, client=ExitStack())
             self.ledger: psycopg.Connection[Any] = stack.enter_context(harness).db
             self.ledger.execute(TABLES)
-            start = partial(harness.start, log=log, **ENVIRONMENT)
+            self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
+            self._log.write_bytes(b"")
+            start = partial(harness.start, log=self._log, **ENVIRONMENT)
             self._shards = [stack.enter_context(closing(Shard(*each, seed, start))) for each in LANES.items()]
             self._servers.streams = [stream for shard in self._shards for stream in shard.streams]
             command = ("consumer", "run", "tests.faults.soak.shards.handlers:ledger")
-            start_worker = partial(start, *command, OUTBOX_LANES=f"{TOPIC}={LANES[None]}")
+            self._proxy = stack.enter_context(Proxy(port_of(self._database.url)))
+            url, drivers = through(self._proxy, self._database.url), itertools.cycle(("", *DRIVERS))
+
+            def start_worker() -> Process:
+                """Most workers use ``database=``, each on the next driver."""
+                lanes = f"{TOPIC}={LANES[None]}"
+                return start(*command, DATABASE_URL=url, OUTBOX_LANES=lanes, SOAK_DRIVER=next(drivers))
+
             self._workers = Deployment(start_worker, random.Random(seed))
             self._stack = stack.pop_all()
 
@@ -85,7 +104,7 @@ class ShardSoak:
         self._stack.close()
 
     def run(self, seconds: float, max_pause_seconds: float = 6) -> None:
-        """Inject faults for `seconds`, and each at least once. Then wait for the consumer to catch up.
+        """Inject faults for `seconds`, and each at least once. Then let the consumer catch up, and stop it.
 
         Args:
             max_pause_seconds: Longest pause between two faults, and longest ordinary outage before its probe.
@@ -113,19 +132,31 @@ class ShardSoak:
         for shard in self._shards:
             shard.stop_producing()
         self._settle()
+        self._stop_processes()
+
+    def false_warnings(self) -> list[str]:
+        return logs.false_warnings(self._log.read_text(errors="replace"), self.faults)
 
     def violations(self) -> dict[str, int]:
         """Return the number of violations of each invariant."""
-        deployments = [self._workers, *(shard.relays for shard in self._shards)]
-        for deployment in deployments:
-            deployment.check_running()
         rows = self.ledger.execute("SELECT event_id::text, outbox, key, version FROM public.effects ORDER BY number")
         return count_violations(self._committed(), [Change(*row) for row in rows]) | {
             STALLED: self.facts[STALLED],
             DEAD_LETTERS: self._number("SELECT count(*) FROM public.dead_letters"),
             OPEN_GAPS: self._open_gaps(),
-            EXITS: sum(len(deployment.unexpected_exits) for deployment in deployments),
+            **{name: self.facts[name] for name in (UNRECOVERED, EXITS, IGNORED_SIGTERM)},
+            FALSE_WARNINGS: len(self.false_warnings()),
         }
+
+    def _stop_processes(self) -> None:
+        deployments = [self._workers, *(shard.relays for shard in self._shards)]
+        for deployment in deployments:
+            deployment.check_running()
+            self.facts[EXITS] += len(deployment.unexpected_exits)
+        if self._slow_hangs:  # SIGTERM must also work during a hang
+            for peer in (self._servers, self._proxy, *(shard.proxy for shard in self._shards)):
+                peer.deafen()
+        self.facts[IGNORED_SIGTERM] = len(stop([process for each in deployments for process in each.processes]))
 
     # --- faults ---
 
@@ -136,9 +167,13 @@ class ShardSoak:
             shard.start()
             self._may_fail.release()
         outages = shard.outages()
+        if self._slow_hangs:
+            outages[OUTBOX_DEAF] = partial(shard.deaf, partial(self._wait_for_delivery, shard))
         long_outage_at = self._seconds * (number + 1) / (len(self._shards) + 1)
         # Between them, the outboxes begin with every kind of outage.
         for name in self._schedule(rng, list(outages), first=list(outages)[number :: len(self._shards)]):
+            if name == OUTBOX_DEAF and self.faults[name] >= len(self._shards) * MAX_RARE_FAULTS:
+                continue
             with self._may_fail:
                 seconds = rng.uniform(0, self._max_pause_seconds)
                 if self._elapsed() >= long_outage_at:
@@ -158,15 +193,26 @@ class ShardSoak:
                 delivered = [other for other, mark in marks.items() if self._has_delivered(other, mark)]
                 return bool(delivered) and all(other.is_down or other in delivered for other in marks)
 
-            try:
-                eventually(others_deliver, _STALL_SECONDS, poll_seconds=0.2)
-                self._count(self.facts, ISOLATED)
-            except AssertionError:
-                self._count(self.facts, STALLED)
+            self._count(self.facts, ISOLATED if self._happens(others_deliver) else STALLED)
         shard.is_down = False
 
+    def _wait_for_delivery(self, *shards: Shard) -> None:
+        """Wait until one of the outboxes has delivered new events."""
+        marks = {shard: len(shard.confirmed) for shard in shards}
+        if not self._happens(lambda: any(itertools.starmap(self._has_delivered, marks.items()))):
+            self._count(self.facts, UNRECOVERED)
+
+    def _happens(self, condition: Callable[[], bool]) -> bool:
+        """Wait for a condition. The time limit restarts if a shared hang, which delays all outboxes, has ended."""
+        while True:
+            hangs_before = sum(self.faults[name] for name in hangs.SLOW)
+            with suppress(AssertionError):
+                return eventually(condition, _STALL_SECONDS, poll_seconds=0.2)
+            if sum(self.faults[name] for name in hangs.SLOW) == hangs_before:
+                return False
+
     def _fail_shared(self) -> None:
-        """Fail the workers and Redis."""
+        """Fail the workers, their database and Redis."""
         rng, of_cluster = random.Random(self._seed), self._servers.own_faults()
         faults: dict[str, Fault] = {
             "workers killed": self._workers.kill_one,
@@ -174,7 +220,12 @@ class ShardSoak:
             "Redis primaries flushed": lambda: self._flush([rng.choice(self._servers.streams)]),
             "Redis clusters flushed": lambda: self._flush(self._servers.streams),
         }
+        recovery = partial(self._wait_for_delivery, *self._shards)
+        of_hangs = hangs.hang_faults(self._servers, lambda: self._database, self._proxy, recovery)
+        faults |= {name: fault for name, fault in of_hangs.items() if self._slow_hangs or name not in hangs.SLOW}
         for name in self._schedule(rng, list(faults), first=list(faults)):
+            if name in hangs.SLOW and self.faults[name] >= MAX_RARE_FAULTS:
+                continue
             faults[name]()
             self._count(self.faults, name)
             self._aborted.wait(rng.uniform(0, self._max_pause_seconds))

@@ -19,6 +19,7 @@ from outbox.transport import streams_of
 from outbox.transport.naming import Namespace
 from tests.faults.soak.processes import Deployment, Process
 from tests.faults.soak.shards.verdict import Change
+from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC
 
 Outage = Callable[[], AbstractContextManager[None]]
@@ -46,6 +47,7 @@ class Shard:
 
     Attributes:
         streams: The stream keys.
+        proxy: Carries the relay's PostgreSQL connections.
         confirmed: IDs of the events whose commit was confirmed, in order.
         is_down: Whether the outbox has yet to start, or is in an outage.
     """
@@ -66,8 +68,9 @@ class Shard:
             schemas.upgrade(self._server.url, "outbox")
             with psycopg.connect(self._server.url) as connection:
                 connection.execute(_TABLES)
+            self.proxy = stack.enter_context(Proxy(port_of(self._server.url)))
             self._stack = stack.pop_all()
-        environment = {"DATABASE_URL": self._server.url, "OUTBOX_LANES": f"{TOPIC}={lanes}"}
+        environment = {"DATABASE_URL": through(self.proxy, self._server.url), "OUTBOX_LANES": f"{TOPIC}={lanes}"}
         environment |= {"OUTBOX_NAME": name} if name else {}
         self._start_relay = partial(start_process, "outbox", "relay", **environment)
 
@@ -101,6 +104,10 @@ class Shard:
             "outbox databases stopped": partial(_between, server.stop, server.start),
             "outbox databases frozen": partial(_between, server.pause, server.resume),
         }
+
+    def deaf(self, wait_for_delivery: Callable[[], object]) -> AbstractContextManager[None]:
+        """Return an outage that only the relay can end, by replacing its connections."""
+        return _between(self.proxy.deafen, wait_for_delivery)
 
     def _produce(self) -> None:
         rng, url = random.Random(self._seed), self._server.url
