@@ -51,6 +51,8 @@ _REMIND_SECONDS = 60.0
 #: Bytes of a batch label that are parsed, so that a number written by another client cannot overflow a bigint.
 _LABEL_BYTES = 20
 
+_Failures = dict[str, TransportError]  # by stream
+
 
 class CheckpointWriter:
     """A sequence of checkpoints in one database.
@@ -191,7 +193,7 @@ class Checkpointer:
         if self._store and writer:
             self._store.leave(self._group, self._subscription.streams, writer.id)
 
-    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> dict[str, TransportError]:
+    def _check(self, store: CheckpointStore, has_unacknowledged: bool) -> _Failures:
         """Compare Redis with the database, open any gaps, and save a new checkpoint. Return the streams that failed."""
         self._gateway.query(self._gateway.ledger.restores.require_complete)
         # The order matters: each acknowledgement in `positions` has a checkpoint in `found`.
@@ -261,7 +263,7 @@ class Checkpointer:
 
     def _read_checkpoints(
         self, store: CheckpointStore
-    ) -> tuple[dict[str, StreamCheckpoints], dict[str, TransportError]]:
+    ) -> tuple[dict[str, StreamCheckpoints], _Failures]:
         """Return the checkpoints, and the streams that failed. Raise an error if too few remain for a comparison."""
         streams = [name for name in self._subscription.streams if self._rejected.get(name, Timer()).is_due()]
         replies = store.read(self._group, streams)
@@ -318,7 +320,7 @@ class Checkpointer:
             self._gateway.query(self._gaps.open, stream, stored.positions.get(stream), cause)
             self._on_gap()
 
-    def _handle_errors(self, errors: Mapping[str, TransportError]) -> dict[str, TransportError]:
+    def _handle_errors(self, errors: Mapping[str, TransportError]) -> _Failures:
         """Continue without the checkpoints that Redis rejects. Return other errors of streams, and raise a server's."""
         if outage := next((error for error in errors.values() if not isinstance(error, StreamUnusable)), None):
             raise outage
