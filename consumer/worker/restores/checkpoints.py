@@ -261,9 +261,7 @@ class Checkpointer:
                 positions[stream] = f"{group.acked}/{group.basis}" if group and is_known else None
         return positions
 
-    def _read_checkpoints(
-        self, store: CheckpointStore
-    ) -> tuple[dict[str, StreamCheckpoints], _Failures]:
+    def _read_checkpoints(self, store: CheckpointStore) -> tuple[dict[str, StreamCheckpoints], _Failures]:
         """Return the checkpoints, and the streams that failed. Raise an error if too few remain for a comparison."""
         streams = [name for name in self._subscription.streams if self._rejected.get(name, Timer()).is_due()]
         replies = store.read(self._group, streams)
