@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
+
+import psycopg
 
 from outbox.store import Connection, Expiry, Store
 
@@ -16,7 +19,7 @@ class Dropped:
 
     Attributes:
         partitions: Names of the dropped partitions.
-        rows: Rows deleted from the default partition, and from partitions that a backlog retains.
+        rows: Rows deleted from the default partition, and from partitions that fill slowly or that a backlog retains.
         batches: Sealed batches deleted.
         has_more: Another pass may find more.
     """
@@ -44,4 +47,9 @@ def purge_expired(store: Store, connection: Connection, expiry: Expiry, newest: 
     batches = retention.delete_batches(
         connection, min([newest, *expiry.backlogs.values()]), expiry.keep_seconds, _LIMIT
     )
-    return Dropped(partitions, rows, batches, has_more=bool(partitions or rows or batches) or thinned is not None)
+    # Last, so that a role without privileges on the partitions still completes the other steps.
+    overdue = None
+    with suppress(psycopg.errors.UndefinedTable):  # another relay has dropped the partition
+        overdue = retention.delete_overdue(connection, expiry, _LIMIT)
+    has_more = bool(partitions or rows or batches) or thinned is not None or overdue is not None
+    return Dropped(partitions, rows + (overdue or 0), batches, has_more)

@@ -169,17 +169,19 @@ class EventQueries:
         return {event_id for (event_id,) in connection.execute(self._sql(query), (list(ids), after), prepare=False)}
 
     def retained_since(self, connection: Connection, expired: int = -1) -> datetime | None:
-        """Return the time before which retention may have removed events, or None if the outbox is empty.
+        """Return the time before which retention may have removed events, or None if the outbox never had any.
 
-        Uses the primary key.
+        Retention can remove every event, but only sealed ones. The time is then up to a day after the newest batch,
+        because callers compare it with producers' clocks and processing times. Uses the primary keys.
 
         Args:
             expired: The result of `RetentionQueries.expired_position` for the streams of interest.
         """
         query = self._sql("""
-            SELECT coalesce((SELECT created_at FROM {outbox} WHERE position > %s ORDER BY position LIMIT 1),
-                            clock_timestamp())
-            FROM {outbox} LIMIT 1
+            SELECT coalesce(
+                (SELECT created_at FROM {outbox} WHERE position > %s ORDER BY position LIMIT 1),
+                (SELECT least(sealed_at + interval '1 day', clock_timestamp()) FROM {outbox_batch}
+                 ORDER BY seq DESC LIMIT 1))
         """)
         row = connection.execute(query, (expired,), binary=True).fetchone()
         return row[0] if row else None

@@ -52,7 +52,14 @@ class PartitionQueries:
 
 
 def newest_position(statements: Statements, connection: Connection) -> int:
-    """Return the highest position in the outbox, or 0."""
-    row = connection.execute(statements("SELECT coalesce(max(position), 0) FROM {outbox}")).fetchone()
+    """Return the highest position in the outbox or its newest batch, or 0. Probes the primary keys.
+
+    Retention can delete the newest rows, but never the newest batch. If that batch is a late commit, the result is too
+    low, which at worst recreates an empty partition.
+    """
+    query = statements("""
+        SELECT greatest(max(position), (SELECT last FROM {outbox_batch} ORDER BY seq DESC LIMIT 1), 0) FROM {outbox}
+    """)
+    row = connection.execute(query).fetchone()
     assert row is not None
     return int(row[0])

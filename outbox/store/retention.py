@@ -11,6 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import functools
+import time
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -24,8 +25,12 @@ from outbox.store.partitions import newest_position
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import Window
 
-#: Positions that one statement scans in a partition that a backlog retains.
+#: Positions that one statement scans in a partition that cannot be dropped.
 _SCANNED_POSITIONS: Final = 20_000
+#: A row is *overdue* this long after it expires. A partition that fills faster is dropped before any row is overdue.
+_OVERDUE_SECONDS: Final = 20 * 3600
+#: Interval at which the search for overdue rows starts over. Its sum with `_OVERDUE_SECONDS` must stay below a day.
+_RESCAN_SECONDS: Final = 3600
 
 #: The first and last batch of each backlog. Probes outbox_stream_pkey and outbox_batch_pkey.
 _BACKLOGS: Final = """
@@ -76,6 +81,8 @@ class RetentionQueries:
         self._partitions = partitions
         # By retained partition: the streams that retained it, and the position at which `thin_partition` continues.
         self._thinned: dict[str, tuple[frozenset[str], int]] = {}
+        # The current interval of `_RESCAN_SECONDS`, and the position at which `delete_overdue` continues within it.
+        self._interval, self._position = 0, 0
 
     def oldest_event_time(self, connection: Connection, after: int = -1) -> int:
         """Return the recording time of the oldest retained event after a position, or the current time if none is.
@@ -170,6 +177,45 @@ class RetentionQueries:
                 self._thinned[found.name] = streams, last + 1 if deleted == limit else high
                 return deleted
         return None
+
+    def delete_overdue(self, connection: Connection, expiry: Expiry, limit: int) -> int | None:
+        """Delete up to `limit` removable rows, starting at an overdue one, from a partition that fills slowly.
+
+        Costs one primary key probe per partition if no row is overdue. Rows that must stay are scanned in steps, and
+        again in the next interval. Partitions that have expired are left to `drop_partition` and `thin_partition`.
+
+        Returns:
+            The number of rows deleted, or None if nothing is left to scan.
+        """
+        # The wall clock, unlike the monotonic one, includes the time for which the host was suspended.
+        if (interval := int(time.time() // _RESCAN_SECONDS)) != self._interval:
+            self._interval, self._position = interval, 0
+        newest = newest_position(self._sql, connection)
+        for found in self._partitions.present(connection):
+            if not found.ours or found.high <= self._position:
+                continue
+            low = self._next_if_overdue(connection, expiry, max(found.low, self._position))
+            if low is None:
+                break
+            if low < found.high and not self._has_expired(connection, found, expiry, newest):
+                high, table = min(low + _SCANNED_POSITIONS, found.high), sql.Identifier(found.schema, found.name)
+                deleted, last = self._delete_rows(connection, table, expiry, range(low, high), limit)
+                self._position = last + 1 if deleted == limit else high
+                return deleted
+        return None
+
+    def _next_if_overdue(self, connection: Connection, expiry: Expiry, low: int) -> int | None:
+        """Return the position of the first row from `low` if that row is overdue. Probes the primary key.
+
+        Reads through the parent, so a role without privileges on the partitions fails only once a row is overdue.
+        """
+        query = self._sql("""
+            SELECT position
+            FROM (SELECT position, created_at FROM {outbox} WHERE position >= %s ORDER BY position LIMIT 1) AS next_row
+            WHERE created_at < clock_timestamp() - make_interval(secs => %s)
+        """)
+        row = connection.execute(query, (low, expiry.keep_seconds + _OVERDUE_SECONDS)).fetchone()
+        return int(row[0]) if row else None
 
     def delete_from_default(self, connection: Connection, expiry: Expiry, limit: int) -> int:
         """Delete up to `limit` removable rows from the default partition, and return their number."""

@@ -90,14 +90,14 @@ def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(parti
     site.add(QUEUE), site.add(TOPIC, each=2999)
     site.settle()
     assert site.problems() == [], "nothing has expired"
-    assert site.expire() == {QUEUE: 1, TOPIC: 1}
+    assert site.expire() == {QUEUE: 1}
     assert site.partitions()[:2] == ["outbox_0_1000", "outbox_3000_4000"]
     [problem] = site.problems()
     assert "queue mial waits for jobs without a consumer" in problem
     assert is_unread(site)
     assert cached_cli.invoke(app, ["jobs", "cancel", "mial", *site.outbox(QUEUE)]).exit_code == 0
     assert not is_unread(site)
-    assert site.expire() == {TOPIC: 1}
+    assert site.expire() == {}
     assert site.one("SELECT count(*) FROM public.outbox_batch") == 1
     assert site.problems() == site.problems("consumer-absent") == []
 

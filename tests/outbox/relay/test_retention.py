@@ -42,10 +42,10 @@ def fill(harness: RelayHarness, events: int, *, old: bool = True) -> None:
 
 
 def age(harness: RelayHarness) -> None:
-    """Backdate all events and batches by one day."""
-    harness.db.execute("UPDATE public.outbox SET created_at = created_at - interval '1 day'")
+    """Backdate all events and batches by two hours, so that they have expired but are not overdue."""
+    harness.db.execute("UPDATE public.outbox SET created_at = created_at - interval '2 hours'")
     harness.db.execute(
-        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '1 day'"
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '2 hours'"
     )
 
 
