@@ -84,7 +84,7 @@ def metadata(schema: str = "public") -> MetaData:
         Index("outbox_xid", "xid"),
         postgresql_partition_by="RANGE (position)",
         info={
-            "doc": "Recorded events. The table is append-only; retention drops whole partitions. SQL producers call "
+            "doc": "Recorded events. The table is append-only until retention removes events. SQL producers call "
             "the function `outbox_record`. The view `outbox_events` shows payloads as JSON."
         },
     )

@@ -168,7 +168,8 @@ class RelaySettings(Settings):
     name: OutboxName = Field(default=None, validation_alias="OUTBOX_NAME")
     #: Schema of the outbox tables. Default `public`.
     schema_name: SchemaName = Field(default="public", validation_alias="OUTBOX_SCHEMA")
-    #: Positions per outbox partition. Retention drops whole partitions. Default 1,000,000.
+    #: Positions per outbox partition. Retention drops whole partitions, and deletes rows from those that take over 20
+    #: hours to fill. Default 1,000,000.
     partition_rows: int = Field(default=1_000_000, ge=1000, le=1_000_000_000)
     #: Empty partitions kept ahead of the newest position. Default 3.
     partitions_ahead: int = Field(default=3, ge=1, le=100)
