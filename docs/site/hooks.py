@@ -2,7 +2,7 @@
 
 - README.md is the home page.
 - Links outside docs/ point to the repository (`repo_url` in mkdocs.yml), or to a copy in the site.
-- The navigation mirrors the directories.
+- The navigation mirrors the directories, in reading order.
 - CommonMark lists are converted for Python-Markdown.
 """
 
@@ -17,8 +17,21 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parents[2]
-#: Navigation order. Unlisted entries come last.
-ORDER = ["index.md", "tutorial.md", "how-to", "reference", "explanation", "operations"]
+#: The top level in reading order, with the order of each directory's pages. Unlisted entries come last, alphabetically.
+ORDER = {
+    "index.md": "",
+    "tutorial.md": "",
+    "how-to": """
+        choosing fastapi django integrations events handlers tasks schedules retries order async jobs effects
+        idempotency testing moving-from-celery existing-outbox two-databases retention kubernetes upgrade
+    """,
+    "operations": """
+        checklist running compose concurrency monitoring dashboard runbook dead-letters replay failover roles tls
+        pgbouncer cluster scaling-out
+    """,
+    "reference": "api transaction-semantics settings cli errors doctor metrics tables wire benchmarks behaviour",
+    "explanation": "architecture guarantees failure-matrix workers decisions comparison threat-model evidence",
+}
 LINK = re.compile(r"(\]\()([^)\s#:]+)((?:#[^)\s]*)?\))")
 COPIES = "repository/"  #: Site directory for copies of files from outside docs/
 
@@ -104,9 +117,14 @@ def _render_source(path: str) -> str:
     return "\n".join(parts)
 
 
-def _sort_key(file: File) -> tuple[int, bool, str]:
-    top = file.src_uri.partition("/")[0]
-    return ORDER.index(top) if top in ORDER else len(ORDER), not file.src_uri.endswith("README.md"), file.src_uri
+def _sort_key(file: File) -> tuple[int, bool, int, str]:
+    top, _, rest = file.src_uri.partition("/")
+    within = _position(rest.removesuffix(".md"), ORDER.get(top, "").split())
+    return _position(top, list(ORDER)), not file.src_uri.endswith("README.md"), within, file.src_uri
+
+
+def _position(name: str, order: list[str]) -> int:
+    return order.index(name) if name in order else len(order)
 
 
 def _navigation(pages: list[File]) -> list[Any]:
