@@ -54,8 +54,8 @@ class ConsumerSettings(Settings):
     #: Maximum deliveries per read of each stream, per acknowledgement and per `on_batch` call. The worker takes fewer
     #: to stay within about 4 MiB and half a second of handler time (100 ms for jobs). Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
-    #: Whether every commit waits for the disk. See docs/how-to/handlers.md#durable-commits. Default: true for jobs
-    #: that take 2 ms or more, otherwise false.
+    #: Whether every commit waits for the disk. See docs/reference/transaction-semantics.md#durable-commits.
+    #: Default: true for jobs that take 2 ms or more, otherwise false.
     durable_commits: bool | None = None
     #: Maximum seconds that a read blocks for new entries. Values above 1 act as 1, so that an idle worker notices
     #: SIGTERM promptly. Default 1.

@@ -1,11 +1,13 @@
-"""Run the code of docs/how-to/handlers.md as one module."""
+"""Run the code of each page about event handlers as one module."""
 
 from __future__ import annotations
 
 import json
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -20,10 +22,11 @@ from consumer import Envelope
 from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from outbox.envelope import uuid7
+from outbox.envelope import rfc3339, uuid7
 from outbox.postgres import connections
 from outbox.transport import Delivery
 from tests.support.paths import ROOT
+from tests.support.snippets import blocks
 
 PAGE = ROOT / "docs/how-to/handlers.md"
 TABLES = """
@@ -39,21 +42,21 @@ APPLIED, STALE, DEAD, RETRY, PARKED = (
 
 
 class Shop:
-    """The page's consumer on a database of its own."""
+    """A page's consumer on a database of its own."""
 
-    def __init__(self, url: str) -> None:
-        self.module = ModuleType("wallet")
-        code = "\n\n".join(re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL))
-        exec(compile(code, "handlers.md", "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
+    def __init__(self, url: str, page: str, consumer: str) -> None:
+        self.module = ModuleType(consumer)
+        code = "\n\n".join(block.text for block in blocks(ROOT / "docs" / page) if block.language == "python")
+        exec(compile(code, page, "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
         self.engine = connections.engine(url, "page")
-        self.processor = Processor(self.module.wallet, self.engine)
+        self.processor = Processor(getattr(self.module, consumer), self.engine)
         self.connection = psycopg.connect(url, autocommit=True)
         self.connection.execute(TABLES)
         self.number = 0
 
-    def event(self, kind: str, payload: Any, key: str = "w1", version: int | None = None) -> Delivery:
+    def event(self, kind: str, payload: Any, key: str = "w1", version: int | None = None, **more: str) -> Delivery:
         self.number += 1
-        fields = {"id": str(uuid7()), "type": kind, "subject": key, "data": json.dumps(payload)}
+        fields = {"id": str(uuid7()), "type": kind, "subject": key, "data": json.dumps(payload), **more}
         if version is not None:
             fields["version"] = str(version)
         return Delivery("payments", f"{self.number}-0", {n.encode(): v.encode() for n, v in fields.items()})
@@ -67,14 +70,26 @@ class Shop:
 
 
 @pytest.fixture
-def shop(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
-    application = create_engine(database_url.replace("postgresql://", "postgresql+psycopg://"))
+def open_shop(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str, str], Shop]]:
+    url = database_url.replace("postgresql://", "postgresql+psycopg://")
+    application = create_engine(url)
+    monkeypatch.setenv("DATABASE_URL", url)
     monkeypatch.setitem(sys.modules, "myapp.database", SimpleNamespace(SessionLocal=sessionmaker(application)))
-    instance = Shop(database_url)
-    yield instance
-    instance.connection.close()
-    instance.engine.dispose()
-    application.dispose()
+
+    def open_page(page: str, consumer: str) -> Shop:
+        instance = Shop(database_url, page, consumer)
+        stack.callback(instance.engine.dispose)
+        stack.callback(instance.connection.close)
+        return instance
+
+    with ExitStack() as stack:
+        stack.callback(application.dispose)
+        yield open_page
+
+
+@pytest.fixture
+def shop(open_shop: Callable[[str, str], Shop]) -> Shop:
+    return open_shop("how-to/handlers.md", "wallet")
 
 
 def test_every_event_attribute_is_listed() -> None:
@@ -100,20 +115,31 @@ def test_handlers_apply_valid_events_and_dead_letter_the_rest(shop: Shop) -> Non
     ]
 
 
-def test_service_function_joins_and_separate_writes_survive(shop: Shop) -> None:
-    events = [shop.event("customer.opened", {}), shop.event("customer.checked", {})]  # the second is a duplicate key
+def test_service_function_joins_the_transaction(shop: Shop) -> None:
+    events = [shop.event("customer.opened", {}) for _ in range(2)]  # the second is a duplicate key
     assert Processor(shop.module.crm, shop.engine).process(events) == [APPLIED, RETRY]
     assert shop.all("SELECT id FROM customers") == [("w1",)]
-    assert shop.all("SELECT * FROM history") == [("w1", "attempt")]
 
 
-def test_async_handler_stores_fetched_rates(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("reference/transaction-semantics.md", "crm")
+    events = [shop.event("customer.checked", {}) for _ in range(2)]  # the second is a duplicate key
+    assert shop.processor.process(events) == [APPLIED, RETRY]
+    assert shop.all("SELECT id FROM customers") == [("w1",)]
+    assert shop.all("SELECT * FROM history") == [("w1", "attempt")] * 2
+
+
+def test_async_handler_stores_fetched_rates(
+    open_shop: Callable[[str, str], Shop], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = open_shop("how-to/async.md", "members")
+
     def respond(request: httpx.Request) -> httpx.Response:
         return httpx.Response(200, json={"currency": request.url.path[1:], "rate": "3.75"})
 
     real = httpx.AsyncClient
     monkeypatch.setattr(httpx, "AsyncClient", lambda **options: real(transport=httpx.MockTransport(respond), **options))
-    with LifespanUser(shop.module.wallet):
+    with LifespanUser(shop.module.members):
         assert shop.processor.process([shop.event("rates.wanted", {"currencies": ["USD", "EUR"]})]) == [APPLIED]
     assert shop.all("SELECT * FROM rates") == [("USD", Decimal("3.75")), ("EUR", Decimal("3.75"))]
 
@@ -129,7 +155,8 @@ def test_batch_handler_applies_every_event(shop: Shop) -> None:
     assert shop.all("SELECT * FROM balances ORDER BY 1") == [("w0", Decimal("0.30")), ("w1", Decimal("0.30"))]
 
 
-def test_ordered_handlers_skip_stale_and_park_early_versions(shop: Shop) -> None:
+def test_ordered_handlers_skip_stale_and_park_early_versions(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/order.md", "accounts")
     batch = [
         shop.event("customer.moved", {"city": "Riyadh"}, version=7),
         shop.event("customer.moved", {"city": "Dammam"}, version=6),
@@ -144,12 +171,24 @@ def test_ordered_handlers_skip_stale_and_park_early_versions(shop: Shop) -> None
     assert shop.all("SELECT what FROM history") == [("customer.opened",), ("customer.closed",)]
 
 
-def test_retry_policy_and_timeout_are_configured(shop: Shop) -> None:
-    sources = ("unknown", "busy", "odd")
-    batch = [shop.event("payment.imported", {"source": source}) for source in sources]
+def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/retries.md", "importer")
+    batch = [shop.event("file.linked", payload) for payload in ({}, {"source": "busy"}, {"source": "odd"})]
     assert shop.processor.process(batch) == [DEAD, RETRY, RETRY]
     assert shop.reasons == ["rejected"]
     found = shop.all("SELECT error_class, attempts FROM message_failures ORDER BY id")
     assert found == [("ConnectionError", 0), ("ValueError", 1)]
     assert shop.processor.process([shop.event("report.wanted", {"seconds": 0})]) == [APPLIED]
-    assert shop.module.wallet.handler("report.wanted").timeout_seconds == 30
+    assert shop.module.importer.handler("report.wanted").timeout_seconds == 30
+
+
+def test_event_is_postponed_until_it_is_too_old(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/retries.md", "importer")
+    present, absent = {"path": str(PAGE)}, {"path": f"{PAGE}.absent"}
+    batch = [
+        shop.event("file.announced", present),
+        shop.event("file.announced", absent),
+        shop.event("file.announced", absent, time=rfc3339(datetime.now(UTC) - timedelta(hours=7))),
+    ]
+    assert shop.processor.process(batch) == [APPLIED, RETRY, DEAD]
+    assert shop.all("SELECT attempts FROM message_failures") == [(0,)]

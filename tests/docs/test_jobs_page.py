@@ -5,16 +5,11 @@ from __future__ import annotations
 import re
 import time
 import uuid
-from contextlib import closing
-from datetime import timedelta
-from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import psycopg
-from sqlalchemy import Integer, Numeric, create_engine
-from sqlalchemy.orm import DeclarativeBase, Session, mapped_column, sessionmaker
+from sqlalchemy.orm import Session
 
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
@@ -48,38 +43,6 @@ def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
     harness.start(mailer, concurrency=2)
     harness.completed(submitted)
     assert sent == [str(submitted[0].id)]
-
-
-def test_task_snippet_enqueues_two_calls_and_runs_the_due_one(database_url: str, outbox_run: Any) -> None:
-    class Base(DeclarativeBase):
-        pass
-
-    class Fee(Base):
-        __tablename__ = "fee"
-        order_id = mapped_column(Integer, primary_key=True)
-        amount = mapped_column(Numeric)
-
-    engine = create_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
-    Base.metadata.create_all(engine)
-    factory = sessionmaker(engine)
-    names = run("task", Consumer=Consumer, Session=factory, Fee=Fee, Decimal=Decimal, timedelta=timedelta)
-    with factory.begin() as session:
-        names["close_order"](session, SimpleNamespace(id=7))
-    assert outbox_run(names["billing"]) == {"applied": 1}
-    with factory() as session:
-        assert [(fee.order_id, fee.amount) for fee in session.query(Fee)] == [(7, Decimal("2.50"))]
-    engine.dispose()
-
-
-def test_unique_snippet_runs_one_of_two_calls(database_url: str, outbox_run: Any) -> None:
-    app, indexed = Consumer("articles", queues=["articles"]), []
-    reindex = app.task(type="reindex")(lambda article_id: indexed.append(article_id))
-    notify = app.task(type="notify")(lambda article_id, title: None)
-    article_saved = run("unique", reindex=reindex, notify=notify, timedelta=timedelta)["article_saved"]
-    with psycopg.connect(database_url) as connection:
-        for title in "Draft", "Final":
-            article_saved(connection, SimpleNamespace(id=7, title=title))
-    assert (outbox_run(app), indexed) == ({"applied": 1, "duplicate": 1}, [7])
 
 
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
@@ -126,14 +89,3 @@ def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url:
         lists.close()
         worker.close()
         relay.close()
-
-
-def test_periodic_job_runs_at_three_in_berlin(database_url: str, redis_url: str, prefix: str) -> None:
-    times, mailer = [], Consumer("mailer", queues=["mail"])
-    run("periodic", mailer=mailer, queue_digests=lambda session, until: times.append(until))
-    with psycopg.connect(database_url) as connection:
-        connection.execute("INSERT INTO consumer_schedules VALUES ('mailer', 'send_digests', '', '2020-01-01', now())")
-    settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
-    with closing(Worker(mailer, ConsumerSettings(**settings))) as worker:
-        eventually(worker.run_once)
-    assert [each.astimezone(ZoneInfo("Europe/Berlin")).hour for each in times] == [3]
