@@ -56,7 +56,8 @@ def _set_timeout(connection: Connection, setting: LiteralString, seconds: float)
 def _short_transaction(connection: Connection) -> Iterator[None]:
     """Open a transaction for locks that block all writers.
 
-    Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails.
+    Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails. The commit does
+    not wait for a standby, because the locks are held meanwhile. If a failover loses it, maintenance repeats the work.
 
     Raises:
         psycopg.OperationalError: PostgreSQL terminated the idle transaction.
@@ -64,6 +65,7 @@ def _short_transaction(connection: Connection) -> Iterator[None]:
     try:
         with isolation.transaction(connection):
             connection.execute("SET LOCAL lock_timeout = '250ms'")
+            connection.execute("SET LOCAL synchronous_commit = local")
             _set_timeout(connection, "idle_in_transaction_session_timeout", _IDLE_TIMEOUT_SECONDS)
             yield
     except psycopg.errors.IdleInTransactionSessionTimeout as error:

@@ -241,3 +241,23 @@ def test_producers_stop_notifying_when_the_queue_fills(
         harness.connect(autocommit=True).execute("SELECT pg_advisory_lock(hashtextextended('public', 14))")
         harness.write()
         assert notifications(harness, heard) == 0
+
+
+def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
+    own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
+) -> None:
+    url = own_postgres(settings={"synchronous_commit": "local"}).url
+    schemas.upgrade(url, "outbox")
+    with RelayHarness(url, redis_url, prefix) as harness:
+        heard, connection = listener(harness), harness.connect(autocommit=True)
+        key = wakeups.prepare_session(connection, "public")
+        with wakeups.listening(connection, key, FOREVER):
+            harness.write()
+        assert notifications(harness, heard) == 1
+
+        harness.db.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+        harness.db.execute("SELECT pg_reload_conf()")
+        eventually(lambda: connection.execute("SHOW synchronous_standby_names").fetchone() == ("absent",))
+        with wakeups.listening(connection, key, FOREVER):
+            harness.write()
+        assert notifications(harness, heard) == 0
