@@ -56,8 +56,9 @@ def _set_timeout(connection: Connection, setting: LiteralString, seconds: float)
 def _short_transaction(connection: Connection) -> Iterator[None]:
     """Open a transaction for locks that block all writers.
 
-    Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails. The commit does
-    not wait for a standby, because the locks are held meanwhile. If a failover loses it, maintenance repeats the work.
+    Lock waits are short, and PostgreSQL terminates the session if this process freezes or its host fails.
+    The commit does not wait for a standby, because the locks are held meanwhile. If a failover loses it, maintenance
+    repeats the work.
 
     Raises:
         psycopg.OperationalError: PostgreSQL terminated the idle transaction.
