@@ -119,7 +119,7 @@ class Trimmer:
             stream.refresh.reset(_REFRESH_SECONDS)
         if lagging := _lagging(state):  # harmless while the outbox retains every entry that they need
             oldest = self._context.store.batches.oldest_seq(connection) or 0
-            self._trimmed[name] &= all(group.basis in known and (group.acked or 0) + 1 >= oldest for group in lagging)
+            self._trimmed[name] &= all(group.basis in known and _is_covered(group, stream, oldest) for group in lagging)
         return state.missing
 
     def _known_labels(self, connection: Connection, stream: Stream, labels: set[str]) -> set[str]:
@@ -132,6 +132,16 @@ class Trimmer:
 def _is_declared(group: GroupState) -> bool:
     """Return whether to store a group's progress. Groups with unsupported names are considered external."""
     return group.name.isprintable() and len(group.name) <= _MAX_GROUP_NAME and not _ESCAPED_BYTE.search(group.name)
+
+
+def _is_covered(group: GroupState, stream: Stream, oldest: int) -> bool:
+    """Return whether the outbox retains the events that a group needs, given the oldest retained batch.
+
+    That batch can outlive its rows, unless the group's stored progress retains them.
+    """
+    acked = group.acked or 0
+    retains_rows = _is_declared(group) and stream.acked.get(group.name, 0) <= acked
+    return acked + 1 >= oldest if retains_rows else acked >= oldest
 
 
 def _lagging(state: StreamState) -> list[GroupState]:

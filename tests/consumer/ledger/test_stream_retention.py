@@ -26,6 +26,12 @@ from tests.support.ledger_retention import (
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
 
+@pytest.fixture
+def _keep_overdue_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the outbox rows until the test deletes them, because their stream entries are not aged with them."""
+    monkeypatch.setattr("outbox.store.retention._OVERDUE_SECONDS", 1000 * DAY)
+
+
 @pytest.mark.long
 def test_a_recreated_group_on_an_idle_topic_receives_no_purged_events(harness: RelayHarness) -> None:
     once = apply_old_events(harness, 40, events=5)
@@ -57,6 +63,7 @@ def test_a_stream_without_batches_is_trimmed(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_keep_overdue_rows")
 def test_rows_are_retained_while_a_stream_is_not_trimmed(harness: RelayHarness) -> None:
     """A group that acknowledged everything is missing, so entries remain while the outbox drops their events."""
     transport = harness.transport()
@@ -86,6 +93,7 @@ def test_rows_are_retained_while_a_stream_is_not_trimmed(harness: RelayHarness) 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 1])
+@pytest.mark.usefixtures("_keep_overdue_rows")
 def test_rows_are_retained_while_one_lane_is_not_trimmed(harness: RelayHarness, kept: int) -> None:
     """A cluster node has lost an inactive group. The topic's other lane is trimmed as usual."""
     lanes: dict[str, Any] = {"lanes": {TOPIC: 2}}

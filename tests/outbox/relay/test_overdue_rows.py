@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -112,7 +111,7 @@ def test_a_blocked_drop_does_not_turn_into_row_deletion(site: Site) -> None:
 
 
 def test_a_backlog_keeps_its_rows_until_it_is_acknowledged(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(time=lambda now=time.time(): now)
+    clock = SimpleNamespace(time=lambda: 0)
     monkeypatch.setattr("outbox.store.retention.time", clock)
     site.router.open("reader", [SLOW])
     site.fill(450, SLOW), site.fill(100)
@@ -124,7 +123,7 @@ def test_a_backlog_keeps_its_rows_until_it_is_acknowledged(site: Site, monkeypat
     site.router.ack("reader", site.router.read("reader", "one", [SLOW], 450, 0))
     site.settle(relay)
     assert len(site.outbox(SLOW)) == 450, "retained rows are not scanned every minute"
-    clock.time = lambda later=clock.time() + 3600: later
+    clock.time = lambda: 3600
     site.settle(relay)
     assert site.outbox(SLOW) == []
 
