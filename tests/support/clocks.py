@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -14,6 +16,7 @@ import psycopg
 from consumer.worker import Worker, maintenance, outboxes, renewal
 from consumer.worker.fetching import fetcher, reclaim, retries
 from outbox import scheduler
+from pytest_outbox import missing
 
 #: The modules that set or compare a worker's due times.
 _SCHEDULING = scheduler, fetcher, maintenance, outboxes, reclaim, renewal, retries
@@ -49,6 +52,17 @@ def advance_clock(worker: Worker, seconds: float) -> None:
             return run_once()
 
     worker.run_once = run_later  # type: ignore[method-assign]  # only this instance moves
+
+
+def skewed_clock(offset: str) -> dict[str, str]:
+    """Return environment variables that shift the wall clock by `offset`, but not the monotonic clock."""
+    program = shutil.which("faketime") or missing("no faketime (apt-get install faketime)")
+    shown = subprocess.run(
+        [program, "-m", "--exclude-monotonic", "-f", offset, "env"], capture_output=True, text=True, check=True
+    ).stdout
+    found = dict(line.split("=", 1) for line in shown.splitlines() if line.startswith(("LD_PRELOAD=", "FAKETIME")))
+    del found["FAKETIME_SHARED"]
+    return found
 
 
 def age_redis(client: Any, seconds: int) -> None:

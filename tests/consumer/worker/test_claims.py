@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import random
 import re
-import shutil
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -18,8 +16,8 @@ import pytest
 
 from outbox import record
 from outbox.cli import app
-from pytest_outbox import missing
 from tests.support import cached_cli
+from tests.support.clocks import skewed_clock
 from tests.support.consumer_harness import (
     KEY,
     ConsumerHarness,
@@ -193,17 +191,6 @@ def test_o_35_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarne
 
 
 # --- clocks ---
-
-
-def skewed_clock(offset: str) -> dict[str, str]:
-    """Return environment variables that shift the wall clock by `offset`, but not the monotonic clock."""
-    program = shutil.which("faketime") or missing("no faketime (apt-get install faketime)")
-    shown = subprocess.run(
-        [program, "-m", "--exclude-monotonic", "-f", offset, "env"], capture_output=True, text=True, check=True
-    ).stdout
-    found = dict(line.split("=", 1) for line in shown.splitlines() if line.startswith(("LD_PRELOAD=", "FAKETIME")))
-    del found["FAKETIME_SHARED"]
-    return found
 
 
 @pytest.mark.extended
