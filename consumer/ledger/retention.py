@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -36,6 +36,8 @@ from outbox.postgres.partitions import Partitions, covered_until
 _DAY_MS = 86_400_000
 #: Pages of entity_versions scanned per cleanup call (128 MiB).
 _PAGES_PER_SCAN = 1 << 14
+#: The largest partition from which expired rows are deleted. Scanning a larger one every minute would cost too much.
+_SMALL_PARTITION_BYTES = 128 << 20
 #: Unexpired rows that may move to the default partition when theirs is dropped. The ledger is locked meanwhile.
 _MAX_LATE_ROWS = 10_000
 #: Statement timeout for checking a partition. If it expires, the partition is retained until the next cleanup.
@@ -291,9 +293,10 @@ class RowCleanup(ConsumerQueries):
     def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
         """Delete up to `limit` each of the ledger rows, versions and failure history older than `before`.
 
-        Covers all consumers and locks only the deleted rows. Ledger rows come from a scan of the default partition (old
-        or non-UUIDv7 IDs), excluding waiting events, cancelled jobs and finished events that still have a dead letter.
-        entity_versions can be large and has no index on age, so each call scans the next range of pages.
+        Covers all consumers and locks only the deleted rows. Ledger rows come from scans of the default partition (old
+        or non-UUIDv7 IDs) and of small partitions, excluding waiting events, cancelled jobs and finished events that
+        still have a dead letter. entity_versions can be large and has no index on age, so each call scans the next
+        range of pages.
 
         `Order.NEXT` versions are never deleted, because the next event would see a gap. A version also remains while
         its key has dead letters or waiting events, so that an older event cannot overwrite a newer one.
@@ -310,18 +313,41 @@ class RowCleanup(ConsumerQueries):
         return self._run(connection, statement, (before, limit)).rowcount
 
     def _delete_processed(self, connection: Connection, before: datetime, limit: int) -> int:
-        default = self._partitions.default(connection)
-        if default is None:
-            return 0
         statement = sql.SQL("""
-            DELETE FROM {table} WHERE ctid = ANY (ARRAY(
+            DELETE FROM {table} WHERE {scope} AND ctid = ANY (ARRAY(
                 SELECT ctid FROM {table} p WHERE processed_at < %s AND outcome NOT IN ('waiting', 'cancelled')
+                AND {scope}
+                AND NOT EXISTS (SELECT FROM {failures} f WHERE f.consumer = p.consumer AND f.event_id = p.event_id)
                 AND NOT EXISTS (
                     SELECT FROM {dead_letters} d
                     WHERE d.consumer = p.consumer AND d.event_id = p.event_id AND p.outcome <> 'dead')
                 LIMIT %s FOR UPDATE SKIP LOCKED))
-        """).format(table=default, dead_letters=sql.Identifier(self.schema, "dead_letters"))
-        return execute(connection, statement, (before, limit)).rowcount
+        """)
+        failures = sql.Identifier(self.schema, "message_failures")
+        dead_letters = sql.Identifier(self.schema, "dead_letters")
+        deleted = 0
+        for table, scope in self._scopes(connection, before):
+            query = statement.format(table=table, scope=scope, failures=failures, dead_letters=dead_letters)
+            deleted += execute(connection, query, (before, limit - deleted)).rowcount
+        return deleted
+
+    def _scopes(self, connection: Connection, before: datetime) -> Iterator[tuple[sql.Identifier, sql.Composable]]:
+        """Yield a table and a condition for each partition to delete from. A ctid is unique only within a partition.
+
+        Small partitions are reached through the parent, which needs no privileges on them and is unaffected by a
+        concurrent drop. As in a drop, the IDs must also precede `before`.
+        """
+        if default := self._partitions.default(connection):
+            yield default, sql.SQL("true")
+        parent, before_ms = sql.Identifier(self.schema, "processed_messages"), int(before.timestamp() * 1000)
+        if_small = "SELECT found::oid FROM to_regclass(%s) AS found WHERE pg_relation_size(found) <= %s"
+        scope = sql.SQL("tableoid = {} AND event_id >= {} AND event_id < {}")
+        for found in self._partitions.existing(connection):
+            if not found.ours or found.low >= before_ms:
+                continue
+            name = sql.Identifier(found.schema, found.name).as_string(connection)
+            if small := execute(connection, if_small, (name, _SMALL_PARTITION_BYTES)).fetchone():
+                yield parent, scope.format(small[0], _first_id(found.low), _first_id(min(found.high, before_ms)))
 
     def _delete_versions(self, connection: Connection, before: datetime, limit: int) -> int:
         count_pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::int"

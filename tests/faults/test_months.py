@@ -51,7 +51,7 @@ def test_every_table_and_redis_key_levels_off_within_90_days(
 
     assert days[-1]["effects"] == [DAYS * (2 * EVENTS + JOBS + 1)] * 2, "each event, job and nightly run, once"
     assert 6 < max(day["outbox_days"] for day in days) < 8
-    assert 30 <= max(day["ledger_days"] for day in days) < 37.1
+    assert 29 < max(day["ledger_days"] for day in days) < 31
     earlier, last = days[-3 * PERIOD_DAYS : -PERIOD_DAYS], days[-PERIOD_DAYS:]
     growing = {
         name
