@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, create_engine, make_url
 from sqlalchemy.dialects import registry
-from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from consumer.cli import app
@@ -28,7 +27,8 @@ from outbox.embedded.binaries import POSTGRES_WHEEL
 from outbox.postgres import schema
 from outbox.settings import RelaySettings
 from tests.support import cached_cli, forkserver
-from tests.support.snippets import PAGES, ROOT, shown
+from tests.support.snippets import PAGES, ROOT, blocks, shown
+from tests.support.terminal import run, terminal
 from tests.support.waiting import eventually
 
 
@@ -62,34 +62,22 @@ def engine(database_url: str) -> Iterator[Engine]:
 
 
 @pytest.mark.long
-def test_readme_example_runs_verbatim(
-    engine: Engine, database_url: str, redis_url: str, prefix: str, tmp_path: Path
-) -> None:
-    files = re.findall(r"<!-- file: (\S+) -->\n```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    for name, code in files:
-        (tmp_path / name).write_text(code)
-    url = engine.url.render_as_string(hide_password=False)
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = os.environ | {
-        "PATH": path, "DATABASE_URL": url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix
-    }  # fmt: skip
-    commands = re.sub(r"^\$ ", "", shown("README.md", "run"), flags=re.MULTILINE)
-    shell = subprocess.Popen(["bash", "-c", commands], cwd=tmp_path, env=environment, start_new_session=True)
-    try:
-        assert eventually(lambda: _lines(engine), ignoring=(ProgrammingError,)) == [("w1", 50)]
-    finally:
-        os.killpg(shell.pid, signal.SIGTERM)
-        shell.wait()
+@pytest.mark.xdist_group("dev")  # `outbox dev` prefers fixed ports
+def test_readme_example_runs_verbatim(tmp_path: Path) -> None:
+    (file,) = (block for block in blocks(ROOT / "README.md") if block.mark == "file")
+    (tmp_path / file.name).write_text(file.text)
+    services, producer = re.findall(r"^\$ (.*)", shown("README.md", "run"), re.MULTILINE)
+    log, expected = tmp_path / "services.log", shown("README.md", "output").splitlines()
+    with terminal(f"exec {services}", tmp_path, log):
+        eventually(lambda: log.read_text().count("action=consumer_started") == 2)
+        run(producer, tmp_path)
+        eventually(lambda: all(line in log.read_text() for line in expected))
+    assert [log.read_text().count(line) for line in expected] == [1, 1]
 
 
 def test_readme_code_fits_the_site_width() -> None:
     blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert [line for block in blocks for line in block.splitlines() if len(line) > 100] == []
-
-
-def _lines(engine: Engine) -> list[Any]:
-    with engine.connect() as connection:
-        return list(connection.exec_driver_sql("SELECT wallet, amount FROM lines"))
 
 
 def test_event_snippets_record_events(engine: Engine, database_url: str) -> None:

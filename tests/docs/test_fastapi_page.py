@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
 import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from importlib.metadata import distribution
 from pathlib import Path
@@ -17,6 +13,7 @@ import pytest
 
 from outbox.embedded.system import random_free_port
 from tests.support.snippets import ROOT, blocks, shown
+from tests.support.terminal import terminal
 from tests.support.user_project import run_pytest
 from tests.support.waiting import eventually
 
@@ -42,23 +39,6 @@ def test_project_tests_pass(tmp_path: Path, postgres_url: str, redis_url: str) -
     assert commands("tests")[-1] == "python -m pytest"
     status, output = run_pytest(tmp_path, files=FILES, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "3 passed" in output) == (0, True), output
-
-
-@contextmanager
-def terminal(script: str, folder: Path, log: Path) -> Iterator[None]:
-    """Run a script with this checkout's commands and no server URLs, and stop its processes afterwards."""
-    environment = {name: os.environ[name] for name in ("HOME", "TMPDIR") if name in os.environ}
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment |= {"PATH": path, "PYTHONPATH": str(ROOT), "LC_ALL": "C.UTF-8"}
-    with log.open("w") as output:
-        shell = subprocess.Popen(
-            ["bash", "-ec", script], cwd=folder, env=environment, stdout=output, stderr=output, start_new_session=True
-        )
-    try:
-        yield
-    finally:
-        os.killpg(shell.pid, signal.SIGTERM)
-        shell.wait()
 
 
 @pytest.mark.extended  # starts two servers, a relay, the workers and uvicorn
