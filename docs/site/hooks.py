@@ -29,7 +29,9 @@ ORDER = {
         checklist running compose concurrency monitoring dashboard runbook dead-letters replay failover roles tls
         pgbouncer cluster scaling-out
     """,
-    "reference": "api transaction-semantics settings cli errors doctor metrics tables wire benchmarks behaviour",
+    "reference": """
+        api transaction-semantics django settings cli errors doctor metrics tables wire benchmarks behaviour
+    """,
     "explanation": "architecture guarantees failure-matrix workers decisions comparison threat-model evidence",
 }
 LINK = re.compile(r"(\]\()([^)\s#:]+)((?:#[^)\s]*)?\))")

@@ -33,7 +33,13 @@ from tests.support.command_lines import EXTERNAL_PROGRAMS, PROJECT_COMMANDS, che
 from tests.support.snippets import PAGES, ROOT, Block, blocks
 
 #: Pages whose tests write and run every listed file.
-RUN_AS_WRITTEN = {"README.md", "docs/tutorial.md", "docs/how-to/fastapi.md", "docs/how-to/testing.md"}
+RUN_AS_WRITTEN = {
+    "README.md",
+    "docs/tutorial.md",
+    "docs/how-to/django.md",
+    "docs/how-to/fastapi.md",
+    "docs/how-to/testing.md",
+}
 #: The arguments of builtins do not appear in the process list.
 BUILT_IN = {".", "echo", "export", "jobs", "kill", "printf", "true"}
 #: Arguments that may contain a password: URLs with credentials, URL or secret variables, and password options.

@@ -20,8 +20,8 @@ _REVISIONS = "SELECT o.version_num, c.version_num FROM {0}.outbox_schema_version
 _HEADS = [(schemas.head("outbox"), schemas.head("consumer"))]
 
 
-def _documented(name):
-    return next(block.text for block in blocks(ROOT / "docs/how-to/django.md") if block.name == name)
+def _documented(name, page="docs/how-to/django.md"):
+    return next(block.text for block in blocks(ROOT / page) if block.name == name)
 
 
 def test_documented_settings_pass_the_checks(project):
@@ -54,7 +54,7 @@ def test_migrate_precedes_a_data_migration_that_records_an_event(project):
 
 def test_project_with_the_migration_recipe_adds_the_app_later(project):
     project.write("apps/shop/migrations/__init__.py", "")
-    project.write("apps/shop/migrations/0001_outbox.py", _documented("migration"))
+    project.write("apps/shop/migrations/0001_outbox.py", _documented("migration", "docs/reference/django.md"))
     project.write("before.py", "from site_settings import *\nINSTALLED_APPS, TASKS = ['shop'], {}")
     project.manage("migrate", "--settings=before")
     project.sql("SELECT outbox_record('shop', 'opened', '{}')")
