@@ -26,7 +26,7 @@ from consumer.processing.wrapper import Contained
 from consumer.settings import ConsumerSettings
 from outbox.envelope import QUEUE_PREFIX, Envelope
 from outbox.errors import Reject, SettingsError
-from outbox.postgres import connections
+from outbox.postgres import connections, watchdog
 from outbox.telemetry.repeats import SECONDS, Throttle
 
 _log = logging.getLogger("consumer.django")
@@ -62,7 +62,7 @@ class _QueueConsumer(JournaledConsumer):
 
     def _connect(self) -> Iterator[None]:
         """Provide a connection with Django's login. It is never used while a task's transaction is open."""
-        url, options = configuration.database_url(), {"prepare_threshold": "direct"}
+        url, options = configuration.database_url(), {"prepare_threshold": "direct", "on_connect": watchdog.watch}
         engine = connections.engine(url, f"consumer {self.name} calls", options, pool_size=1, max_overflow=0)
         self._gateway = Gateway(engine, Ledger(self.name))
         yield

@@ -10,6 +10,7 @@ import re
 import secrets
 import select
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -34,10 +35,14 @@ class Statement(NamedTuple):
 
 
 class Pipeline:
-    """Executes statements on one connection. Those with values are prepared if the connection prepares statements."""
+    """Executes statements on one connection. Those with values are prepared if the connection prepares statements.
 
-    def __init__(self, raw: psycopg.Connection[Any]) -> None:
-        self._raw = raw
+    Args:
+        watch: The context in which `execute` waits for the server.
+    """
+
+    def __init__(self, raw: psycopg.Connection[Any], watch: AbstractContextManager[None] | None = None) -> None:
+        self._raw, self._watch = raw, watch or nullcontext()
         self._prepares = raw.prepare_threshold is not None
         self._prepared: dict[object, bytes] = {}
 
@@ -61,7 +66,8 @@ class Pipeline:
                     pgconn.send_query_prepared(name, values, formats)
                 requests.append(None)
             pgconn.pipeline_sync()
-            self._receive(replies)
+            with self._watch:
+                self._receive(replies)
             pgconn.exit_pipeline_mode()
         except BaseException as caught:
             self._raw.close()  # the protocol state is unknown

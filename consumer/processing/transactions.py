@@ -6,9 +6,7 @@ lost, together with its ledger row, if PostgreSQL crashes before the next flush.
 
 from __future__ import annotations
 
-import os
 import select
-import socket
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -33,6 +31,8 @@ from consumer.processing.planning import Unit
 from consumer.processing.session.django_orm import Aliases, AliasFinder
 from consumer.processing.session.engine_settings import EngineSettings, read_engine_settings
 from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.postgres import watchdog
+from outbox.postgres.connections import shut_down
 
 _BEGIN_READ_COMMITTED = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")
 _COMMIT = Statement(b"COMMIT")
@@ -236,8 +236,7 @@ class Transactions:
             request = pgconn.cancel_conn() if psycopg.capabilities.has_cancel_safe() else None
             legacy = None if request else pgconn.get_cancel()  # libpq before 17
             # Shut down first, so that the cancelled statement is not recorded as the event's failure.
-            with socket.socket(fileno=os.dup(pgconn.socket)) as line:
-                line.shutdown(socket.SHUT_RDWR)
+            shut_down(pgconn.socket)
             if request:
                 _cancel(request)
             elif legacy:
@@ -266,7 +265,7 @@ class Transactions:
             connection.invalidate()
             connection.close()
             raise unavailable(error) from error
-        self._pipeline: Pipeline = connection.info.setdefault(_PIPELINE, Pipeline(raw))
+        self._pipeline: Pipeline = connection.info.setdefault(_PIPELINE, Pipeline(raw, watchdog.watch(raw)))
         self._options = connection.get_execution_options()
         level = f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}" if raw.isolation_level else ""
         self._begin = Statement(f"BEGIN{level}{' READ ONLY' if raw.read_only else ''}".encode())
@@ -321,7 +320,7 @@ def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:
     except DATABASE_ERRORS as error:
         raise unavailable(error) from error
     try:
-        driver_connection(connection)
+        watchdog.watch(driver_connection(connection))  # the engine may be the application's
     except SettingsError:
         connection.close()
         raise

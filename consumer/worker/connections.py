@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import sqlalchemy
 
@@ -10,7 +11,7 @@ from consumer.processing.outcomes import Item, ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.context import WorkerContext
-from outbox.postgres import connections
+from outbox.postgres import connections, watchdog
 from outbox.transport import Router
 
 #: Maximum wait for a row that another worker has locked.
@@ -30,11 +31,14 @@ def create_transport(settings: ConsumerSettings) -> Router:
 
 def create_engine(consumer_name: str, settings: ConsumerSettings) -> sqlalchemy.Engine:
     """Return an engine with a connection for the worker's thread and for each concurrent transactional handler."""
-    threshold = settings.prepare_threshold
+    url, threshold = settings.database_url.get_secret_value(), settings.prepare_threshold
     return connections.engine(
-        settings.database_url.get_secret_value(),
+        url,
         f"consumer {consumer_name}",
-        {"prepare_threshold": "direct" if threshold is None else None if threshold == "never" else threshold},
+        {
+            "prepare_threshold": "direct" if threshold is None else None if threshold == "never" else threshold,
+            "on_connect": partial(watchdog.watch, url=url),
+        },
         pool_size=1 + (settings.handler_connections if settings.concurrency > 1 else 0),
         max_overflow=2,  # for `Renewal` and for recording a handler that cannot be interrupted
         pool_use_lifo=True,

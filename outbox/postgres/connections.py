@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -48,6 +48,7 @@ def connect(
         application: The ``application_name`` in ``pg_stat_activity``.
         prepare_threshold: Executions before a statement is prepared, or None for never. ``direct`` uses psycopg's
             default of 5, but never prepares through a pooler.
+        options: Options of ``psycopg.connect``, and ``on_connect``, which is called before the first statement.
     """
     connection = _connect(url, application, prepare_threshold, **options)
     connection.isolation_level = psycopg.IsolationLevel.READ_COMMITTED
@@ -56,7 +57,11 @@ def connect(
 
 
 def _connect(
-    url: str, application: str, prepare_threshold: int | Literal["direct"] | None = None, **options: Any
+    url: str,
+    application: str,
+    prepare_threshold: int | Literal["direct"] | None = None,
+    on_connect: Callable[[psycopg.Connection[Any]], object] | None = None,
+    **options: Any,
 ) -> psycopg.Connection[Any]:
     address = database_address(url)
     given = conninfo_to_dict(address)
@@ -66,7 +71,9 @@ def _connect(
     defaults = {name: value for name, value in defaults.items() if name not in given}
     direct = prepare_threshold == "direct"
     defaults |= {"application_name": application, "prepare_threshold": None if direct else prepare_threshold}
-    connection = psycopg.connect(address, **(defaults | _current_login(url) | options))
+    connection = psycopg.connect(address, **(defaults | current_login(url) | options))
+    if on_connect:
+        on_connect(connection)
     if direct:
         try:
             before, connection.autocommit = connection.autocommit, True
@@ -78,7 +85,7 @@ def _connect(
     return connection
 
 
-def _current_login(url: str) -> dict[str, Any]:
+def current_login(url: str) -> dict[str, Any]:
     """Return the credentials from the URL's secret file and password callback, if it has them."""
     source = source_of(url)
     if source is None:
@@ -90,6 +97,12 @@ def _current_login(url: str) -> dict[str, Any]:
         raise psycopg.OperationalError(str(error)) from None
     login = {"user": user, "password": password, "sslpassword": reread.get("sslpassword")}
     return {name: value for name, value in login.items() if value is not None}
+
+
+def shut_down(fileno: int) -> None:
+    """From any thread: disconnect a socket, which wakes the thread that waits for it. Its owner still closes it."""
+    with socket.socket(fileno=os.dup(fileno)) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)
 
 
 @contextmanager
@@ -108,8 +121,7 @@ def response_timeout(connection: psycopg.Connection[Any], seconds: float) -> Ite
         with guard:
             if not done:
                 timed_out = True
-                with socket.socket(fileno=os.dup(connection.fileno())) as line:
-                    line.shutdown(socket.SHUT_RDWR)
+                shut_down(connection.fileno())
 
     timer = threading.Timer(seconds, abort)
     timer.daemon = True

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import time
 from dataclasses import dataclass
+from functools import partial
 
 from outbox.errors import SettingsError
-from outbox.postgres import connections
+from outbox.postgres import connections, watchdog
 from outbox.postgres.restores import RestoreGuard
 from outbox.retry import Stop
 from outbox.scheduler import Pace
@@ -79,8 +80,10 @@ class RelayContext:
             self._connection = None  # belongs to the parent process
             raise SettingsError("a Relay that connected before a fork cannot be used after it; create one per process")
         if self._connection is None or self._connection.closed:
+            url = self.settings.database_url.get_secret_value()
+            watch = partial(watchdog.watch, url=url, is_stopping=self.stopping.is_set)
             self._connection = connections.connect(
-                self.settings.database_url.get_secret_value(), self.store.application, "direct", autocommit=True
+                url, self.store.application, "direct", autocommit=True, on_connect=watch
             )
             self._process_id = os.getpid()
             if self._connection.prepare_threshold is not None:

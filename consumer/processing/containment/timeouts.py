@@ -40,6 +40,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.processing.containment.child_processes import ChildProcesses
 from outbox.errors import HandlerTimeout
+from outbox.postgres import watchdog as connection_watchdog
 
 _log = logging.getLogger("consumer.timeouts")
 T = TypeVar("T")
@@ -71,6 +72,7 @@ if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
 #: Code that an asynchronous exception could leave in an inconsistent state.
 _uninterruptible_files = [
     __file__,
+    connection_watchdog.__file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
     str(Path(os.__file__).parent / "asyncio") + os.sep,
     "<frozen importlib",

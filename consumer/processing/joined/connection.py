@@ -341,6 +341,6 @@ class LentCursor(Proxy):
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):
             return self
-        with self.connection.executing(statement, self._effect):
+        with self.connection.executing(statement, self._effect), self.connection.loan.driver.handler_watch:
             result = method(*arguments, **options)
         return self if result is self._real else result

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import socket
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
@@ -17,9 +15,15 @@ from psycopg.rows import tuple_row
 from consumer.processing import pipeline
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.greenlets import TaskLock, in_greenlet
+from consumer.processing.joined.watches import AsyncpgWatch, Psycopg2Watch, Unwatched
+from outbox.postgres.connections import shut_down
+from outbox.postgres.watchdog import Watch
 
 _T = TypeVar("_T")
 Row = tuple[Any, ...]
+
+#: Time allowed for the server to accept a connection before a cancel request.
+_CANCEL_SECONDS = 2.0
 
 timeouts.never_interrupt(pipeline.__file__)
 
@@ -36,19 +40,28 @@ class Driver:
         is_reused: The connection was used before, so an error on it does not prove an outage.
         is_in_test: A test's transaction was already open.
         lock: Held for each operation of the application, because its tasks and threads share the connection.
+        watch, handler_watch: The contexts of the consumer's statements and of the handler's.
     """
 
     is_async = is_reused = is_in_test = False
     is_postgresql = True
+    watch_class: type[Watch] = Psycopg2Watch
 
     def __init__(self, connection: Any, release: Callable[[bool], None]) -> None:
         self.connection, self._release = connection, release
         self.native: Any = getattr(connection, "driver_connection", connection)  # under SQLAlchemy's async adapter
         self.lock: AbstractContextManager[object] = TaskLock() if self.is_async else threading.RLock()
+        self.watch = self.watch_class(self.native)
+        self.handler_watch = self.watch_class(self.native, has_deadline=False)
 
     def call(self, work: Callable[..., _T], *arguments: Any) -> _T:
         """Call a function that uses the connection."""
         return in_greenlet(work, *arguments) if self.is_async else work(*arguments)
+
+    def watched(self, work: Callable[..., _T], *arguments: Any) -> _T:
+        """Call a function that executes the consumer's statements. With an async driver, use it inside `call`."""
+        with self.watch:
+            return work(*arguments)
 
     def begin(self) -> None:
         """Begin a transaction, unless the driver does so at the first statement."""
@@ -95,20 +108,26 @@ class Driver:
 
     def _cancel(self) -> None:
         if self.native.info.transaction_status == TransactionStatus.ACTIVE:
+            # psycopg2 holds the GIL until the server answers, so a hung server would stop every thread.
+            try:
+                self.watch.connect_again(_CANCEL_SECONDS).close()
+            except psycopg.errors.ConnectionTimeout:
+                return
+            except psycopg.Error:
+                pass  # a refusal is an answer
             self.native.cancel()
 
     def abort(self) -> None:
         """From another thread: make PostgreSQL roll back the transaction."""
         self.cancel_statement()
-        with suppress(Exception), socket.socket(fileno=os.dup(self._socket())) as line:  # it may be closed already
-            line.shutdown(socket.SHUT_RDWR)
-
-    def _socket(self) -> int:
-        return int(self.native.fileno())
+        with suppress(Exception):  # it may be closed already
+            shut_down(self.watch.fileno())
 
 
 class Psycopg(Driver):
     """psycopg 3. The application's cursor class and row factory are bypassed."""
+
+    watch_class = Watch
 
     def send(self, *statements: str) -> int:
         script = "; ".join(statements)
@@ -128,7 +147,7 @@ class Psycopg(Driver):
 class AsyncPsycopg(Driver):
     """psycopg 3 under SQLAlchemy's async adapter."""
 
-    is_async = True
+    is_async, watch_class = True, Watch
 
     def send(self, *statements: str) -> int:
         return _last_row_count(sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False)))
@@ -137,7 +156,7 @@ class AsyncPsycopg(Driver):
 class Asyncpg(Driver):
     """asyncpg under SQLAlchemy's async adapter, which begins the transaction at the first `query`."""
 
-    is_async = True
+    is_async, watch_class = True, AsyncpgWatch
 
     def send(self, *statements: str) -> int:
         try:
@@ -161,14 +180,11 @@ class Asyncpg(Driver):
         from_server = getattr(error.__cause__ or error, "severity", None) is not None
         return from_server or not isinstance(error, Exception) or self.is_closed
 
-    def _socket(self) -> int:
-        return int(self.native._transport.get_extra_info("socket").fileno())
-
 
 class Sqlite(Driver):
     """SQLite, in a `Rehearsal`."""
 
-    is_postgresql = False
+    is_postgresql, watch_class = False, Unwatched
 
     def begin(self) -> None:
         if not self.native.in_transaction:  # otherwise releasing a savepoint would commit

@@ -184,13 +184,15 @@ class Loan:
                 self.fail_uncommitted(write)
 
     def _setting(self, name: str) -> str | None:
-        value: str | None = self.driver.query(with_literals("SELECT current_setting(%s, true)", [name]))[0][0]
+        with self.driver.watch:
+            value: str | None = self.driver.query(with_literals("SELECT current_setting(%s, true)", [name]))[0][0]
         return value
 
     def _send(self, *statements: str) -> None:
         """Execute statements on which the bookkeeping relies. After an error, it no longer matches the server."""
         try:
-            self.driver.send(*statements)
+            with self.driver.handler_watch:  # they may run the application's constraint triggers
+                self.driver.send(*statements)
         except Exception as error:
             self.failure = self.failure or error
             raise

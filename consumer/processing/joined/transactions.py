@@ -271,7 +271,7 @@ class JoinedTransactions:
         driver = self._driver
         assert driver is not None
         try:
-            return driver.call(work, *arguments)
+            return cast(_T, driver.call(driver.watched, work, *arguments))
         except (psycopg.Error, UnicodeError):  # the second is the event's fault, and must not look like an outage
             raise
         except Exception as error:

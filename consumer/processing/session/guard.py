@@ -19,6 +19,7 @@ from consumer.processing.pipeline import Statement, bind
 from consumer.processing.session import driver_lock
 from consumer.processing.session.sql_text import text_of
 from outbox.errors import HandlerMisuse
+from outbox.postgres import watchdog
 
 ROLLED_BACK = (
     "the handler rolled back, or closed its session with uncommitted work, so the event is not applied. Commit "
@@ -55,7 +56,7 @@ class Guard:
     _active: ClassVar[dict[object, Guard]] = {}
 
     def __init__(self, raw: Connection) -> None:
-        self._raw = raw
+        self._raw, self._watch = raw, watchdog.watch(raw)
         self._tag = transaction_tag(raw)
         self._factories = raw.row_factory, raw.cursor_factory
         self._returned_query: tuple[Any, Any] = None, None
@@ -65,11 +66,13 @@ class Guard:
     def __enter__(self) -> None:
         raw: Any = self._raw
         self._active[raw] = self
+        self._watch.has_deadline = False
         raw.commit, raw.rollback, raw.cursor_factory = lambda: None, self._rollback, guarded_cursor(raw.cursor_factory)
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         raw: Any = self._raw
         del self._active[raw], raw.commit, raw.rollback
+        self._watch.has_deadline = True
         raw.row_factory, raw.cursor_factory = self._factories
         self.refuse_unfinished_command(error)
         status = raw.pgconn.transaction_status

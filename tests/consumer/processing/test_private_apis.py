@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 from contextlib import closing
+from unittest.mock import Mock
 
 import psycopg
 import sqlalchemy
@@ -20,6 +21,15 @@ def test_psycopg_lock_used_by_driver_lock(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         assert [connection.lock.locked() for _ in connection.cursor().stream("SELECT 1")] == [True]
         assert not connection.lock.locked()
+
+
+def test_psycopg_wait_used_by_watchdog(database_url: str) -> None:
+    with psycopg.connect(database_url) as connection:
+        connection.wait = wait = Mock(wraps=connection.wait)
+        for round_trip in (lambda: connection.execute("SELECT 1"), connection.commit):
+            wait.reset_mock()
+            round_trip()
+            wait.assert_called()
 
 
 def test_logging_internals_used_by_timeouts() -> None:

@@ -11,6 +11,7 @@ JUSTIFIED = {
     # Any fault delays some process, and so does a busy machine.
     "": "relay_waits relay_goes_on consumer_waits consumer_goes_on start_waits stream_failed claim_lost ledger_held",
     "frozen|deaf|paused": "handler_slow drain_expired not_handed_back",
+    "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
     "Redis (frozen|deaf)": "deaf",  # job notifications are unavailable
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",

@@ -61,7 +61,8 @@ class DjangoDatabase(Database):
 
     def check_out(self) -> Driver:
         wrapper: Any = connections[self._alias]
-        wrapper.close_if_health_check_failed()
+        with self._driver_class.watch_class(wrapper.connection):
+            wrapper.close_if_health_check_failed()
         is_reused = wrapper.connection is not None
         wrapper.ensure_connection()
         real, autocommit = wrapper.connection, wrapper.autocommit
@@ -200,10 +201,22 @@ def _with_role(url: str, role: str) -> str:
         re.sub(r"[\s\\]", r"\\\g<0>", role),
     )
     with_role = make_conninfo(url, options=f"{options} -c role={escaped}")
-    for candidate in with_role, url:
-        with suppress(psycopg.OperationalError), psycopg.connect(candidate, connect_timeout=5):
-            return candidate
+    # A login error has no SQLSTATE, so only a second failure tells a refusal from an outage that has just ended.
+    with suppress(psycopg.errors.ConnectionTimeout):
+        if not _can_log_in(with_role) and _can_log_in(url) and not _can_log_in(with_role):
+            return url
     return with_role
+
+
+def _can_log_in(url: str) -> bool:
+    """Return whether the login succeeds. A time-out gives no answer, and is raised."""
+    try:
+        with psycopg.connect(url, connect_timeout=5):
+            return True
+    except psycopg.errors.ConnectionTimeout:
+        raise
+    except psycopg.OperationalError:
+        return False
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -46,6 +46,7 @@ class EngineDatabase(Database):
         self._checked_out: dict[Driver, tuple[Any, bool]] = {}
         if DivertedPool.of(self.engine.pool) is None:
             DivertedPool(self.engine.pool, _lend, needs_loop_pool=self.is_async and driver.is_postgresql)
+            vars(dialect)["do_ping"] = partial(_ping, driver, dialect.do_ping)
 
     def url(self) -> str:
         if not self._driver_class.is_postgresql:
@@ -124,6 +125,12 @@ class EngineDatabase(Database):
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
             diverted.close_loop_pool()
+
+
+def _ping(driver: type[Driver], do_ping: Callable[[Any], bool], connection: Any) -> bool:
+    """Run ``pool_pre_ping``, which is the first statement to reach a connection that was dropped while it was idle."""
+    with driver.watch_class(getattr(connection, "driver_connection", connection)):
+        return do_ping(connection)
 
 
 def _bind_of(keywords: dict[str, Any]) -> Any:

@@ -33,6 +33,20 @@ def test_asyncpg_adapter_used_by_drivers(bank):
     asyncio.run(check())
 
 
+def test_asyncpg_connection_used_by_watches(bank):
+    engine = Application(bank, "asyncpg").async_engine
+
+    async def check():
+        async with engine.connect() as connection:
+            native = (await connection.get_raw_connection()).driver_connection
+            assert native._addr == (engine.url.host, engine.url.port)
+            assert (native._params.user, native._params.database) == (engine.url.username, engine.url.database)
+            assert native._params.password == engine.url.password
+        await engine.dispose()
+
+    asyncio.run(check())
+
+
 def test_pooled_connection_used_by_sqlalchemy_pool_and_engine():
     with create_engine("sqlite://").connect() as connection:
         assert connection._dbapi_connection is connection.connection

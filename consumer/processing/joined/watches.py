@@ -1,0 +1,49 @@
+"""Adapt the connection watchdog to the application's driver."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from psycopg.conninfo import conninfo_to_dict
+
+from outbox.postgres.watchdog import Watch
+
+
+class Psycopg2Watch(Watch):
+    def parameters(self) -> dict[str, Any]:
+        given, info = conninfo_to_dict(self.connection.dsn), self.connection.info
+        return {**given, "host": info.host, "port": info.port, "password": info.password}
+
+
+class AsyncpgWatch(Watch):
+    """asyncpg does not document a connection's transport, address and parameters."""
+
+    def fileno(self) -> int:
+        return int(self.connection._transport.get_extra_info("socket").fileno())
+
+    def backend_pid(self) -> int:
+        return int(self.connection.get_server_pid())
+
+    def awaits_reply(self) -> bool:
+        return True
+
+    def parameters(self) -> dict[str, Any]:
+        address, login = self.connection._addr, self.connection._params
+        host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
+        tls = self.connection._transport.get_extra_info("sslcontext")
+        return {
+            "host": host,
+            "port": port,
+            "dbname": login.database,
+            "user": login.user,
+            "password": None if callable(login.password) else login.password,
+            # libpq cannot use the context, but must not send the password with less protection than asyncpg did.
+            "sslmode": "disable" if tls is None else "verify-full" if tls.verify_mode else "require",
+        }
+
+
+class Unwatched(Watch):
+    """For SQLite, which has no server."""
+
+    def __enter__(self) -> None:
+        pass

@@ -1,0 +1,226 @@
+"""Drop a PostgreSQL connection whose peer stays connected but does not answer.
+
+Neither TCP nor server-side timeouts detect a frozen server, or a proxy that has forgotten a connection. A fixed
+deadline would also end statements that are only slow, and each retry behind a lock or a synchronous standby would leave
+a backend behind. The watchdog therefore asks the server, on a new connection, whether it is still working.
+
+Durations are counted in ticks of the watchdog's thread, so that a pause of this process is not taken for silence.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import select
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any
+
+import psycopg
+from psycopg.pq import TransactionStatus
+
+from outbox.postgres.connections import current_login, response_timeout
+from outbox.postgres.poolers import is_pooled
+
+_log = logging.getLogger("outbox.postgres")
+
+TICK_SECONDS = 1.0
+#: The interval between questions to the server.
+_ASK_TICKS = 10
+#: One fault often affects a whole pool, so for `_ALERT_TICKS` after a drop, the first question comes earlier.
+_EARLY_ASK_TICKS, _ALERT_TICKS = 2, 60
+#: The deadline if the server cannot be asked.
+_DEADLINE_TICKS = 25
+#: The deadline during shutdown.
+_STOP_TICKS = 5
+#: The time allowed for a message in transit, and for each of connecting and asking.
+_TRANSIT_TICKS = 4
+
+#: A pooler hides the backend's process ID. Any backend whose times fit the statement may then be executing it.
+_BACKENDS = """
+    SELECT state LIKE 'idle%%' AND state_change < now() - transit
+    FROM pg_catalog.pg_stat_activity, make_interval(secs => %(transit)s) AS transit,
+        (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS statement
+    WHERE usename = session_user AND datname = current_database() AND pid <> pg_backend_pid() AND CASE
+        WHEN %(is_pooled)s THEN xact_start < sent + transit AND query_start > sent - transit
+        ELSE pid = %(pid)s AND backend_start < sent + transit END
+"""
+
+
+class Watch:
+    """A reusable context for the round trips of one psycopg connection. Subclasses adapt it to other drivers.
+
+    Args:
+        url: The URL of the connection, if its credentials can change.
+        has_deadline: Also drop the connection if the server refuses to be asked. False for a handler's statements,
+            which may take any time.
+        is_stopping: Returns whether the connection's owner is shutting down.
+    """
+
+    def __init__(
+        self,
+        connection: Any,
+        *,
+        url: str = "",
+        has_deadline: bool = True,
+        is_stopping: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.connection, self._url = connection, url
+        self.has_deadline, self.is_stopping = has_deadline, is_stopping
+
+    def __enter__(self) -> None:
+        _watchdog.waiting[self] = time.monotonic()
+        if _watchdog.running.acquire(blocking=False):
+            _watchdog.start()
+
+    def __exit__(self, *_: object) -> None:
+        _watchdog.waiting.pop(self, None)
+
+    def fileno(self) -> int:
+        return int(self.connection.fileno())
+
+    def backend_pid(self) -> int:
+        return int(self.connection.info.backend_pid)
+
+    def awaits_reply(self) -> bool:
+        """Whether the driver has sent a statement, as opposed to waiting for the application's parameters."""
+        return bool(self.connection.info.transaction_status == TransactionStatus.ACTIVE)
+
+    def parameters(self) -> dict[str, Any]:
+        """Return the libpq parameters of the connection."""
+        return {**self.connection.info.get_parameters(), "password": self.connection.info.password}
+
+    def connect_again(self, timeout_seconds: float) -> psycopg.Connection[Any]:
+        """Open another connection to the same server. It has the same role, since others cannot see the backend."""
+        parameters = self.parameters() | current_login(self._url)
+        parameters |= {"application_name": "outbox watchdog", "connect_timeout": math.ceil(timeout_seconds)}
+        return psycopg.connect(**parameters)
+
+
+def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
+    """Watch every round trip of a connection, unless that is already done. See `Watch` for the options.
+
+    This is the only use of the undocumented ``Connection.wait``, through which psycopg performs all I/O.
+    """
+    attributes = vars(connection)
+    if "outbox_watch" not in attributes:
+        weak, unwatched = weakref.proxy(connection), type(connection).wait  # a cycle would delay closing it
+        context = Watch(weak, **options)
+
+        def wait(*arguments: Any, **keywords: Any) -> Any:
+            with context:
+                return unwatched(weak, *arguments, **keywords)
+
+        attributes.update(outbox_watch=context, wait=wait)
+    found: Watch = attributes["outbox_watch"]
+    return found
+
+
+class _Silence:
+    """One wait for a reply, which began at the monotonic time `since`."""
+
+    def __init__(self, watch: Watch, since: float) -> None:
+        self._watch, self._since = watch, since
+        self._ticks = self._alive_at = 0
+        self._is_unreachable = self._is_dropped = False
+
+    def tick(self) -> None:
+        self._ticks += 1
+        is_alert = time.monotonic() - _watchdog.dropped_at < _ALERT_TICKS * TICK_SECONDS
+        is_overdue = self._ticks - self._alive_at >= _DEADLINE_TICKS
+        if self._ticks < _EARLY_ASK_TICKS or not self._is_silent():
+            self._alive_at = self._ticks
+        elif self._ticks >= _STOP_TICKS and self._watch.is_stopping():
+            self._drop("this process is stopping")
+        elif is_overdue and (self._watch.has_deadline or self._is_unreachable):
+            self._drop("a new connection got no answer either")
+        elif self._ticks % _ASK_TICKS == 0 or (is_alert and self._ticks == _EARLY_ASK_TICKS):
+            threading.Thread(target=self._ask, name="postgres watchdog question", daemon=True).start()
+
+    def _is_silent(self) -> bool:
+        """Whether the wait continues and nothing has arrived. A blocked event loop leaves a reply unread."""
+        if self._is_dropped or _watchdog.waiting.get(self._watch) != self._since:
+            return False
+        poll = select.poll()
+        poll.register(self._watch.fileno(), select.POLLIN)
+        return self._watch.awaits_reply() and not poll.poll(0)
+
+    def _ask(self) -> None:
+        seconds = _TRANSIT_TICKS * TICK_SECONDS
+        try:
+            with closing(self._watch.connect_again(seconds)) as other, response_timeout(other, seconds):
+                self._check_backend(other)
+        except Exception as error:  # the owner may also have closed its connection, in any driver
+            self._is_unreachable = isinstance(error, psycopg.errors.ConnectionTimeout)
+            _log.debug("cannot ask PostgreSQL about a slow statement: %s", error)
+
+    def _check_backend(self, other: psycopg.Connection[Any]) -> None:
+        pid, pooled = self._watch.backend_pid(), is_pooled(other)
+        other.execute("SET LOCAL ROLE NONE")  # a default role may not see the sessions of the login role
+        times = {"waited": time.monotonic() - self._since, "transit": _TRANSIT_TICKS * TICK_SECONDS}
+        are_idle = [row[0] for row in other.execute(_BACKENDS, {"pid": pid, "is_pooled": pooled, **times})]
+        if not all(are_idle):
+            self._alive_at = self._ticks
+        elif self._drop("the server is not executing its statement") and are_idle and not pooled:
+            other.execute("SELECT pg_terminate_backend(%s)", [pid])  # it may hold locks
+        other.rollback()  # a pooler would otherwise discard the server connection
+
+    def _drop(self, reason: str) -> bool:
+        """Make the wait fail as if the server had disconnected. Return False if it has already ended."""
+        with socket.socket(fileno=os.dup(self._watch.fileno())) as duplicate:
+            if not self._is_silent():  # checked after duplicating, because the descriptor may have been reused
+                return False
+            self._is_dropped, _watchdog.dropped_at = True, time.monotonic()
+            _log.warning(
+                "dropping a PostgreSQL connection that has not answered for %.0f s: %s",
+                time.monotonic() - self._since,
+                reason,
+                extra={"action": "connection_dropped"},
+            )
+            duplicate.shutdown(socket.SHUT_RDWR)
+        return True
+
+
+class _Watchdog:
+    """The thread that counts ticks. It runs only while some connection is waiting.
+
+    Attributes:
+        waiting: The monotonic time at which each current wait began.
+        running: Held for as long as the thread is responsible for `waiting`.
+    """
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self.waiting: dict[Watch, float] = {}
+        self.running = threading.Lock()
+        self.dropped_at = -math.inf
+
+    def start(self) -> None:
+        try:
+            threading.Thread(target=self._run, name="postgres watchdog", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting
+            self.running.release()
+
+    def _run(self) -> None:
+        silences: dict[tuple[Watch, float], _Silence] = {}
+        while True:
+            threading.Event().wait(TICK_SECONDS)  # an application's tests may replace time.sleep
+            silences = {wait: silences.get(wait) or _Silence(*wait) for wait in self.waiting.copy().items()}
+            for silence in silences.values():
+                with suppress(Exception):  # the owner has closed its connection, in any driver
+                    silence.tick()
+            if not silences:
+                self.running.release()
+                if not (self.waiting and self.running.acquire(blocking=False)):  # a wait began before the release
+                    return
+
+
+_watchdog = _Watchdog()
+os.register_at_fork(after_in_child=_watchdog.reset)

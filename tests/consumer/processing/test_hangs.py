@@ -1,0 +1,105 @@
+"""A worker replaces a PostgreSQL connection that stops answering, on its own engine and on each driver."""
+
+from contextlib import ExitStack, closing
+
+import pytest
+import sqlalchemy
+from sqlalchemy import text
+
+from consumer import Consumer
+from outbox.postgres import watchdog
+from tests.consumer.processing.test_barrier import System, process_group
+from tests.consumer.processing.test_barrier import server as server
+from tests.support.committing_service import DRIVERS, CommittingService
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.restore import records
+from tests.support.watchdog import questions as questions
+
+ADD_EFFECT = text("INSERT INTO effects (number) VALUES (:n)")
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(params=["own", *DRIVERS])
+def system(request, server, redis_url, prefix):
+    """Its `proxy` carries the connection of the handler, which calls `first` before its effect."""
+    with ExitStack() as stack:
+        made = System(server.start(), redis_url, prefix, stack)
+        made.query("TRUNCATE effects, dead_letters, message_failures")
+        made.proxy = stack.enter_context(Proxy(port_of(made.url)))
+        made.first, made.service, url = lambda session: None, None, through(made.proxy, made.url)
+
+        def apply(event, session):
+            made.calls.append(event.payload)
+            made.first(session)
+            session.execute(ADD_EFFECT, {"n": event.payload})
+
+        if request.param == "django":
+            request.getfixturevalue("django_database_url")
+        if request.param == "own":
+            made.url, made.consumer = url, Consumer("ledger", topics=["payments"])
+            made.consumer.on("paid")(apply)
+        else:
+            made.service = stack.enter_context(closing(CommittingService(request.param, url)))
+            made.consumer = Consumer("ledger", topics=["payments"], database=made.service.database)
+            made.consumer.on("paid")(made.service.handler(apply))
+        yield made
+
+
+def process_until(system, worker, *effects):
+    while system.pending() or system.effects() != list(effects):
+        assert len(system.calls) < 10
+        system.query("UPDATE message_failures SET next_attempt_at = now()")
+        process_group(worker)
+
+
+def check_connections_before_use(service):
+    if service.driver == "django":
+        from django.db import connections
+
+        connections[service.database].health_check_enabled = True
+    else:
+        engine = service.database.kw["bind"]
+        getattr(engine, "sync_engine", engine).pool._pre_ping = True
+
+
+@pytest.mark.parametrize("pre_ping", [False, True])
+def test_an_idle_connection_was_forgotten(system, questions, caplog, pre_ping):
+    worker = system.worker()
+    if pre_ping and system.service:
+        check_connections_before_use(system.service)
+    system.publish(1)
+    process_until(system, worker, 1)
+    system.proxy.deafen()
+    system.publish(2)
+    process_until(system, worker, 1, 2)
+    assert system.calls == [1, 2]
+    assert records(caplog, "connection_dropped")
+
+
+def test_the_connection_is_forgotten_during_the_handler(system, questions, caplog):
+    worker = system.worker()
+    system.first = lambda session: len(system.calls) == 1 and (session.execute(text("SELECT 1")), system.proxy.deafen())
+    system.publish(1)
+    process_until(system, worker, 1)
+    assert system.calls == [1, 1]
+    assert records(caplog, "connection_dropped")
+
+
+@pytest.mark.parametrize("can_ask", [True, False])
+def test_a_slow_statement_of_the_handler_continues(system, questions, caplog, monkeypatch, can_ask):
+    def refuse(*_):
+        raise sqlalchemy.exc.TimeoutError
+
+    def slow(session):
+        with monkeypatch.context() as patch:
+            if not can_ask:
+                patch.setattr(watchdog.Watch, "connect_again", refuse)
+                patch.setattr(watchdog, "_DEADLINE_TICKS", 20)
+            session.execute(text("SELECT pg_sleep(3)"))
+
+    worker, system.first = system.worker(), slow
+    system.publish(1)
+    process_until(system, worker, 1)
+    assert system.calls == [1]
+    assert questions or not can_ask
+    assert not records(caplog, "connection_dropped")

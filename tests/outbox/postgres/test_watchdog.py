@@ -1,0 +1,168 @@
+"""A connection that does not answer is dropped, and a statement that is only slow is not."""
+
+import gc
+import signal
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+
+import psycopg
+import pytest
+
+from outbox.postgres import connections, watchdog
+from tests.support.proxy import Proxy, port_of, through
+from tests.support.relay_harness import RelayHarness
+from tests.support.restore import records
+from tests.support.waiting import eventually
+from tests.support.watchdog import questions as questions
+
+LOCK = "SELECT pg_advisory_xact_lock(1)"
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def proxy(request, stack, database_url):
+    """Has the attribute `url`. With the parameter "pooled", it leads to PgBouncer."""
+    url = database_url
+    if getattr(request, "param", None) == "pooled":
+        url = request.getfixturevalue("own_bouncer")(url).through(url)
+    proxy = stack.enter_context(Proxy(port_of(url)))
+    proxy.url = through(proxy, url)
+    return proxy
+
+
+def watched(stack, url, **options):
+    connection = stack.enter_context(closing(connections.connect(url, "test")))
+    watchdog.watch(connection, **options)
+    return connection
+
+
+def block(stack, database_url, connection):
+    """Make `connection` wait for a lock. Return the statement's future, and a function that releases the lock."""
+    pool = stack.enter_context(ThreadPoolExecutor(1))
+    holder = stack.enter_context(closing(psycopg.connect(database_url)))
+    holder.execute(LOCK)
+    return pool.submit(connection.execute, LOCK), holder.rollback
+
+
+def refuse_questions(monkeypatch):
+    """Make the server refuse the watchdog's login, as it does at max_connections. Return a list of the attempts."""
+    attempts, parameters = [], watchdog.Watch.parameters
+    monkeypatch.setattr(watchdog, "_DEADLINE_TICKS", 3)
+    monkeypatch.setattr(watchdog.Watch, "parameters", lambda w: attempts.append(w) or parameters(w) | {"user": "none"})
+    return attempts
+
+
+@pytest.mark.parametrize("proxy", ["direct", "pooled"], indirect=True)
+def test_a_connection_that_a_proxy_has_forgotten_is_dropped(stack, proxy, questions, caplog):
+    connection = watched(stack, proxy.url, has_deadline=False)
+    proxy.deafen()
+    with pytest.raises(psycopg.OperationalError):
+        connection.execute("SELECT 1")
+    [warning] = records(caplog, "connection_dropped")
+    assert "the server is not executing its statement" in warning.getMessage()
+
+
+def test_the_backend_of_a_dropped_connection_releases_its_locks(stack, proxy, database_url, questions, monkeypatch):
+    connection, finish = watched(stack, proxy.url), proxy._finish
+    connection.execute(LOCK)
+    proxy.deafen()
+    monkeypatch.setattr(proxy, "_finish", lambda link: link.half_open or finish(link))  # the server sees no close
+    with pytest.raises(psycopg.OperationalError):
+        connection.execute("SELECT 1")
+    with psycopg.connect(database_url, autocommit=True) as other:
+        eventually(lambda: other.execute("SELECT pg_try_advisory_xact_lock(1)").fetchone()[0])
+
+
+@pytest.mark.parametrize("proxy", ["direct", "pooled"], indirect=True)
+def test_a_statement_that_waits_for_a_lock_continues(stack, proxy, database_url, questions, caplog):
+    statement, release = block(stack, database_url, watched(stack, proxy.url))
+    eventually(lambda: len(questions) >= 15 or statement.done())  # longer than the time allowed for transit
+    release()
+    assert statement.result().rowcount == 1
+    assert not records(caplog, "connection_dropped")
+
+
+def test_a_default_role_does_not_hide_the_backend(stack, own_postgres, questions):
+    server = own_postgres()
+    with psycopg.connect(server.url) as admin:
+        admin.execute(
+            "CREATE ROLE owner; CREATE ROLE app LOGIN PASSWORD 'a' IN ROLE owner; ALTER ROLE app SET role owner"
+        )
+    proxy = stack.enter_context(Proxy(port_of(server.url)))
+    connection = stack.enter_context(closing(psycopg.connect(through(proxy, server.url), user="app", password="a")))
+    watchdog.watch(connection)
+    proxy.deafen()
+    with pytest.raises(psycopg.OperationalError):
+        connection.execute("SELECT 1")
+
+
+def test_a_frozen_server_ends_even_a_handlers_statement(stack, own_postgres, questions, monkeypatch, caplog):
+    monkeypatch.setattr(watchdog, "_DEADLINE_TICKS", 3)
+    server = own_postgres()
+    connection = watched(stack, server.url, has_deadline=False)
+    server.pause()
+    stack.callback(server.resume)
+    with pytest.raises(psycopg.OperationalError):
+        connection.execute("SELECT 1")
+    assert len(records(caplog, "connection_dropped")) == 1
+
+
+def test_our_statement_has_a_deadline_if_the_server_cannot_be_asked(stack, database_url, questions, monkeypatch):
+    refuse_questions(monkeypatch)
+    statement, _ = block(stack, database_url, watched(stack, database_url))
+    assert isinstance(statement.exception(30), psycopg.OperationalError)
+
+
+def test_a_handlers_statement_continues_if_the_server_cannot_be_asked(stack, database_url, questions, monkeypatch):
+    attempts = refuse_questions(monkeypatch)
+    statement, release = block(stack, database_url, watched(stack, database_url, has_deadline=False))
+    eventually(lambda: len(attempts) >= 5 or statement.done())
+    release()
+    assert statement.result().rowcount == 1
+
+
+def test_a_watched_connection_is_closed_with_its_last_reference(database_url):
+    connection = psycopg.connect(database_url)
+    watchdog.watch(connection)
+    connection.execute("SELECT 1")
+    reference = weakref.ref(connection)
+    gc.disable()
+    try:
+        with pytest.warns(ResourceWarning):
+            del connection
+        assert reference() is None
+    finally:
+        gc.enable()
+
+
+def test_a_relay_replaces_its_connection(stack, proxy, database_url, redis_url, prefix, questions, caplog):
+    harness = stack.enter_context(RelayHarness(database_url, redis_url, prefix))
+    relay, pool = harness.relay(database_url=proxy.url), stack.enter_context(ThreadPoolExecutor(1))
+    pool.submit(relay.run)
+    stack.callback(relay.stop)
+    before = harness.write()
+    eventually(lambda: harness.ids() == before)
+    proxy.deafen()
+    after = harness.write()
+    eventually(lambda: set(harness.ids()) == {*before, *after})
+    assert len(records(caplog, "connection_dropped")) == 1
+
+
+@pytest.mark.long
+def test_a_relay_stops_on_sigterm_while_postgresql_is_deaf(stack, proxy, database_url, redis_url, prefix, tmp_path):
+    harness = stack.enter_context(RelayHarness(database_url, redis_url, prefix))
+    relay = harness.start(log=tmp_path / "log", DATABASE_URL=proxy.url)
+    harness.write()
+    eventually(harness.ids)
+    requests, proxy.drop_replies = [], True
+    proxy.cut_at(b"", requests.append)
+    eventually(lambda: requests)
+    relay.send_signal(signal.SIGTERM)
+    assert relay.wait(60) == 0
+    assert "this process is stopping" in (tmp_path / "log").read_text()
