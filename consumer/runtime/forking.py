@@ -138,6 +138,7 @@ def reset_signals_after_fork() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, thread.mask)
 
     def reset() -> None:
+        signal.set_wakeup_fd(-1)  # otherwise a signal to the child would stop the parent
         for number, default in defaults.items():
             if getattr(signal.getsignal(number), "__module__", "").startswith(("consumer.", "outbox.")):
                 signal.signal(number, default)  # type: ignore[arg-type]  # both are handlers

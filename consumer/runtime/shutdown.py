@@ -11,6 +11,8 @@ import atexit
 import contextlib
 import logging
 import queue
+import signal
+import socket
 import sys
 import threading
 import time
@@ -86,12 +88,41 @@ def draining(worker: Worker | WorkerPool, seconds: float) -> Iterator[Callable[[
     watchdog = threading.Thread(target=watch, name="drain", daemon=True)
     watchdog.start()
     try:
-        yield stop
+        with _on_sigterm(stop):
+            yield stop
     finally:
         finished.set()
         requests.put(None)
         if expired.is_set():
             watchdog.join()  # that thread sets the exit code
+
+
+@contextlib.contextmanager
+def _on_sigterm(stop: Callable[[], None]) -> Iterator[None]:
+    """Call `stop` in another thread when SIGTERM arrives.
+
+    A signal handler runs only when the main thread returns from C code, such as a statement on psycopg2.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
+
+    def read() -> None:
+        with reader:
+            while numbers := reader.recv(64):
+                if signal.SIGTERM in numbers:
+                    stop()
+
+    threading.Thread(target=read, name="signals", daemon=True).start()
+    with writer:
+        previous = signal.set_wakeup_fd(writer.fileno())
+        try:
+            yield
+        finally:
+            signal.set_wakeup_fd(previous)
+            writer.shutdown(socket.SHUT_WR)  # forked children have copies of it
 
 
 def run_exit_handlers() -> None:

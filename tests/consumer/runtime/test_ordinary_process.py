@@ -7,6 +7,7 @@ import textwrap
 from contextlib import ExitStack
 
 import psutil
+import psycopg
 import pytest
 
 from tests.support.consumer_harness import QueueHarness
@@ -378,6 +379,26 @@ def test_a_stuck_worker_loop_is_not_live(app, port):
         app.touch("go")
     eventually(lambda: {loop["status"] for loop in health(port)[1].values()} == {"stands still"})
     assert health(port)[0] == 503
+
+
+@modes(lambda kind, runner: not kind.endswith("without"))
+@pytest.mark.parametrize("is_deaf", [False, True])
+def test_sigterm_ends_a_worker_during_a_statement(app, is_deaf):
+    """psycopg2 neither runs signal handlers during a statement, nor releases the GIL during a cancel request."""
+    source = """
+        @wallet.job("slow")
+        JOB slow(ARGUMENTS):
+            AWAIT session.execute(sqlalchemy.text("SELECT pg_sleep(600)"))
+    """
+    sleeping = "SELECT FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+    with Proxy(port_of(app.site.database_url)) as proxy, psycopg.connect(app.site.database_url, autocommit=True) as db:
+        send(app.site, "slow")
+        process = app.start(source, DATABASE_URL=through(proxy, app.site.database_url), CONSUMER_DRAIN_SECONDS="0.1")
+        eventually(lambda: db.execute(sleeping).rowcount)
+        proxy.deaf = is_deaf
+        process.terminate()
+        assert process.wait(60) == 75
+        assert "drain_expired" in app.site.output()
 
 
 @modes(lambda kind, runner: not kind.endswith("without"))
