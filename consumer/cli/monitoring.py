@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from typing import Any
 
+import psycopg
 import typer
 
 from consumer.cli.loading import load_or_report
@@ -130,10 +131,10 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
 
 
 def _states(consumers: Mapping[str, ConsumerStatus], schema: str) -> dict[str, ConsumerState]:
-    """Return the consumers' states, or none without Redis, which the rest of the command does not need."""
+    """Return the consumers' states, or none if Redis or the outbox is unavailable. The command needs neither."""
     try:
         return stored_consumer_states(RelaySettings(), schema, consumers)
-    except (SettingsError, TransportError):
+    except (SettingsError, TransportError, psycopg.Error):
         return {}
 
 

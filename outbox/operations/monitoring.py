@@ -118,14 +118,14 @@ def stored_consumer_states(
     """Return the states of the consumers whose tables are in this database, whether or not their outbox is.
 
     Raises:
-        TransportError: Redis failed.
+        TransportError, psycopg.Error: A server failed.
     """
     url, prefix = settings.redis_url.get_secret_value(), settings.key_prefix
     with closing(Router.from_url(url, prefix=prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
         consumers = merge_consumers(stored, transport.reports.read() if transport.reports else {}, ())
         workers = count_workers(transport, consumers)
     states = {each.name: state_without_outbox(replace(each, workers=workers.get(each.name))) for each in consumers}
-    with suppress(SchemaError, psycopg.Error):  # the outbox is elsewhere, or this role may not read it
+    with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is elsewhere, or this role may not read it
         found = status(settings, consumer_schema)
         readers = {each.consumer for each in backlogs(found)}
         states |= {each.name: each for each in consumer_states(found) if each.name in readers}

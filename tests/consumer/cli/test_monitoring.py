@@ -6,6 +6,7 @@ import re
 import uuid
 from datetime import UTC, datetime, timedelta
 
+import psycopg
 import pytest
 
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
@@ -69,3 +70,19 @@ def test_lists_show_the_error_escaped_and_truncated(cli: DeadLetterCommands) -> 
 def test_waiting_help_suggests_a_reason_of_waiting_events(cli: DeadLetterCommands) -> None:
     text = cli.output("waiting", "--help")
     assert ("no_handler" in text, "attempts" in text) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("error", "has_state"), [(psycopg.errors.InsufficientPrivilege, True), (psycopg.OperationalError, False)]
+)
+def test_unavailable_outbox_is_not_taken_for_an_absent_one(
+    cli: DeadLetterCommands, redis_url: str, monkeypatch: pytest.MonkeyPatch, error: type[Exception], has_state: bool
+) -> None:
+    def fail(*_: object) -> None:
+        raise error
+
+    monkeypatch.setenv("DATABASE_URL", cli.db.info.dsn)
+    monkeypatch.setenv("REDIS_URL", redis_url)
+    monkeypatch.setattr("outbox.operations.monitoring.status", fail)
+    cli.db.execute("INSERT INTO consumer_retention (consumer, topic, retention_seconds) VALUES (%s, 't', 1)", (NAME,))
+    assert ("state" in cli.json("status")[NAME]) == has_state

@@ -3,7 +3,9 @@
 import asyncio
 import datetime
 import threading
+from contextlib import nullcontext
 
+import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -11,6 +13,7 @@ from django.db import IntegrityError, close_old_connections, connection, connect
 
 from consumer import Consumer, separate_transaction
 from consumer.processing.joined import database
+from consumer.processing.joined.adapters.django_alias import DjangoDatabase
 from consumer.testing import Rehearsal
 from outbox import Event, record
 from tests.support.application import error, run
@@ -190,3 +193,18 @@ def test_rehearsal_inside_a_test_cases_transaction(bank):
         assert sorted(totals().values_list("pk", flat=True)) == ["fixture", "good"]
         transaction.set_rollback(True)
     assert (mails, [event.type for event in result.recorded], customers(bank)) == (["good"], ["good"], [])
+
+
+@pytest.mark.parametrize("error", [psycopg.errors.ConnectionTimeout, psycopg.OperationalError])
+def test_role_is_kept_after_a_brief_outage(monkeypatch, error):
+    errors = [error]
+
+    def connect(*_, **__):
+        if errors:
+            raise errors.pop()
+        return nullcontext()
+
+    with monkeypatch.context() as patch:
+        patch.setitem(connection.settings_dict["OPTIONS"], "assume_role", "owner")
+        patch.setattr(psycopg, "connect", connect)
+        assert "role=owner" in DjangoDatabase("default").url()
