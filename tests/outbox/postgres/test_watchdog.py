@@ -94,12 +94,12 @@ def test_a_default_role_does_not_hide_the_backend(stack, own_postgres, questions
         admin.execute(
             "CREATE ROLE owner; CREATE ROLE app LOGIN PASSWORD 'a' IN ROLE owner; ALTER ROLE app SET role owner"
         )
-    proxy = stack.enter_context(Proxy(port_of(server.url)))
-    connection = stack.enter_context(closing(psycopg.connect(through(proxy, server.url), user="app", password="a")))
+    connection = stack.enter_context(closing(psycopg.connect(server.url, user="app", password="a")))
     watchdog.watch(connection)
-    proxy.deafen()
-    with pytest.raises(psycopg.OperationalError):
-        connection.execute("SELECT 1")
+    statement, release = block(stack, server.url, connection)
+    eventually(lambda: questions)
+    release()
+    assert statement.result().rowcount == 1
 
 
 def test_a_frozen_server_ends_even_a_handlers_statement(stack, own_postgres, questions, monkeypatch, caplog):
