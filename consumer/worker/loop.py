@@ -136,7 +136,7 @@ class Worker:
             after_crash=bool(crash_records),
             jobs=consumer.has_queues,
         )
-        progress = ProgressReporter(context, sizer, shared=state is not None)
+        self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
         self._gaps = gaps = GapTracker(context, subscription)
@@ -147,7 +147,7 @@ class Worker:
         self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
         self._lost_events = lost = LostEventTracker(context, subscription)
         self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lost, lanes, suspects=suspects)
-        self._renewal = Renewal(context, deliveries, self._checkpointer, lanes)
+        self._renewal = Renewal(context, deliveries, self._checkpointer, lanes, progress.is_stalled)
         runner = Dispatcher if settings.concurrency > 1 else SerialRunner
         self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
         recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
@@ -337,6 +337,8 @@ class Worker:
             return Counter()
         self._scheduler.run_due()
         counts = self._runner.step()
+        if not self._deliveries.has(FETCHED, RUNNING):
+            self._progress.record_activity()
         if counts or self._deliveries.has(*State) or self._subscription.problem:
             self._pace.wake()
         return counts
@@ -365,7 +367,7 @@ class Worker:
         self._next_loss_check.trigger()
 
     def _check_lost_events(self) -> None:
-        self._lost_events.check(self._deliveries.of(FETCHED), all_streams=True)
+        self._fetcher.check_lost_events(self._deliveries.of(FETCHED), all_streams=True)
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

@@ -31,21 +31,35 @@ class Renewal:
 
     Claims need Redis, leases need PostgreSQL, and checkpoints need both. Each kind has a thread, so that an outage
     delays only those that depend on the server.
+
+    A stalled worker lets its claims and leases expire, but only while another worker is active. In a general outage,
+    expiry would repeat jobs that have no transaction. Releasing them instead could reorder this worker's events.
     """
 
     def __init__(
-        self, context: WorkerContext, deliveries: Deliveries, checkpointer: Checkpointer, lanes: LaneOwnership | None
+        self,
+        context: WorkerContext,
+        deliveries: Deliveries,
+        checkpointer: Checkpointer,
+        lanes: LaneOwnership | None,
+        is_stalled: Callable[[], bool],
     ) -> None:
-        self._deliveries, self._checkpointer = deliveries, checkpointer
+        self._deliveries, self._checkpointer, self._is_stalled = deliveries, checkpointer, is_stalled
+        self._was_suspended = False  # at the last renewal of the claims
         self._lost: set[tuple[str, str]] = set()
         self._redis, self._postgres = _Tasks("renew-claims", deliveries), _Tasks("renew-leases", deliveries)
         self._checkpoints = _Tasks("renew-checkpoints", deliveries)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
         self._checkpoints.every(context.settings.takeover_seconds / CHECKS, "renew checkpoints", self._touch)
-        self._postgres.every(seconds, "renew leases", deliveries.renew_leases)
+        self._postgres.every(seconds, "renew leases", lambda: self._unless_suspended(deliveries.renew_leases))
         if lanes:
-            self._postgres.every(seconds, "renew the lease on the lanes", lanes.keep)
+            self._postgres.every(seconds, "renew the lease on the lanes", lambda: self._unless_suspended(lanes.keep))
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether this worker leaves its deliveries and lanes to the others. Any progress ends that at once."""
+        return self._was_suspended and self._is_stalled()
 
     def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
         """Add a task, which may use both servers. A Redis time-out in it delays the leases' next renewal."""
@@ -53,6 +67,8 @@ class Renewal:
 
     def start(self) -> None:
         """Call after fetching deliveries."""
+        if self._was_suspended and not self._is_stalled():  # the thread may have ended before it saw the progress
+            self._was_suspended = False
         self._redis.start()
         self._postgres.start()
         self._checkpoints.start()
@@ -67,8 +83,20 @@ class Renewal:
         if self._deliveries.has(RUNNING):
             self._checkpointer.touch()
 
+    def _unless_suspended(self, renew: Callable[[], None]) -> None:
+        if not self.is_suspended:
+            renew()
+
     def _renew_claims(self) -> None:
-        if self._checkpointer.is_replaced:  # the handler may hang for ever, so let the others reclaim its deliveries
+        is_suspended = self._is_stalled() and self._checkpointer.has_active_peer()
+        if is_suspended and not self._was_suspended:
+            _log.warning(
+                "no progress within CONSUMER_STANDSTILL_SECONDS: this worker's claims and lanes will expire, so that "
+                "other workers take over; check its connections to PostgreSQL and the application's connection pool",
+                extra={"action": "renewal_suspended"},
+            )
+        self._was_suspended = is_suspended
+        if is_suspended or self._checkpointer.is_replaced:  # a replaced worker's handler may hang for ever
             return
         lost = self._deliveries.renew_claims()
         new, self._lost = lost - self._lost, lost

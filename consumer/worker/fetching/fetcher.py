@@ -66,8 +66,11 @@ class Fetcher:
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
-        found = self._fetch(max_wait_seconds)
-        if unchecked := self._lost_events.check(found):
+        return self.check_lost_events(self._fetch(max_wait_seconds))
+
+    def check_lost_events(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
+        """Return the deliveries that may run, and release those of the streams that could not be checked."""
+        if unchecked := self._lost_events.check(found, all_streams=all_streams):
             self._deliveries.release(FETCHED, BLOCKED, only=lambda delivery: delivery.stream in unchecked)
             return [delivery for delivery in found if delivery.stream not in unchecked]
         return found

@@ -180,12 +180,18 @@ class Checkpointer:
         if is_confirmed:
             self._store.touch(self._group, self._subscription.streams, writer.id)
         else:
-            self.is_replaced = any(
-                each.writer != writer.id and each.idle_seconds < self._takeover_seconds
-                for stream in self._store.read(self._group, self._subscription.streams).values()
-                if isinstance(stream, StreamCheckpoints)
-                for each in stream.checkpoints
-            )
+            self.is_replaced = self.has_active_peer()
+
+    def has_active_peer(self) -> bool:
+        """From any thread: return whether another worker has recently reached its database. Needs only Redis."""
+        own = writer.id if (writer := self._writer) else None
+        found = self._store.read(self._group, self._subscription.streams) if self._store else {}
+        return any(
+            each.writer != own and each.idle_seconds < self._takeover_seconds
+            for stream in found.values()
+            if isinstance(stream, StreamCheckpoints)
+            for each in stream.checkpoints
+        )
 
     def leave(self) -> None:
         """Mark this worker as stopped, so that a restored database need not wait before it takes over."""

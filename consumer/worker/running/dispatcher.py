@@ -109,6 +109,8 @@ class Dispatcher(DeliveryRunner):
 
     def _fetch(self) -> bool:
         """Fetch one page if there is room. Return whether there is room for more."""
+        if self._renewal.is_suspended:  # a fetch would renew the lanes, and take deliveries back from the other workers
+            return False
         owned, load = self._deliveries.of(FETCHED, RUNNING), self._pool.load
         if self._suspect or (owned and self._deliveries.has(SUSPECT)):  # a suspect starts only when it is alone
             return False

@@ -12,6 +12,7 @@ from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall, SlowHandlerLog
+from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
 from outbox.transport import Delivery
 
@@ -31,6 +32,18 @@ class ProgressReporter:
         self._call: HandlerCall | None = None  # the call in the worker's own thread
         self._concurrent: dict[HandlerCall, list[Delivery]] = {}
         self._concurrent_lock = threading.Lock()
+        self._standstill = Timer()
+
+    def record_activity(self) -> None:
+        """Record that deliveries have advanced, or that none needs to."""
+        self._standstill.reset(self._settings.standstill_seconds)
+
+    def is_stalled(self) -> bool:
+        """From any thread: return whether no handler is running, and nothing has advanced for the standstill time.
+
+        The heartbeat cannot tell: it stays live while the loop retries, or waits for handler threads that hang.
+        """
+        return not self._slow_handlers.oldest() and self._standstill.is_due()
 
     def handler_running(self, items: Sequence[Item]) -> None:
         """Record the start of a handler call in the worker's own thread, or its end if `items` is empty."""
@@ -78,6 +91,7 @@ class ProgressReporter:
 
     def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
         if previous:
+            self.record_activity()  # first, so that the end of a slow call does not look like a standstill
             self._slow_handlers.end(previous)
         if not (items and (event := items[0].event) and (handler := items[0].handler)):
             return None
@@ -92,6 +106,7 @@ class ProgressReporter:
 
     def fetch_finished(self, items: Sequence[Item], counts: Counter[Outcome], seconds: float) -> None:
         """Log and measure a fetch's outcomes."""
+        self.record_activity()
         if counts[APPLIED] and not self._has_applied:  # log only the first success
             self._has_applied = True
             _log.info(

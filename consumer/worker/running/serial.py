@@ -52,6 +52,7 @@ class SerialRunner(DeliveryRunner):
 
     def _wait_paused(self, fetched: list[Delivery]) -> None:
         """Keep a stream's fetched events, which preserves their order, and release jobs, retries and suspects."""
+        self._progress.record_activity()
         if fetched and (self._shares_work or leased(fetched) or any(each.count > SUSPECT_AFTER for each in fetched)):
             self._deliveries.release(FETCHED)
         elif fetched:

@@ -8,10 +8,11 @@ from contextlib import ExitStack
 import pytest
 
 from consumer.operations.checkpoint_checks import check_checkpoints
+from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
-from outbox.errors import NodeUnavailable, StreamUnusable, TransportError, TransportUnavailable
+from outbox.errors import DatabaseUnavailable, NodeUnavailable, StreamUnusable, TransportError, TransportUnavailable
 from outbox.transport import Router, streams_of
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import REPORTS_KEY
@@ -190,3 +191,21 @@ def test_failed_node_logs_no_denial_and_stops_no_other_node(database_url, caplog
         eventually(lambda: relay.run_once().behind == 0 and has_acknowledged(ids), ignoring=(TransportError,))
     warnings = {getattr(each, "action", "") for each in caplog.records if each.levelno >= logging.WARNING}
     assert not {action for action in warnings if action.endswith("_denied") or action == "group_lost"}
+
+
+def test_kept_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
+    def fail(*_):
+        raise DatabaseUnavailable("PostgreSQL: connection lost")
+
+    worker = scene.worker()
+    scene.apply(worker, 1)
+    scene.publish(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(Processor, "run", fail)
+        with pytest.raises(DatabaseUnavailable):
+            eventually(worker.run_once)
+    with monkeypatch.context() as patch:
+        patch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, TIMEOUT))
+        assert not worker.run_once()
+    check(worker)
+    scene.apply(worker, 0)

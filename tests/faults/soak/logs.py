@@ -12,6 +12,7 @@ JUSTIFIED = {
     "": "relay_waits relay_goes_on consumer_waits consumer_goes_on start_waits stream_failed claim_lost ledger_held",
     "frozen|deaf|paused": "handler_slow drain_expired not_handed_back",
     "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
+    "PostgreSQL|database|frozen|paused": "renewal_suspended",
     "Redis (frozen|deaf)": "deaf",  # job notifications are unavailable
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",
