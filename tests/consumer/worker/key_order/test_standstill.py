@@ -26,7 +26,8 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture
-def stack():
+def stack(database_url, prefix):
+    """Closed before the test's database and Redis keys are removed."""
     with ExitStack() as created:
         yield created
 
