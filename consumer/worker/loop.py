@@ -263,7 +263,11 @@ class Worker:
                 if not self._redis_unavailable:  # avoids another timeout during shutdown
                     self._leave_groups()
             except (TransportError, DatabaseUnavailable) as error:
-                _log.warning("could not release deliveries; other workers will reclaim them later: %s", error)
+                _log.warning(
+                    "could not release deliveries; other workers will reclaim them later: %s",
+                    error,
+                    extra={"action": "not_handed_back"},
+                )
         if self._lanes:
             self._lanes.leave()
         self._lifespan.release()
