@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import cached_property
@@ -13,7 +14,7 @@ import redis
 from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
-from outbox.embedded.system import random_free_port
+from outbox.embedded.system import is_port_free
 from tests.support.waiting import eventually
 
 SLOTS = 16_384
@@ -167,5 +168,6 @@ def _bus_ports(count: int) -> set[int]:
     """Return unused ports outside the range that the kernel assigns to outgoing connections."""
     ports: set[int] = set()
     while len(ports) < count:
-        ports.add(random_free_port())
+        if is_port_free(port := secrets.choice(range(10_000, 20_000))):  # the servers choose their own ports above
+            ports.add(port)
     return ports
