@@ -33,7 +33,7 @@ class Renewal:
     delays only those that depend on the server.
 
     A stalled worker lets its claims and leases expire, but only while another worker is active. In a general outage,
-    expiry would repeat jobs that have no transaction. Releasing them instead could reorder this worker's events.
+    expiry would repeat jobs that have no transaction. Releasing the claims at once could reorder events.
     """
 
     def __init__(

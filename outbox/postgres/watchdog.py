@@ -41,13 +41,15 @@ _STOP_TICKS = 5
 #: The time allowed for a message in transit, and for each of connecting and asking.
 _TRANSIT_TICKS = 4
 
-#: A pooler hides the backend's process ID. Any backend whose times fit the statement may then be executing it.
+#: Whether the connection's backend is waiting for its client. A handler may supply COPY or executemany() slowly.
+#: A pooler hides the process ID, so any backend whose times fit the statement may be executing it.
 _BACKENDS = """
-    SELECT state LIKE 'idle%%' AND state_change < now() - transit
+    SELECT (state LIKE 'idle%%' OR wait_event = 'ClientWrite' OR (wait_event = 'ClientRead' AND %(has_deadline)s))
+        AND state_change < now() - transit
     FROM pg_catalog.pg_stat_activity, make_interval(secs => %(transit)s) AS transit,
-        (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS statement
+        make_interval(secs => %(queued)s) AS queued, (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS own
     WHERE usename = session_user AND datname = current_database() AND pid <> pg_backend_pid() AND CASE
-        WHEN %(is_pooled)s THEN xact_start < sent + transit AND query_start > sent - transit
+        WHEN %(is_pooled)s THEN xact_start < sent + queued + transit AND query_start > sent - transit
         ELSE pid = %(pid)s AND backend_start < sent + transit END
 """
 
@@ -57,8 +59,8 @@ class Watch:
 
     Args:
         url: The URL of the connection, if its credentials can change.
-        has_deadline: Also drop the connection if the server refuses to be asked. False for a handler's statements,
-            which may take any time.
+        has_deadline: Drop the connection even if the server is reachable but refuses to be asked. False for a
+            handler's statements, which may take any time.
         is_stopping: Returns whether the connection's owner is shutting down.
     """
 
@@ -127,6 +129,7 @@ class _Silence:
     def __init__(self, watch: Watch, since: float) -> None:
         self._watch, self._since = watch, since
         self._ticks = self._alive_at = 0
+        self._max_queued_seconds = 0.0  # a pooler serves clients in order, so the first answer bounds this
         self._is_unreachable = self._is_dropped = False
 
     def tick(self) -> None:
@@ -138,21 +141,24 @@ class _Silence:
         elif self._ticks >= _STOP_TICKS and self._watch.is_stopping():
             self._drop("this process is stopping")
         elif is_overdue and (self._watch.has_deadline or self._is_unreachable):
-            self._drop("a new connection got no answer either")
+            self._drop("its state could not be checked on a new connection")
         elif self._ticks % _ASK_TICKS == 0 or (is_alert and self._ticks == _EARLY_ASK_TICKS):
             threading.Thread(target=self._ask, name="postgres watchdog question", daemon=True).start()
 
-    def _is_silent(self) -> bool:
-        """Whether the wait continues and nothing has arrived. A blocked event loop leaves a reply unread."""
-        if self._is_dropped or _watchdog.waiting.get(self._watch) != self._since:
-            return False
+    def _is_silent(self, seconds: float = 0) -> bool:
+        """Whether the wait continues, and nothing is unread or arrives within `seconds`."""
         poll = select.poll()
         poll.register(self._watch.fileno(), select.POLLIN)
-        return self._watch.awaits_reply() and not poll.poll(0)
+        if self._is_dropped or poll.poll(seconds * 1000) or not self._watch.awaits_reply():
+            return False
+        return _watchdog.waiting.get(self._watch) == self._since
 
     def _ask(self) -> None:
         seconds = _TRANSIT_TICKS * TICK_SECONDS
         try:
+            if not self._is_silent(TICK_SECONDS):  # a large result may still be arriving
+                self._alive_at = self._ticks
+                return
             with closing(self._watch.connect_again(seconds)) as other, response_timeout(other, seconds):
                 self._check_backend(other)
         except Exception as error:  # the owner may also have closed its connection, in any driver
@@ -162,8 +168,11 @@ class _Silence:
     def _check_backend(self, other: psycopg.Connection[Any]) -> None:
         pid, pooled = self._watch.backend_pid(), is_pooled(other)
         other.execute("SET LOCAL ROLE NONE")  # a default role may not see the sessions of the login role
-        times = {"waited": time.monotonic() - self._since, "transit": _TRANSIT_TICKS * TICK_SECONDS}
-        are_idle = [row[0] for row in other.execute(_BACKENDS, {"pid": pid, "is_pooled": pooled, **times})]
+        waited = time.monotonic() - self._since
+        self._max_queued_seconds = self._max_queued_seconds or waited
+        times = {"waited": waited, "queued": self._max_queued_seconds, "transit": _TRANSIT_TICKS * TICK_SECONDS}
+        values = {"pid": pid, "is_pooled": pooled, "has_deadline": self._watch.has_deadline, **times}
+        are_idle = [row[0] for row in other.execute(_BACKENDS, values)]
         if not all(are_idle):
             self._alive_at = self._ticks
         elif self._drop("the server is not executing its statement") and are_idle and not pooled:

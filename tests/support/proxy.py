@@ -26,6 +26,7 @@ class Proxy:
         delay_requests_seconds: Delay per chunk from the client.
         cuts: Number of connections closed by `cut_at`.
         lies: Substitutions in replies. Each replacement must have the length of the original.
+        stall_replies_at: Stop reading a connection's replies at a chunk that contains this.
     """
 
     def __init__(self, port: int, host: str = "127.0.0.1") -> None:
@@ -36,11 +37,12 @@ class Proxy:
         self.delay_seconds = self.delay_requests_seconds = 0.0
         self.cuts = 0
         self.lies: dict[bytes, bytes] = {}
+        self.stall_replies_at: bytes | None = None
         self._pattern: tuple[bytes, Callable[[int], When | None]] | None = None
         self._seen = 0
         self._open: set[socket.socket] = set()
         self._links: list[_Link] = []
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self) -> None:
@@ -130,6 +132,8 @@ class Proxy:
             while data := link.server.recv(65536):
                 if link.cut_at_reply:
                     break
+                if self.stall_replies_at and self.stall_replies_at in data:
+                    return
                 if self.deaf or self.drop_replies or link.half_open:
                     continue
                 if self.delay_seconds:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from outbox.postgres.watchdog import Watch
+from outbox.postgres.watchdog import TICK_SECONDS, Watch
 
 
 class Psycopg2Watch(Watch):
@@ -16,7 +17,7 @@ class Psycopg2Watch(Watch):
 
 
 class AsyncpgWatch(Watch):
-    """asyncpg does not document a connection's transport, address and parameters."""
+    """asyncpg does not document a connection's loop, transport, address and parameters."""
 
     def fileno(self) -> int:
         return int(self.connection._transport.get_extra_info("socket").fileno())
@@ -25,7 +26,10 @@ class AsyncpgWatch(Watch):
         return int(self.connection.get_server_pid())
 
     def awaits_reply(self) -> bool:
-        return True
+        """A blocked event loop may have read the reply without having resumed the task."""
+        is_running = threading.Event()
+        self.connection._loop.call_soon_threadsafe(is_running.set)
+        return is_running.wait(TICK_SECONDS / 2)
 
     def parameters(self) -> dict[str, Any]:
         address, login = self.connection._addr, self.connection._params

@@ -152,7 +152,7 @@ class ListTransport(RelayedTransport):
         """Release ownership of the queue. Other workers take over running jobs when their claims expire."""
         try:
             return bool(self._scripts.on_queue(stream, GROUP, "drop", group) == 1)
-        except (AccessDenied, WrongKeyType):  # there is no such queue
+        except (AccessDenied, WrongKeyType):  # this worker cannot have owned the queue
             return False
 
     # --- consumer operations ---

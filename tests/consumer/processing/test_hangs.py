@@ -1,12 +1,16 @@
 """A worker replaces a PostgreSQL connection that stops answering, on its own engine and on each driver."""
 
-from contextlib import ExitStack, closing
+import asyncio
+import time
+from contextlib import ExitStack, closing, nullcontext
 
+import asyncpg
 import pytest
 import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Consumer
+from consumer.processing.joined.watches import AsyncpgWatch
 from outbox.postgres import watchdog
 from tests.consumer.processing.test_barrier import System, process_group
 from tests.consumer.processing.test_barrier import server as server
@@ -103,3 +107,32 @@ def test_a_slow_statement_of_the_handler_continues(system, questions, caplog, mo
     assert system.calls == [1]
     assert questions or not can_ask
     assert not records(caplog, "connection_dropped")
+
+
+@pytest.mark.parametrize("system", ["own", "psycopg", "psycopg2"], indirect=True)
+def test_parameters_that_are_generated_slowly_are_not_a_hang(system, questions):
+    def numbers():
+        yield [7]
+        time.sleep(3)
+        yield [8]
+
+    def insert(given):
+        with given.database.begin() if system.service else nullcontext(given) as session:
+            session.connection().connection.cursor().executemany("INSERT INTO effects (number) VALUES (%s)", numbers())
+
+    worker, system.first = system.worker(), insert
+    system.publish(1)
+    process_until(system, worker, 7, 8, 1)
+    assert system.calls == [1]
+
+
+def test_a_blocked_event_loop_is_not_a_hang(database_url, questions):
+    async def query():
+        connection = await asyncpg.connect(database_url.partition("?")[0])
+        with AsyncpgWatch(connection):
+            await connection.execute("SELECT 1")
+            time.sleep(3)  # as if another task ran between the reply and this task
+        assert await connection.fetchval("SELECT 2") == 2
+        await connection.close()
+
+    asyncio.run(query())

@@ -2,6 +2,7 @@
 
 import gc
 import signal
+import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -86,6 +87,44 @@ def test_a_statement_that_waits_for_a_lock_continues(stack, proxy, database_url,
     release()
     assert statement.result().rowcount == 1
     assert not records(caplog, "connection_dropped")
+
+
+def test_a_statement_that_queued_in_a_pooler_continues(stack, database_url, own_bouncer, questions, monkeypatch):
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 5)
+    url = own_bouncer(database_url, pool_size=2).through(database_url)
+    others = [stack.enter_context(closing(psycopg.connect(url))) for _ in range(2)]
+    for other in others:
+        other.execute("SELECT 1")  # its transaction keeps a backend
+    statement, release = block(stack, database_url, watched(stack, url))
+    time.sleep(1)  # longer than the time allowed for transit
+    for other in others:
+        other.rollback()
+    eventually(lambda: len(questions) >= 3 or statement.done())
+    release()
+    assert statement.result().rowcount == 1
+
+
+def test_a_connection_that_stops_while_it_sends_is_dropped(stack, proxy, questions):
+    def deafen_after_the_first_chunk(number):
+        if number == 1:
+            proxy.deafen()
+
+    connection = watched(stack, proxy.url)
+    proxy.cut_at(b"x" * 100, deafen_after_the_first_chunk)
+    with pytest.raises(psycopg.OperationalError):
+        connection.cursor().executemany("SELECT length(%s)", [["x" * 1000]] * 1000)
+
+
+def test_a_connection_that_stops_while_it_receives_is_dropped(stack, proxy, questions):
+    connection = watched(stack, proxy.url)
+    proxy.stall_replies_at = b"x" * 100
+    with pytest.raises(psycopg.OperationalError):
+        connection.execute("SELECT repeat('x', 1000) FROM generate_series(1, 50000)")
+
+
+def test_a_large_result_that_arrives_slowly_continues(stack, proxy, questions):
+    connection, proxy.delay_seconds = watched(stack, proxy.url), 0.005
+    assert connection.execute("SELECT repeat('x', 1000) FROM generate_series(1, 50000)").rowcount == 50000
 
 
 def test_a_default_role_does_not_hide_the_backend(stack, own_postgres, questions):

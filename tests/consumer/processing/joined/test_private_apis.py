@@ -39,6 +39,7 @@ def test_asyncpg_connection_used_by_watches(bank):
     async def check():
         async with engine.connect() as connection:
             native = (await connection.get_raw_connection()).driver_connection
+            assert native._loop is asyncio.get_running_loop()
             assert native._addr == (engine.url.host, engine.url.port)
             assert (native._params.user, native._params.database) == (engine.url.username, engine.url.database)
             assert native._params.password == engine.url.password
