@@ -104,15 +104,15 @@ def test_a_statement_that_queued_in_a_pooler_continues(stack, database_url, own_
     assert statement.result().rowcount == 1
 
 
-def test_a_connection_that_stops_while_it_sends_is_dropped(stack, proxy, questions):
-    def deafen_after_the_first_chunk(number):
-        if number == 1:
-            proxy.deafen()
+def test_a_connection_that_stops_while_it_sends_is_dropped(stack, proxy, questions, caplog):
+    def deafen(_number):
+        proxy.deafen()  # the chunk is still forwarded
 
     connection = watched(stack, proxy.url)
-    proxy.cut_at(b"x" * 100, deafen_after_the_first_chunk)
+    proxy.cut_at(b"halfway", deafen)
     with pytest.raises(psycopg.OperationalError):
-        connection.cursor().executemany("SELECT length(%s)", [["x" * 1000]] * 1000)
+        connection.cursor().executemany("SELECT length(%s)", [["start"], ["halfway"], *[["x" * 1000]] * 1000])
+    assert records(caplog, "connection_dropped")
 
 
 def test_a_connection_that_stops_while_it_receives_is_dropped(stack, proxy, questions):
