@@ -16,4 +16,5 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `greenlets`: runs this code on the event loop for an async engine.
 * `turns`: orders the transactions of a handler's tasks and threads.
 * `separate`: `separate_transaction`.
+* `watches`: lets the watchdog observe each driver's connection.
 """
