@@ -89,6 +89,7 @@ class KillRun:
             "OUTBOX_CHECK_SECONDS": "0.2",
             "OUTBOX_BACKOFF_MAX_SECONDS": "0.2",
             "OUTBOX_BATCH_ROWS": "50",
+            "OUTBOX_TRIM_SECONDS": "0.5",  # records acknowledgements between flushes, or each would repeat all jobs
             "CONSUMER_CLAIM_SECONDS": "1",
             "CONSUMER_CHECK_SECONDS": "0.2",
             "CONSUMER_BLOCK_SECONDS": "0.5",
@@ -185,9 +186,17 @@ class KillRun:
         before = {path: path.read_text().count("\n+") for path in self._journals}
         eventually(lambda: all(path.read_text().count("\n+") > n for path, n in before.items()), poll_seconds=0.2)
         ids = [line[1:] for path in self._journals for line in path.read_text().splitlines() if line[0] == "+"]
-        query = "SELECT unnest(%s::uuid[]) EXCEPT SELECT id FROM effects"
-        message = "the accepted jobs are applied around a hang"
-        eventually(lambda: not self.db.execute(query, (ids,)).rowcount, _STALL_SECONDS, message, poll_seconds=0.2)
+        ((newest_batch,),) = self._rows("SELECT max(seq) FROM outbox_stream")
+
+        def progress() -> tuple[int, int]:
+            """Return the missing jobs, and the relay's position: after a flush, it first repeats applied jobs."""
+            missing = self.db.execute("SELECT unnest(%s::uuid[]) EXCEPT SELECT id FROM effects", (ids,)).rowcount
+            (marker,) = self._transport.markers([f"queue/{QUEUE}"]).values()
+            return missing, min(getattr(marker, "seq", 0), newest_batch)
+
+        while (last := progress())[0]:
+            message = f"the last {last[0]} accepted jobs are applied around a hang"
+            eventually(lambda before=last: progress() != before, _STALL_SECONDS, message, poll_seconds=0.2)
 
     def recheck(self) -> list[str]:
         """Return the current violations. Call after `run`, when no process can repair them."""

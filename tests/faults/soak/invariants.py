@@ -178,7 +178,7 @@ def wait_until_processed(name: str, database: Database, events: Iterable[history
                 f"not within {stall_seconds} s: the last {len(left)} of {len(ids)} events are in the ledger of {name}, "
                 f"such as {left[0]}; scheduled for retry: {database.rows(_RETRIES)}"
             )
-            time.sleep(0.1)
+            time.sleep(0.5)  # a busy loop would starve the proxies, which are threads of this process
 
 
 def committed_events(connection: psycopg.Connection[Any]) -> set[history.Event]:

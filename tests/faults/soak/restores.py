@@ -200,6 +200,7 @@ class Restores:
                 while not processed(connection, name):
                     before = position(connection)
                     self.expect(partial(advanced, connection, name, before), f"{name} processes a new event")
+                    time.sleep(0.5)  # a busy loop would starve the proxies, which are threads of this process
 
     def expect(self, condition: Callable[[], object], message: str) -> None:
         with _recovery():
