@@ -16,6 +16,7 @@ from typing import Final, Self
 from outbox.retry import PARENT_VARIABLE, Stop
 
 _POLL_SECONDS: Final = 0.5
+_RELAY_STOP_SECONDS: Final = 3.0
 #: Stops the child when the parent's pipe closes, even if the parent was killed.
 _GUARD: Final = 'read _; kill -TERM "$1" 2>/dev/null'
 
@@ -66,6 +67,11 @@ class ChildCommand:
 
     def __exit__(self, *_: object) -> None:
         self.stop()
+
+
+def start_relay() -> ChildCommand:
+    """Start a relay. It stops after the consumers have used up the grace period, and killing it loses nothing."""
+    return ChildCommand("outbox", "relay", stop_seconds=_RELAY_STOP_SECONDS)
 
 
 def wait_for_exit(children: Sequence[ChildCommand], stopping: Stop, steps: Sequence[Callable[[], object]] = ()) -> int:

@@ -197,12 +197,12 @@ def _env_file(urls: Mapping[str, str]) -> Iterator[None]:
 
 
 def _start_children(targets: Sequence[str], *, reload: bool) -> Iterator[ChildCommand]:
-    from outbox.cli.children import ChildCommand
+    from outbox.cli.children import ChildCommand, start_relay
 
     if reload and find_spec("watchfiles") is None:
         reload = False
         _note("To restart consumers when a file changes: pip install '/path/to/outbox-consumer[reload]'")
-    yield ChildCommand("outbox", "relay")
+    yield start_relay()
     yield ChildCommand("consumer", "run", *targets, *(["--reload"] if reload else []))
 
 

@@ -141,7 +141,9 @@ class _Silence:
         elif self._ticks >= _STOP_TICKS and self._watch.is_stopping():
             self._drop("this process is stopping")
         elif is_overdue and (self._watch.has_deadline or self._is_unreachable):
-            self._drop("its state could not be checked on a new connection")
+            self._drop(
+                "a second connection failed too, so the server hangs or no connection is free in it or its pooler"
+            )
         elif self._ticks % _ASK_TICKS == 0 or (is_alert and self._ticks == _EARLY_ASK_TICKS):
             threading.Thread(target=self._ask, name="postgres watchdog question", daemon=True).start()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 
 import psutil
 import psycopg
@@ -190,6 +191,21 @@ def test_worker_drains_when_a_service_manager_signals_every_process(project, pro
     (project.folder / "finish").touch()
     assert worker.wait(60) == 0
     assert project.effects() == ["done"]
+
+
+def test_worker_stops_although_its_relay_hangs(project):
+    project.manage("migrate")
+    worker = psutil.Process(project.start("outbox_worker").pid)
+    eventually(lambda: "relay started" in project.log.read_text())
+    [relay] = [child for child in worker.children() if "relay" in child.cmdline()]
+    relay.suspend()
+    try:
+        worker.terminate()
+        assert worker.wait(60) == 0
+        assert not relay.is_running()
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            relay.kill()
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from django.core.management import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
 from consumer.django.management.forwarding import checked_environment
-from outbox.cli.children import ChildCommand, wait_for_exit
+from outbox.cli.children import ChildCommand, start_relay, wait_for_exit
 from outbox.cli.commands import stop_on_signals
 from outbox.cli.development import take_over_dropped_database
 from outbox.errors import SettingsError
@@ -48,7 +48,7 @@ class Command(BaseCommand):
         stopping = Stop()
         stop_on_signals(stopping.set)
         with ExitStack() as stack:
-            children = [stack.enter_context(ChildCommand("outbox", "relay"))]
+            children = [stack.enter_context(start_relay())]
             if targets:
                 children.append(stack.enter_context(ChildCommand("consumer", "run", *flags, *targets)))
             if code := wait_for_exit(children, stopping):
