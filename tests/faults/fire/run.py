@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import re
+import signal
 import subprocess
 import sys
 import time
@@ -194,9 +195,19 @@ class KillRun:
             (marker,) = self._transport.markers([f"queue/{QUEUE}"]).values()
             return missing, min(getattr(marker, "seq", 0), newest_batch)
 
-        while (last := progress())[0]:
-            message = f"the last {last[0]} accepted jobs are applied around a hang"
-            eventually(lambda before=last: progress() != before, _STALL_SECONDS, message, poll_seconds=0.2)
+        with self._producers_suspended():  # on a slow machine, new jobs would starve those of low priority
+            while (last := progress())[0]:
+                time.sleep(0.5)  # a busy loop would starve the proxies, which are threads of this process
+                message = f"the last {last[0]} accepted jobs are applied around a hang"
+                eventually(lambda before=last: progress() != before, _STALL_SECONDS, message, poll_seconds=0.5)
+
+    @contextmanager
+    def _producers_suspended(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for name in self._producers:
+                self._processes[name].send_signal(signal.SIGSTOP)
+                stack.callback(self._processes[name].send_signal, signal.SIGCONT)
+            yield
 
     def recheck(self) -> list[str]:
         """Return the current violations. Call after `run`, when no process can repair them."""
