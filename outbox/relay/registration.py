@@ -81,7 +81,7 @@ class Registrar:
         for topic, error in errors.items():
             if self._failure_log.allows(topic):
                 _log.warning(
-                    "cannot register outbox %s for topic %s, so consumers that have not found it yet cannot: %s",
+                    "cannot register outbox %s for topic %s, so new consumers cannot find it yet: %s",
                     namespace.outbox,
                     topic,
                     error,

@@ -13,7 +13,7 @@ JUSTIFIED = {
     "frozen|deaf|paused": "handler_slow drain_expired not_handed_back",
     "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
     "PostgreSQL|database|frozen|paused": "renewal_suspended",
-    "Redis (frozen|deaf)": "deaf",  # job notifications are unavailable
+    "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",
     # Redis loses data.
@@ -33,6 +33,8 @@ JUSTIFIED = {
 }
 #: The error that the handlers raise at random.
 INJECTED = "injected failure"
+#: An event is rerun silently after its first lost connection. The second is logged as a failure.
+_LOST_CONNECTION = re.compile(r"handler failed \(start \d.*OperationalError")
 _RECORD = re.compile(r"^\S.*(?:\n[ \t].*)*", re.MULTILINE)  # continuation lines are indented
 _LEVEL = re.compile(r"[\d-]+ [\d:,]+ ([A-Z]+) ")
 _ACTION = re.compile(r" action=(\w+)$", re.MULTILINE)
@@ -51,6 +53,8 @@ def false_warnings(log: str, faults: Iterable[str]) -> list[str]:
     def is_false(record: str) -> bool:
         level, action = (found and found[1] for found in (_LEVEL.match(record), _ACTION.search(record)))
         if action in ("handler_failed", "failure_superseded") and INJECTED in record:
+            return False
+        if _LOST_CONNECTION.search(record) and "PostgreSQL" in names:
             return False
         return "Traceback (most recent call last)" in record or not (level in ("DEBUG", "INFO") or action in justified)
 
