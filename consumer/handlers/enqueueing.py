@@ -181,5 +181,5 @@ def _awaits_commit(session: Session) -> bool:
     connection = drivers.connection_of(session, "delay", autocommit=True)
     driver = connection.connection.dbapi_connection
     if hasattr(driver, "loan"):  # a view of a handler's transaction, in which the ledger has already written
-        return bool(driver.work and driver.work.first_write)
+        return bool(driver.has_written())
     return drivers.has_written(connection)

@@ -1,11 +1,21 @@
-"""What the system catalogs say about the application's commits and queries. Read-only, and takes no locks."""
+"""What the system catalogs say about the application's transactions. Read-only."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from consumer.ledger.statements import Connection, execute
 
+#: The transaction and each open savepoint hold one such lock once they, or a savepoint inside them, have written or
+#: locked a row. Reading pg_locks briefly blocks the server's lock manager, so keep this off an event's usual path.
+COUNT_TRANSACTION_IDS = (
+    "SELECT count(*) FROM pg_catalog.pg_locks WHERE locktype = 'transactionid' AND pid = pg_catalog.pg_backend_pid()"
+)
+#: Gives the transaction and all open savepoints an ID, without a privilege or a lasting effect.
+ASSIGN_TRANSACTION_IDS = (
+    "SAVEPOINT consumer_ids",
+    "SELECT pg_catalog.pg_logical_emit_message(true, '', '')",
+    "ROLLBACK TO SAVEPOINT consumer_ids",
+    "RELEASE SAVEPOINT consumer_ids",
+)
 #: Runs each pending check once. Afterwards every deferrable constraint is deferred.
 _CHECK_AND_DEFER = ("SET CONSTRAINTS ALL IMMEDIATE", "SET CONSTRAINTS ALL DEFERRED")
 #: Keeps each constraint's mode, but leaves the checks pending, so that every later check repeats them.
@@ -17,27 +27,8 @@ _CHECK_AND_ROLL_BACK = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Catalog:
-    """Facts about the whole database.
-
-    Attributes:
-        constraint_check: Statements that check deferred constraints as COMMIT would. Empty if none is deferrable.
-        writing_functions: The lower-case names of the application's functions that may write when a query calls them.
-    """
-
-    constraint_check: tuple[str, ...] = ()
-    writing_functions: frozenset[str] = frozenset()
-
-
-def read_catalog(connection: Connection) -> Catalog:
-    """Scan pg_constraint and pg_proc. Only volatile functions can write."""
-    statement = """
-        SELECT (SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable), ARRAY(
-            SELECT DISTINCT lower(proname)::text
-            FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = prolang
-            WHERE provolatile = 'v' AND lanname NOT IN ('c', 'internal') AND pronamespace <> 'pg_catalog'::regnamespace)
-    """
-    [(all_deferred, functions)] = execute(connection, statement)
-    check = () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
-    return Catalog(check, frozenset(functions))
+def read_constraint_check(connection: Connection) -> tuple[str, ...]:
+    """Return statements that check deferred constraints as COMMIT would, if any is deferrable. Scans pg_constraint."""
+    statement = "SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable"
+    [(all_deferred,)] = execute(connection, statement)
+    return () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK

@@ -9,7 +9,7 @@ from typing import Any
 import sqlalchemy
 
 from consumer.handlers import Consumer, Registered
-from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, read_constraint_check
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing.calls.invocation import Invocation
 from consumer.processing.joined.connection import LentConnection
@@ -25,6 +25,16 @@ from consumer.testing.recording import event_from_row
 from consumer.testing.transactions import SessionTransactions
 from outbox.envelope import Event
 from outbox.postgres.drivers import interceptors
+
+
+def _lend(driver: Driver) -> Loan:
+    driver.send("SAVEPOINT rehearsal", FIRST_SAVEPOINT)
+    if not driver.is_postgresql:
+        return Loan(driver, (), depth=0)
+    driver.send(*ASSIGN_TRANSACTION_IDS, "ROLLBACK TO " + FIRST_SAVEPOINT)
+    [(depth,)] = driver.query(COUNT_TRANSACTION_IDS)  # a test may have savepoints of its own
+    connection: Any = ApplicationConnection(driver.query)
+    return Loan(driver, read_constraint_check(connection), depth=depth)
 
 
 class DatabaseTransactions(SessionTransactions):
@@ -49,9 +59,7 @@ class DatabaseTransactions(SessionTransactions):
             return super().invocation(handler)
         driver = self._driver = self._database.check_out()
         driver.call(driver.begin)
-        driver.call(driver.send, "SAVEPOINT rehearsal", FIRST_SAVEPOINT)
-        connection: Any = ApplicationConnection(lambda text: driver.call(driver.query, text))
-        self._loan, self._recorded = Loan(driver, read_catalog(connection) if driver.is_postgresql else Catalog()), []
+        self._loan, self._recorded = driver.call(_lend, driver), []
         interceptors.append(self)
         self._call_context.callback(interceptors.remove, self)
         return JoinedInvocation(handler, self._database, self._loan, None)

@@ -28,7 +28,11 @@ TABLES = """
     );
     CREATE TABLE counters (id int PRIMARY KEY, value bigint);
     CREATE FUNCTION add_item(int, int) RETURNS int LANGUAGE sql
-        AS 'INSERT INTO items (id, actor) VALUES ($1, $2) RETURNING id'
+        AS 'INSERT INTO items (id, actor) VALUES ($1, $2) RETURNING id';
+    CREATE FUNCTION claims_to_read(int, int) RETURNS int STABLE LANGUAGE plpgsql
+        AS 'BEGIN RETURN add_item($1, $2); END';
+    CREATE VIEW adding AS SELECT id AS actor, generate_series AS key, claims_to_read(generate_series, id)
+        FROM counters, generate_series(1, 40)
 """
 CONSTRAINTS = """
     ALTER TABLE items DROP CONSTRAINT IF EXISTS parent, DROP CONSTRAINT IF EXISTS code,
@@ -56,6 +60,8 @@ SQL = {
     "set_config": "SELECT set_config('app.tenant', 't{key}', true)",
     "insert": "INSERT INTO items (id, actor) VALUES ({key}, {actor})",
     "function": "SELECT add_item({key}, {actor})",
+    "stable": "SELECT claims_to_read({key}, {actor})",
+    "view": "SELECT * FROM adding WHERE key = {key} AND actor = {actor}",
     "with_insert": "WITH new AS (INSERT INTO items (id, actor) VALUES ({key}, {actor}) RETURNING id) TABLE new",
     "update": "UPDATE counters SET value = value * 2 + {key} WHERE id = {actor}",
     "update_shared": "UPDATE counters SET value = value * 2 + {key} WHERE id = -1",
@@ -68,7 +74,7 @@ SQL = {
 #: Relative frequencies of the operations.
 WRITES = {
     "insert": 4, "function": 2, "with_insert": 1, "update": 2, "update_shared": 2, "lock": 1, "delete": 1,
-    "duplicate": 3, "orphan": 2, "adopt": 1, "add": 2, "save": 3, "save_duplicate": 1,
+    "duplicate": 3, "orphan": 2, "adopt": 1, "add": 2, "save": 3, "save_duplicate": 1, "stable": 3, "view": 3,
 }  # fmt: skip
 OTHERS = {
     "read": 5, "bad_read": 1, "set_local": 2, "set_config": 1, "bound_set_config": 1, "remember": 4,

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Self
 
 import psycopg
@@ -23,6 +25,10 @@ _CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "d
 _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 #: Cursor methods that execute SQL without passing it to ``execute``.
 _WRITING_METHODS = ("callproc", "copy_from")
+
+
+class _NeedsTurn(Exception):
+    """A query has written while another task had the turn, and was undone."""
 
 
 class Proxy:
@@ -54,12 +60,13 @@ class LentConnection(Proxy):
     loan: Loan
     autocommit: bool
     _is_explicit: bool  # it has sent BEGIN, which suspends autocommit
+    _is_read_only: bool  # its BEGIN or SET TRANSACTION said so
     _is_aborted: bool
     _lost_write: str  # a write that the aborted transaction had completed
 
     def __init__(self, loan: Loan, *, autocommit: bool = False) -> None:
         vars(self).update(_real=loan.driver.connection, loan=loan, autocommit=autocommit)
-        vars(self).update(_is_explicit=False, _is_aborted=False, _lost_write="")
+        vars(self).update(_is_explicit=False, _is_read_only=False, _is_aborted=False, _lost_write="")
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "isolation_level":
@@ -72,6 +79,10 @@ class LentConnection(Proxy):
     @property
     def work(self) -> Work | None:
         return self.loan.unfinished.get(self)
+
+    def has_written(self) -> bool:
+        with self.loan.driver.lock:
+            return bool(self.loan.first_write(self.work))
 
     def begin_work(self) -> Work:
         """Return the work that the next statement belongs to."""
@@ -122,23 +133,32 @@ class LentConnection(Proxy):
         (self.commit if kind is None else self.rollback)()
 
     @contextmanager
-    def transaction(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[None]:
+    def transaction(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[object]:
         """psycopg's transaction block."""
         name = self.work and (savepoint_name or "block")
+        block = SimpleNamespace(connection=self, savepoint_name=name, force_rollback=force_rollback)
         self.execute(f"SAVEPOINT {name}" if name else "BEGIN")
         try:
-            yield
+            yield block
         except BaseException as error:
-            force_rollback = True
-            if not isinstance(error, psycopg.Rollback):
+            block.force_rollback = True
+            if not (isinstance(error, psycopg.Rollback) and (error.transaction or block) is block):
                 raise
         finally:
             if not name:
-                (self.rollback if force_rollback else self.commit)()
+                (self.rollback if block.force_rollback else self.commit)()
             elif self.loan.failure is None:
-                if force_rollback:
+                if block.force_rollback:
                     self.execute(f"ROLLBACK TO {name}")
                 self.execute(f"RELEASE {name}")
+
+    #: A psycopg cursor holds this during `wait`. The real connection's lock would block the view's own statements.
+    lock = nullcontext()
+
+    def wait(self, *arguments: Any, **options: Any) -> Any:
+        """All I/O of a psycopg cursor that was built directly on this view. Its SQL is unknown."""
+        with self.executing(ParsedSql("a cursor's statement", Effect.STATE)), self.loan.driver.handler_watch:
+            return self._real.wait(*arguments, **options)
 
     def set_autocommit(self, value: bool) -> None:
         self.autocommit = value
@@ -151,9 +171,10 @@ class LentConnection(Proxy):
                 self.loan.require_isolation(name)
 
     def set_read_only(self, value: bool) -> None:
-        """Do nothing: the event's transaction writes."""
+        self.read_only = value
 
-    set_deferrable = set_read_only
+    def set_deferrable(self, value: bool) -> None:
+        self.deferrable = value
 
     # --- statements ---
 
@@ -171,6 +192,7 @@ class LentConnection(Proxy):
             if statement.control in ("begin", "isolation"):
                 loan.require_isolation(statement.argument)
                 self._is_explicit |= statement.control == "begin"
+                self._is_read_only |= statement.is_read_only
                 loan.unfinished[self] = self.work or Work()
             elif statement.control == "savepoint":
                 loan.unfinished[self] = Work(self.work or Work(), name)
@@ -182,8 +204,7 @@ class LentConnection(Proxy):
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
         """The context of a statement that has at least `effect`."""
         loan = self.loan
-        is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
-        effect = Effect.WRITE if is_write else max(effect, statement.effect)
+        effect = max(effect, statement.effect)
         may_lock = effect is Effect.WRITE or (statement.effect is Effect.STATE and not statement.session_settings)
         if may_lock and not loan.turns.take(self):
             raise loan.fail(
@@ -193,10 +214,13 @@ class LentConnection(Proxy):
         with loan.driver.lock:
             loan.check()
             work = loan.unfinished[self] = self.work or Work()
+            loan.savepoints.switch_to(work)
             if statement.session_settings:
                 loan.isolate_settings(work, statement.session_settings)
             loan.settings.switch(work.settings)
-            loan.savepoints.prepare(work)
+            loan.savepoints.prepare(work, effect)
+            if is_contested := not loan.turns.reserve(self):
+                loan.savepoints.renew()
             try:
                 if refusal := self._refusal(statement):
                     loan.driver.send(refusal)
@@ -213,6 +237,8 @@ class LentConnection(Proxy):
                 if self._commits_each_statement:
                     self._rollback()
                 raise
+            if is_contested and loan.savepoints.undo_if_written():
+                raise _NeedsTurn
             loan.savepoints.record(work, effect, statement.summary)
             if self._commits_each_statement:
                 self._commit()
@@ -260,7 +286,9 @@ class LentConnection(Proxy):
                     f"writes ({write}): put the statement that may fail in a savepoint"
                 )
             self._rollback()
-        elif self.work and self.work.first_write and is_separate.get():
+        elif self._must_not_write() and (write := self.loan.first_write(self.work)):
+            raise self.loan.fail(f"a read-only transaction has written ({write}): write in another transaction")
+        elif is_separate.get() and self.loan.first_write(self.work):
             raise self.loan.fail(
                 "a session from outside separate_transaction() was committed inside it, but belongs to the event's "
                 "transaction: open a new session in the block"
@@ -268,8 +296,11 @@ class LentConnection(Proxy):
         else:
             self._end(self.loan.commit)
 
+    def _must_not_write(self) -> bool:
+        return bool(self._is_read_only or vars(self).get("read_only") or vars(self).get("readonly"))
+
     def _rollback(self) -> None:
-        if self.loan.is_closing and self.work and (write := self.work.first_write):
+        if self.loan.is_closing and (write := self.loan.first_write(self.work)):
             self.loan.fail_uncommitted(write)
         self._end(self.loan.undo)
 
@@ -282,7 +313,8 @@ class LentConnection(Proxy):
         finally:
             del self.loan.unfinished[self]
             self.loan.turns.end(self)
-            self._is_explicit, self._is_aborted, self._lost_write = False, False, ""
+            self._is_explicit = self._is_read_only = self._is_aborted = False
+            self._lost_write = ""
             self.loan.end_transaction(work.root)
 
 
@@ -316,7 +348,10 @@ class LentCursor(Proxy):
         return self._run(self._parse(query, *arguments[:1]), self._real.execute, query, *arguments, **options)
 
     def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(self._parse(query), self._real.executemany, query, *arguments, **options)
+        statement = self._parse(query)
+        if statement.effect is Effect.NONE:  # wait for a turn first, because an iterator cannot be repeated
+            statement = replace(statement, effect=Effect.STATE)
+        return self._run(statement, self._real.executemany, query, *arguments, **options)
 
     def copy_expert(self, query: Any, *arguments: Any, **options: Any) -> Any:
         return self._run(self._parse(query), self._real.copy_expert, query, *arguments, **options)
@@ -331,9 +366,8 @@ class LentCursor(Proxy):
                 self.connection.loan.is_copying = False
 
     def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
-        with self.connection.executing(self._parse(query)):
-            rows = list(self._real.stream(query, *arguments, **options))  # the caller's loop may need the connection
-        yield from rows
+        # Read at once, because the caller's loop may need the connection.
+        yield from self._repeatable(self._parse(query), lambda: list(self._real.stream(query, *arguments, **options)))
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
         return parse(text_of(query, self._real), parameters)
@@ -341,6 +375,13 @@ class LentCursor(Proxy):
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):
             return self
-        with self.connection.executing(statement, self._effect), self.connection.loan.driver.handler_watch:
-            result = method(*arguments, **options)
+        result = self._repeatable(statement, partial(method, *arguments, **options))
         return self if result is self._real else result
+
+    def _repeatable(self, statement: ParsedSql, execute: Callable[[], Any]) -> Any:
+        try:
+            with self.connection.executing(statement, self._effect), self.connection.loan.driver.handler_watch:
+                return execute()
+        except _NeedsTurn:
+            pass
+        return self._repeatable(replace(statement, effect=Effect.WRITE), execute)

@@ -9,7 +9,8 @@ from typing import Any, TypeVar
 
 import psycopg
 import sqlalchemy
-from psycopg.pq import TransactionStatus
+from psycopg import generators
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
 from consumer.processing import pipeline
@@ -150,7 +151,19 @@ class AsyncPsycopg(Driver):
     is_async, watch_class = True, Watch
 
     def send(self, *statements: str) -> int:
-        return _last_row_count(sqlalchemy.util.await_only(self.native.execute("; ".join(statements), prepare=False)))
+        return sqlalchemy.util.await_only(self._send("; ".join(statements)))
+
+    async def _send(self, script: str) -> int:
+        """Avoid a cursor where `Psycopg.send` does."""
+        native = self.native
+        if native.pgconn.transaction_status not in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+            return _last_row_count(await native.execute(script, prepare=False))
+        async with native.lock:
+            native.pgconn.send_query(script.encode(native.info.encoding))
+            results = await native.wait(generators.execute(native.pgconn))
+        if failed := next((result for result in results if result.status == ExecStatus.FATAL_ERROR), None):
+            raise psycopg.errors.error_from_result(failed, encoding=native.info.encoding)
+        return int(results[-1].ntuples)
 
 
 class Asyncpg(Driver):

@@ -6,9 +6,9 @@ import os
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
-from consumer.ledger.catalog import Catalog
+from consumer.ledger.catalog import COUNT_TRANSACTION_IDS
 from consumer.ledger.statements import with_literals
 from consumer.processing import errors
 from consumer.processing.aio.event_loop import is_on_loop
@@ -22,6 +22,7 @@ from outbox.errors import DatabaseUnavailable, HandlerMisuse
 
 timeouts.never_interrupt(os.path.dirname(__file__))
 
+_T = TypeVar("_T")
 _ISOLATION_LEVELS = ("serializable", "repeatable read")  # strictest first
 _SERIALIZATION_FAILURE = "40001"
 _SEPARATE = "To commit work whatever happens to the event, put it in `with separate_transaction():`"
@@ -43,17 +44,21 @@ class Hook:
 class Loan:
     """The state that the views of one handler call share. Callers hold ``driver.lock`` to change it.
 
+    Args:
+        constraint_check: See `read_constraint_check`.
+        depth: The number of levels outside the last `FIRST_SAVEPOINT`: the transaction, and any earlier savepoints.
+
     Attributes:
         unfinished: The innermost work of each view that is in a transaction.
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
     """
 
-    def __init__(self, driver: Driver, catalog: Catalog) -> None:
-        self.driver, self.catalog = driver, catalog
+    def __init__(self, driver: Driver, constraint_check: tuple[str, ...], *, depth: int) -> None:
+        self.driver, self._constraint_check, self._depth = driver, constraint_check, depth
         self.settings = LocalSettings(self._setting, self._send)
-        self.savepoints = Savepoints(self._send, self.settings)
-        self.turns = Turns(driver, self.check)
+        self.savepoints = Savepoints(self._send, self._has_written, self.settings)
+        self.turns = Turns(driver, self._switch_to)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
         self.failure: Exception | None = None
@@ -86,6 +91,12 @@ class Loan:
             message = "the handler caught a serialization failure, which only a new transaction can resolve"
             self.failure = self.failure or DatabaseUnavailable(message)
 
+    def first_write(self, work: Work | None) -> str:
+        """Return `Work.first_write`, after asking the server if necessary."""
+        if work and not work.first_write and self.failure is None:
+            self.savepoints.verify()
+        return work.first_write if work else ""
+
     def fail_uncommitted(self, write: str) -> None:
         self.fail(
             f"the handler returned while a session had uncommitted writes ({write}), which would be lost: commit or "
@@ -97,20 +108,23 @@ class Loan:
         if self.failure is None and (other := self.savepoints.undo(work, is_aborted=is_aborted)):
             self.fail(
                 f"rolling back one session's work ({work.summary or 'a failed statement'}) would also undo a later "
-                f"session's ({other.summary}), because both are in the event's transaction. Commit or roll back the "
-                f"first before using the second. {_SEPARATE}"
+                f"session's ({other.summary}), because both are in the event's transaction and have written or locked "
+                f"rows. Commit or roll back the first before using the second. {_SEPARATE}"
             )
 
     def commit(self, transaction: Work) -> None:
         """Drop its temporary tables. Raise the error of a deferred constraint, after rolling back `transaction`."""
+        self.savepoints.commit(transaction)
         if transaction.dropped_at_commit:
+            self.savepoints.switch_to(transaction)
             self._send(*(f"DROP TABLE IF EXISTS pg_temp.{name} CASCADE" for name in transaction.dropped_at_commit))
-            self.savepoints.cover(transaction)
-        if transaction.effect is not Effect.WRITE or not self.catalog.constraint_check:
+            self.savepoints.cover(transaction, Effect.WRITE)
+        if transaction.effect < Effect.POSSIBLE_WRITE or not self._constraint_check:
             return
+        self.savepoints.switch_to(transaction)
         self.settings.switch(transaction.settings)  # for constraint triggers
         try:
-            self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
+            self.savepoints.renew(*self._constraint_check, ending=transaction)
         except Exception as error:
             self.failure = None  # set by `_send`; the rollback reports a broken connection again
             others = (work.first_write for work in self.unfinished.values() if work.root is not transaction)
@@ -125,7 +139,7 @@ class Loan:
     def prepare_for_driver(self) -> None:
         """Create the savepoint for statements that bypass the views, and cannot wait for one."""
         with self.driver.lock:
-            self.check()
+            self._switch_to(None)
             self.savepoints.renew()
 
     def end_transaction(self, transaction: Work) -> None:
@@ -147,9 +161,10 @@ class Loan:
 
     def keep_settings(self) -> None:
         """Let the locks and settings so far outlast the commit or rollback of their transactions."""
+        self.savepoints.verify()
         if kept := {name: value for work in self.unfinished.values() for name, value in work.settings.items()}:
             self.settings.keep(kept)
-            self.savepoints.cover(finished := Work())  # so that later rollbacks use a later savepoint
+            self.savepoints.cover(finished := Work(), Effect.NONE)  # so that later rollbacks use a later savepoint
             finished.is_open = False
         for work in self.unfinished.values():
             for level in work.levels:
@@ -179,9 +194,24 @@ class Loan:
         """Refuse further statements, after waiting for one that another thread or task is executing."""
         with self.driver.lock:
             self.has_ended = True
-        for work in self.unfinished.values():
-            if write := work.first_write:
-                self.fail_uncommitted(write)
+            for work in self.unfinished.values():
+                if write := self.first_write(work):
+                    self.fail_uncommitted(write)
+                for level in work.levels:
+                    if level.effect is Effect.POSSIBLE_WRITE:
+                        self.undo(level)
+
+    def _switch_to(self, view: object) -> None:
+        self.check()
+        self.savepoints.switch_to(self.unfinished.get(view))
+
+    def _has_written(self, savepoints: int) -> bool:
+        if not self.driver.is_postgresql:
+            return False  # a query of SQLite cannot write
+        [(count,)] = self._call(self.driver.query, COUNT_TRANSACTION_IDS)
+        if has_written := bool(count >= self._depth + savepoints):
+            self.turns.confirm()
+        return has_written
 
     def _setting(self, name: str) -> str | None:
         with self.driver.watch:
@@ -189,10 +219,13 @@ class Loan:
         return value
 
     def _send(self, *statements: str) -> None:
+        self._call(self.driver.send, *statements)
+
+    def _call(self, execute: Callable[..., _T], *statements: str) -> _T:
         """Execute statements on which the bookkeeping relies. After an error, it no longer matches the server."""
         try:
             with self.driver.handler_watch:  # they may run the application's constraint triggers
-                self.driver.send(*statements)
+                return execute(*statements)
         except Exception as error:
             self.failure = self.failure or error
             raise

@@ -1,5 +1,8 @@
 """Map the application's transactions, which overlap freely, onto the nested savepoints of one transaction.
 
+Any statement may write, whatever its text. A transaction that runs alone needs no more knowledge: its commit keeps
+everything, and its rollback undoes everything. The server is asked when other work follows an open one's.
+
 Invariants:
 
 * A statement runs after a savepoint that can undo it without undoing anything earlier than its own `Work`.
@@ -29,6 +32,7 @@ class Work:
         settings: The local settings that apply to its statements.
         dropped_at_commit: For a transaction, its temporary tables that must not outlive it.
         is_open: For a transaction, whether it has yet to end.
+        is_idle: For a transaction, only its driver connection was taken, so a real connection would be idle.
     """
 
     def __init__(self, parent: Work | None = None, name: str = "") -> None:
@@ -38,7 +42,7 @@ class Work:
         self.savepoint: _Savepoint | None = None
         self.settings: Values = parent.settings if parent else {}
         self.dropped_at_commit: tuple[str, ...] = ()
-        self.is_open, self.was_rolled_back = True, False
+        self.is_open, self.is_idle, self.was_rolled_back = True, False, False
 
     @property
     def is_undone(self) -> bool:
@@ -61,46 +65,85 @@ class Work:
 
 @dataclass(slots=True, eq=False)
 class _Savepoint:
-    """A savepoint on the server. Any work can use it as long as it `covers` nothing."""
+    """A savepoint on the server. Any work can use it as long as it `covers` nothing.
+
+    Attributes:
+        covers: The work that has executed statements since this savepoint, and their strongest effect.
+    """
 
     name: str
     settings: Applied
     owner: Work | None = None
-    covers: set[Work] = field(default_factory=set)
+    covers: dict[Work, Effect] = field(default_factory=dict)
 
     def is_needed(self, ending: Work | None) -> bool:
         """Whether any work other than `ending` can still roll back to it."""
         return self.owner is not None and self.owner is not ending and self.owner.savepoint is self
 
+    def is_written_by(self, work: Work) -> bool:
+        return any(each.root is work.root and effect >= Effect.POSSIBLE_WRITE for each, effect in self.covers.items())
+
     def conflict_with(self, work: Work) -> Work | None:
         """Return work of another transaction that a rollback must not undo."""
-        for other in self.covers:
-            is_needed = other.effect is Effect.WRITE or other.root.is_open
+        for other, effect in self.covers.items():
+            is_needed = effect >= Effect.POSSIBLE_WRITE or (effect is Effect.STATE and other.root.is_open)
             if other.root is not work.root and is_needed and not other.is_undone:
                 return other
         return None
 
 
 class Savepoints:
-    """The savepoints of a handler call that follows `FIRST_SAVEPOINT`. `send` takes one round trip."""
+    """The savepoints of a handler call that follows `FIRST_SAVEPOINT`.
 
-    def __init__(self, send: Callable[..., None], settings: LocalSettings) -> None:
-        self._send, self._settings = send, settings
+    Args:
+        send: Executes statements in one round trip.
+        has_written: Asks the server whether the innermost of this many savepoints has written or locked a row.
+
+    Attributes:
+        is_bypassed: Statements may arrive unobserved, so a write that the server reports has no known author.
+    """
+
+    def __init__(self, send: Callable[..., None], has_written: Callable[[int], bool], settings: LocalSettings) -> None:
+        self._send, self._has_written, self._settings = send, has_written, settings
         self._stack = [_Savepoint("consumer_0", settings.applied)]
+        self._unverified: Work | None = None  # it may have written since the last savepoint, and nobody else has
+        self._unverified_summary = ""
+        self.is_bypassed = False
 
     @property
     def closing(self) -> list[str]:
         """Statements that fail if the transaction was aborted or ended without this object's knowledge."""
         return [f"RELEASE SAVEPOINT {self._stack[0].name}"]
 
-    def prepare(self, work: Work) -> None:
-        """Make sure that the next statement of `work` can be undone."""
-        if work.effect is not Effect.WRITE and (work.savepoint is None or work.savepoint.conflict_with(work)):
+    def verify(self) -> None:
+        """Ask the server whether the latest statements have written, unless that is known."""
+        work, self._unverified = self._unverified, None
+        if work and not self.is_bypassed and self._has_written(len(self._stack)):
+            may_have_locked = work.effect in (Effect.STATE, Effect.POSSIBLE_WRITE)
+            self.record(work, Effect.POSSIBLE_WRITE if may_have_locked else Effect.WRITE, self._unverified_summary)
+
+    def switch_to(self, work: Work | None) -> None:
+        """Verify any other work. Other transactions that have only read give up their savepoints."""
+        if self._unverified is not work:
+            self.verify()
+        for savepoint in self._stack:
+            owner = savepoint.owner
+            if owner and owner.effect is Effect.NONE and owner.root is not (work and work.root):
+                owner.savepoint = None
+
+    def prepare(self, work: Work, effect: Effect) -> None:
+        """Make sure that the next statement of `work` can be undone, and verified unless `effect` is a write."""
+        self.switch_to(work)
+        if work.effect < Effect.POSSIBLE_WRITE and work.savepoint and work.savepoint.conflict_with(work):
             work.savepoint = None
+        last = self._stack[-1]
+        is_shared = effect is not Effect.WRITE and any(each.root is not work.root for each in last.covers)
+        if work.savepoint is None or (is_shared and not last.is_written_by(work)):
             self.renew()
 
     def renew(self, *first: str, ending: Work | None = None) -> None:
         """Execute `first`, and leave an unused savepoint on top. `ending` no longer needs its own."""
+        self.verify()
         stack, statements = self._stack, list(first)
         if not stack[-1].covers:
             if statements:
@@ -115,30 +158,41 @@ class Savepoints:
         stack[kept:] = [added]
 
     def record(self, work: Work, effect: Effect, summary: str) -> None:
-        """Note a statement that followed `prepare`."""
-        if effect is Effect.NONE:
-            return
+        """Note a statement that followed `prepare`, and had at least `effect`."""
+        last, work.root.is_idle = self._stack[-1], False
         if work.savepoint is None:
-            work.savepoint = self._stack[-1]
-            work.savepoint.owner = work.savepoint.owner if work.savepoint.covers else work
+            work.savepoint = last
+            last.owner = last.owner if last.covers else work
         work.add(effect, summary)
-        self.cover(work)
+        self.cover(work, effect)
+        self._unverified, self._unverified_summary = None if last.is_written_by(work) else work, summary
 
-    def cover(self, work: Work) -> None:
-        """Note that `work` has changed something after all current savepoints."""
+    def cover(self, work: Work, effect: Effect) -> None:
+        """Note that `work` has had an effect after all current savepoints."""
         for savepoint in self._stack:
-            savepoint.covers.add(work)
+            savepoint.covers[work] = max(effect, savepoint.covers.get(work, effect))
 
     def release(self, work: Work) -> Work:
         """Merge one of the application's savepoints into its parent, and return that."""
         parent = work.parent
         assert parent is not None
-        keeps_own = parent.savepoint and (parent.effect is Effect.WRITE or not parent.savepoint.conflict_with(parent))
+        self.verify()
+        has_written = parent.effect >= Effect.POSSIBLE_WRITE
+        keeps_own = parent.savepoint and (has_written or not parent.savepoint.conflict_with(parent))
         if work.savepoint and not keeps_own:
             parent.savepoint, work.savepoint.owner = work.savepoint, parent
         parent.add(work.effect, work.summary)
         parent.settings, work.savepoint = work.settings, None
         return parent
+
+    def commit(self, transaction: Work) -> None:
+        """Assume that a transaction has written, unless that could keep another one from rolling back."""
+        if self._unverified is not transaction:
+            return
+        if any(savepoint.is_needed(transaction) for savepoint in self._stack):
+            self.verify()
+        else:
+            self.record(transaction, Effect.POSSIBLE_WRITE, self._unverified_summary)
 
     def undo(self, work: Work, *, is_aborted: bool = False) -> Work | None:
         """Roll back `work`. If that would undo another transaction's work, return that instead.
@@ -146,14 +200,27 @@ class Savepoints:
         Args:
             is_aborted: Its latest statement failed, and the server accepts nothing but a rollback.
         """
+        if self.is_bypassed and work.effect is Effect.NONE and not is_aborted:
+            work.savepoint = None
+        if work.savepoint:
+            self.switch_to(work)
         savepoint = work.savepoint or (self._stack[-1] if is_aborted else None)
         other = savepoint.conflict_with(work) if savepoint else None
-        if other and (is_aborted or work.effect is Effect.WRITE):
+        if other and (is_aborted or work.effect >= Effect.POSSIBLE_WRITE):
             return other
         if savepoint and not other:  # otherwise its locks remain until the event ends
-            self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
-            self._settings.applied = savepoint.settings
-            del self._stack[self._stack.index(savepoint) + 1 :]
-            savepoint.owner, savepoint.covers = None, set()
+            self._roll_back_to(savepoint)
         work.savepoint, work.was_rolled_back = None, True
         return None
+
+    def undo_if_written(self) -> bool:
+        """Undo the only statement since `renew`, before it is recorded, if it has written. Return whether it had."""
+        if has_written := not self.is_bypassed and self._has_written(len(self._stack)):
+            self._roll_back_to(self._stack[-1])
+        return has_written
+
+    def _roll_back_to(self, savepoint: _Savepoint) -> None:
+        self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
+        self._settings.applied, self._unverified = savepoint.settings, None
+        del self._stack[self._stack.index(savepoint) + 1 :]
+        savepoint.owner, savepoint.covers = None, {}

@@ -20,7 +20,7 @@ import sqlalchemy
 
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
-from consumer.ledger.catalog import Catalog, read_catalog
+from consumer.ledger.catalog import read_constraint_check
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts
 from consumer.ledger.session import describe
@@ -68,7 +68,9 @@ class JoinedTransactions:
         self._begun: tuple[Unit, int] | None = None
         self._scripts, self._loses_prepared = InsertScripts(), False
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
-        self._catalog, self._catalog_read_at = Catalog(), -math.inf
+        self._first_savepoints = 0  # executed in this transaction
+        self._constraint_check: tuple[str, ...] = ()
+        self._catalog_read_at = -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
         self.is_reused = self.is_chained = False
         self.raw = cast(Connection, ApplicationConnection(self._query))
@@ -96,6 +98,7 @@ class JoinedTransactions:
                 rows = self._call(self._driver.send, *statements)
                 begun = (unit, rows) if opening else None
         self._ends_with_savepoint = begun is not None
+        self._first_savepoints = int(begun is not None)
         return InsertResult(b"%d" % begun[1]) if begun else None
 
     def connect(self) -> None:
@@ -123,12 +126,14 @@ class JoinedTransactions:
         driver = self._driver
         assert driver is not None
         if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
-            self._catalog, self._catalog_read_at = read_catalog(self.raw), time.monotonic()
+            self._constraint_check, self._catalog_read_at = read_constraint_check(self.raw), time.monotonic()
         limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
+            self._first_savepoints += 1
         driver.is_reused = True
-        self._invocation = JoinedInvocation(handler, self._database(), Loan(driver, self._catalog), self._engine)
+        loan = Loan(driver, self._constraint_check, depth=self._first_savepoints)
+        self._invocation = JoinedInvocation(handler, self._database(), loan, self._engine)
         return self._invocation
 
     def repeat(self, run_next: Callable[[], bool], has_work: Callable[[], bool]) -> None:

@@ -3,6 +3,8 @@
 They share one connection, so PostgreSQL's locks do not exclude them from each other, and two of them could both read a
 row FOR UPDATE. A transaction does not wait for one that could never end first: one that had its turn when this task
 started or, on a blocking driver, one of the same thread.
+
+A query can write without showing it. It gets its turn afterwards if nobody else has one, and is otherwise repeated.
 """
 
 from __future__ import annotations
@@ -32,11 +34,16 @@ _enclosing: ContextVar[frozenset[_Turn]] = ContextVar("enclosing_turns", default
 
 
 class Turns:
-    """The views whose transactions have written or locked. `check` raises if the event has failed."""
+    """The views whose transactions have written or locked.
 
-    def __init__(self, driver: Driver, check: Callable[[], None]) -> None:
-        self._driver, self._check = driver, check
+    Args:
+        switch_to: Raises if the event has failed, and calls `confirm` if another view's latest query has written.
+    """
+
+    def __init__(self, driver: Driver, switch_to: Callable[[object], None]) -> None:
+        self._driver, self._switch_to = driver, switch_to
         self._turns: dict[object, _Turn] = {}
+        self._reserved: dict[object, _Turn] = {}  # for the view of the latest query
 
     def take(self, view: object) -> bool:
         """Wait for the other transactions to end, without ``driver.lock``. Return False after a time-out."""
@@ -52,17 +59,38 @@ class Turns:
                 time.sleep(_POLL_SECONDS)
         return True
 
+    def reserve(self, view: object) -> bool:
+        """Prepare a turn in case the view's next query writes. Return False if it would have to wait for one."""
+        self._reserved = {}
+        if view in self._turns:
+            return True
+        if self._blocker():
+            return False
+        self._reserved[view] = turn = _Turn()
+        _enclosing.set(frozenset([*self._turns.values(), turn]))
+        return True
+
+    def confirm(self) -> None:
+        self._turns = self._reserved | self._turns
+
     def end(self, view: object) -> None:
         self._turns.pop(view, None)
+        self._reserved.pop(view, None)
 
     def _try(self, view: object) -> _Turn | None:
         """Take a turn, or return the one to wait for."""
         with self._driver.lock:
-            self._check()
-            turn, enclosing = _Turn(), _enclosing.get()
-            for other in self._turns.values():
-                if other not in enclosing and (self._driver.is_async or other.thread != turn.thread):
-                    return other
-            self._turns[view] = turn
+            self._switch_to(view)
+            if view in self._turns:  # its own query was confirmed
+                return None
+            if other := self._blocker():
+                return other
+            self._turns[view] = _Turn()
             _enclosing.set(frozenset(self._turns.values()))
             return None
+
+    def _blocker(self) -> _Turn | None:
+        for other in self._turns.values():
+            if other not in _enclosing.get() and (self._driver.is_async or other.thread != threading.get_ident()):
+                return other
+        return None

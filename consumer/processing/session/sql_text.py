@@ -1,4 +1,4 @@
-"""Recognize what a handler's SQL does to its transaction, from the text alone."""
+"""Recognize what a handler's SQL does to its transaction, from the text alone. A query may do more than it shows."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _WRITES = re.compile(
 )
 _LOCKS = re.compile(r"\bfor\s+(?:no\s+)?(?:key\s+)?(?:update|share)\b|advisory_xact_lock")
 _SETS = re.compile(r"(set|reset|lock|declare|move|close|prepare|deallocate|listen|unlisten|pragma)\b")
-_CALL = re.compile(r'\b(\w+)"?\s*\(')
+_READ_ONLY = re.compile(r"\bread\s+only\b")
 #: Omits the transaction's characteristics, which cannot be changed back, and rare forms that name no setting.
 _SET_LOCAL = re.compile(
     r"""set\s+local\s+ (?!transaction(?!_timeout) | names\b | xml\b | session\s+characteristics)
@@ -49,8 +49,11 @@ _SET_SESSION = re.compile(
     re.VERBOSE,
 )
 _TEMPORARY_TABLE = re.compile(
-    r"create\s+(?:\w+\s+)?temp\w*\s+table\s+(?:if\s+not\s+exists\s+)?(\w+).*\bon\s+commit\s+drop\b", re.DOTALL
+    r"""\bcreate\s+(?:\w+\s+)?temp\w*\s+table\s+(?:if\s+not\s+exists\s+)?(?:"?pg_temp"?\.)?
+        ((?:"[^"]*")++ | [\w$]++) [^;]*\bon\s+commit\s+drop\b""",
+    re.IGNORECASE | re.VERBOSE,
 )
+_CALLS_SET_CONFIG = re.compile(r'\bset_config"?\s*\(')
 _SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
 _SET_CONFIG_NAME = re.compile(r"set_config\s*\(\s*'([\w.]+)'\s*[,:]")
 _SETTING_NAME = re.compile(r"[^\W\d][\w.]*")
@@ -62,7 +65,8 @@ class Effect(enum.IntEnum):
 
     NONE = 0
     STATE = 1  # locks, cursors, or settings other than `ParsedSql.local_settings`
-    WRITE = 2
+    POSSIBLE_WRITE = 2  # the server was not asked, or cannot tell a write from a row lock
+    WRITE = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,8 @@ class ParsedSql:
         control: For a single statement: ``savepoint``, ``release``, ``rollback`` (to a savepoint), ``begin``, or
             ``isolation`` for SET TRANSACTION.
         argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
-        calls: The functions that its queries call. `effect` assumes that they do not write.
+        is_read_only: For ``begin`` and ``isolation``, whether it asks for a read-only transaction.
+        calls_set_config: Its parameters may name further settings.
         local_settings: The settings that it may change for the rest of the transaction.
         session_settings: The settings that it may change for the rest of the session.
         dropped_at_commit: The tables that it creates with ON COMMIT DROP.
@@ -86,7 +91,8 @@ class ParsedSql:
     ends_transaction: str = ""
     control: str = ""
     argument: str = ""
-    calls: frozenset[str] = frozenset()
+    is_read_only: bool = False
+    calls_set_config: bool = False
     local_settings: tuple[str, ...] = ()
     session_settings: tuple[str, ...] = ()
     dropped_at_commit: tuple[str, ...] = ()
@@ -119,7 +125,7 @@ def _template_text(template: Any, cursor: Any) -> str:
 
 def parse(text: str, parameters: Any = None) -> ParsedSql:
     parsed = _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
-    return _with_set_config(parsed, text.lower(), parameters) if "set_config" in parsed.calls else parsed
+    return _with_set_config(parsed, text.lower(), parameters) if parsed.calls_set_config else parsed
 
 
 def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql:
@@ -137,8 +143,8 @@ def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql
     )
 
 
-def _parse(text: str) -> ParsedSql:
-    text = text.lower()
+def _parse(original: str) -> ParsedSql:
+    text = original.lower()
     statements = [each for part in _OPAQUE.sub(_blank, text).split(";") if (each := part.strip())]
     words = re.match(r'(?:[a-z_"][\w."]*\s*){0,3}', statements[0] if statements else "")
     summary = " ".join(words[0].split()) if words else ""
@@ -147,15 +153,16 @@ def _parse(text: str) -> ParsedSql:
     if len(statements) == 1 and (found := _CONTROL.match(statements[0])):
         level = _ISOLATION.search(statements[0])
         control = found["verb"] or ("begin" if found["begin"] else "isolation")
-        return ParsedSql(summary, Effect.NONE, control=control, argument=found["name"] or (level[0] if level else ""))
+        argument, is_read_only = found["name"] or (level[0] if level else ""), bool(_READ_ONLY.search(statements[0]))
+        return ParsedSql(summary, Effect.NONE, control=control, argument=argument, is_read_only=is_read_only)
     configured = [name for name, is_local in _SET_CONFIG.findall(text) if is_local == "true"]
     return ParsedSql(
         summary,
         max(map(_effect, statements), default=Effect.NONE),
-        calls=frozenset(name for each in statements if _QUERY.match(each) for name in _CALL.findall(each)),
+        calls_set_config=any(_QUERY.match(each) and _CALLS_SET_CONFIG.search(each) for each in statements),
         local_settings=(*_setting_names(_SET_LOCAL, statements), *configured),
         session_settings=_setting_names(_SET_SESSION, statements),
-        dropped_at_commit=tuple(found[1] for found in map(_TEMPORARY_TABLE.match, statements) if found),
+        dropped_at_commit=_dropped_at_commit(original) if "temp" in text else (),
     )
 
 
@@ -165,6 +172,12 @@ _parse_cached = lru_cache(maxsize=1024)(_parse)
 def _setting_names(pattern: re.Pattern[str], statements: list[str]) -> tuple[str, ...]:
     names = (" ".join(found[1].replace('"', "").split()) for found in map(pattern.match, statements) if found)
     return tuple(_SETTING_NAMES.get(name, name) for name in names)
+
+
+def _dropped_at_commit(text: str) -> tuple[str, ...]:
+    """Return the names as they are written, since quoted ones keep their case and spaces."""
+    plain = _OPAQUE.sub(lambda found: found[0] if found[0].startswith('"') else " ", text)
+    return tuple(_TEMPORARY_TABLE.findall(plain))
 
 
 def _blank(found: re.Match[str]) -> str:

@@ -5,7 +5,8 @@ Its statements cannot be observed, so taking it counts as a write.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import psycopg
@@ -16,12 +17,15 @@ from consumer.processing.joined.savepoints import Work
 from consumer.processing.session.sql_text import Effect
 
 
-def driver_connection(view: LentConnection) -> Any:
+def driver_connection(view: LentConnection, *, is_used: bool = False) -> Any:
     loan, native = view.loan, view.loan.driver.native
     loan.check()
     is_psycopg = isinstance(native, psycopg.AsyncConnection)
     work = view.work or Work()
+    is_idle = not is_used and (view.work is None or work.is_idle)
+    loan.savepoints.is_bypassed = True
     loan.savepoints.record(work, Effect.WRITE, "the driver connection was used")
+    work.is_idle = is_idle
     if view.work or (is_psycopg and not view.autocommit):
         loan.unfinished[view] = work
     else:  # asyncpg commits each statement outside a transaction
@@ -38,11 +42,23 @@ class _AsyncPsycopg(Proxy):
         vars(self).update(_real=view.loan.driver.native, _view=view)
 
     def cursor(self, *arguments: Any, **options: Any) -> Any:
-        driver_connection(self._view)  # begins a transaction after a commit
+        driver_connection(self._view, is_used=True)  # begins a transaction after a commit
         return self._real.cursor(*arguments, **options)
 
     async def execute(self, *arguments: Any, **options: Any) -> Any:
         return await self.cursor().execute(*arguments, **options)
+
+    @asynccontextmanager
+    async def transaction(self, *arguments: Any, **options: Any) -> AsyncIterator[object]:
+        """psycopg uses a savepoint, since the event's transaction is open. An outermost block must also commit."""
+        is_outermost = self._view.work is None or self._view.work.is_idle
+        driver_connection(self._view, is_used=True)
+        try:
+            async with self._real.transaction(*arguments, **options) as block:
+                yield block
+        finally:
+            if is_outermost:
+                await self.commit()
 
     async def commit(self) -> None:
         await sqlalchemy.util.greenlet_spawn(self._end, self._view.commit)

@@ -165,7 +165,10 @@ class _DjangoScope(Scope):
 
     def _create_cursor(self, create: Callable[..., Any], name: str | None = None) -> Any:
         cursor = create(name)  # on psycopg 3, Django creates named cursors without the connection's method
-        return cursor if isinstance(cursor, LentCursor) else LentCursor(self._view, cursor, is_named=bool(name))
+        if isinstance(cursor, LentCursor):
+            return cursor
+        cursor._conn = self.loan.driver.connection  # otherwise the view would see each statement twice
+        return LentCursor(self._view, cursor, is_named=bool(name))
 
     def _on_commit(self, register: Callable[..., None], func: Callable[[], object], robust: bool = False) -> None:
         is_immediate = callable(func) and not self.session.in_atomic_block
@@ -173,8 +176,19 @@ class _DjangoScope(Scope):
 
     def _defer_commit_hooks(self) -> None:
         callbacks, self.session.run_on_commit = self.session.run_on_commit, []
-        for _, callback, _ in callbacks:
-            self._defer(callback)
+        pending = [callback for _, callback, _ in callbacks]
+
+        def call_next(is_robust: bool) -> None:
+            try:
+                if pending:
+                    pending.pop(0)()
+            except BaseException:
+                if not is_robust:  # Django then skips the transaction's other callbacks
+                    pending.clear()
+                raise
+
+        for _, _, is_robust in callbacks:
+            self._defer(partial(call_next, is_robust))
 
     def _defer(self, callback: Callable[[], object]) -> None:
         restore_state = self._history.record()

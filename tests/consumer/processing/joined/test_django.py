@@ -208,3 +208,18 @@ def test_role_is_kept_after_a_brief_outage(monkeypatch, error):
         patch.setitem(connection.settings_dict["OPTIONS"], "assume_role", "owner")
         patch.setattr(psycopg, "connect", connect)
         assert "role=owner" in DjangoDatabase("default").url()
+
+
+@pytest.mark.parametrize(("robust", "expected"), [(False, ["next transaction"]), (True, ["later", "next transaction"])])
+def test_callbacks_after_one_that_fails(bank, robust, expected):
+    called = []
+
+    def work(event):
+        with transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0, robust=robust)
+            transaction.on_commit(lambda: called.append("later"))
+        with transaction.atomic():
+            transaction.on_commit(lambda: called.append("next transaction"))
+
+    assert run(bank, new_consumer(), work) == ["applied"]
+    assert called == expected

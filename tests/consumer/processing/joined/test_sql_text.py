@@ -86,8 +86,10 @@ def test_local_settings(text, parameters, names, effect):
     assert (parsed.local_settings, parsed.effect) == (names, effect)
 
 
-def test_calls_are_found_outside_strings():
-    assert parse("""SELECT billing."Charge" (1), 'refund(1)'""").calls == {"charge"}
+@pytest.mark.parametrize("name", ["Staged", '"Staged rows"', '"a""b"'])
+def test_a_temporary_table_keeps_its_spelling(name):
+    text = f"CREATE TEMP TABLE kept (); CREATE TEMP TABLE IF NOT EXISTS {name} (n text DEFAULT ';') ON COMMIT DROP"
+    assert parse(text).dropped_at_commit == (name,)
 
 
 def test_the_summary_has_no_values():

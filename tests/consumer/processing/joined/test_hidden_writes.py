@@ -1,0 +1,157 @@
+"""Writes that a statement's text does not show, and what the drivers offer beside ``execute``."""
+
+import asyncio
+
+import psycopg
+import pytest
+from sqlalchemy import text
+from sqlalchemy.orm import sessionmaker
+
+from consumer import Consumer
+from consumer.processing.joined import loan
+from consumer.testing import Rehearsal
+from outbox import Event
+from tests.support.application import Application, error, run
+from tests.support.bank import ADD_NOTE
+
+HIDDEN, READ = text("SELECT * FROM audited"), text("SELECT * FROM wallets")
+INSERT = "INSERT INTO notes (body) VALUES (%s)"
+
+
+@pytest.fixture(autouse=True)
+def audited(bank):
+    bank.connection.execute("""
+        CREATE FUNCTION audit() RETURNS text LANGUAGE sql
+            AS $$ INSERT INTO notes (body) VALUES ('audit') RETURNING body $$;
+        CREATE VIEW audited AS SELECT audit()
+    """)
+
+
+@pytest.mark.parametrize(("end", "notes"), [("commit", ["audit"]), ("rollback", [])])
+def test_write_behind_a_view(app, bank, end, notes):
+    def work(event):
+        with app.Session() as session:
+            session.execute(HIDDEN)
+            getattr(session, end)()
+        with app.Session() as session:
+            session.execute(READ)
+            session.execute(ADD_NOTE, {"body": "undone"})
+
+    assert app.run(work) == ["applied"]
+    assert bank.notes == notes
+
+
+def overlap(factory, query):
+    with factory.begin() as session:
+        session.execute(ADD_NOTE, {"body": "before"})
+    with factory() as outer:
+        outer.execute(query)
+        with factory.begin() as inner:
+            inner.execute(ADD_NOTE, {"body": "inner"})
+
+
+@pytest.mark.parametrize("options", [{}, {"timeout_seconds": 60}])
+def test_only_a_session_that_has_written_conflicts(app, bank, options):
+    handlers = [lambda event: overlap(app.Session, HIDDEN), lambda event: overlap(app.Session, READ)]
+    assert app.run(*handlers, **options) == ["retry", "applied"]
+    assert (bank.notes, bank.failures) == (["before", "inner"], [("HandlerMisuse", 1)])
+
+
+@pytest.mark.parametrize(("query", "outcome"), [(READ, "applied"), (HIDDEN, "dead")])
+def test_rehearsal_inside_a_tests_savepoints(bank, query, outcome):
+    with Application(bank, "psycopg").engine.connect() as connection, connection.begin(), connection.begin_nested():
+        factory = sessionmaker(connection.engine)
+        consumer = Consumer("bank", topics=["bank"], database=sessionmaker(connection))
+        consumer.on("e")(lambda event: overlap(factory, query))
+        result = Rehearsal(consumer).deliver(Event(topic="bank", type="e", payload={}), strict=False)
+    assert result.outcomes == {outcome: 1}
+
+
+def test_hidden_write_that_is_left_open_fails_by_name(app, bank):
+    assert app.run(lambda event: app.Session().execute(HIDDEN) and None) == ["retry"]
+    assert "uncommitted" in error(bank)
+
+
+def test_row_lock_that_is_left_open_is_rolled_back(app, bank):
+    def work(event):
+        connection = app.engine.connect()
+        connection.execute(text("SELECT audit() FROM wallets FOR UPDATE"))
+
+    assert app.run(work) == ["applied"]
+    assert bank.notes == []
+
+
+def test_consecutive_sessions_do_not_ask_the_server(app, bank, monkeypatch):
+    monkeypatch.setattr(loan, "COUNT_TRANSACTION_IDS", "SELECT 1 / 0")
+
+    def work(event):
+        for query, end in [(READ, "commit"), (READ, "close"), (HIDDEN, "commit"), (HIDDEN, "close")]:
+            with app.Session() as session:
+                session.execute(READ), session.execute(query)
+                getattr(session, end)()
+
+    assert app.run(work) == ["applied"]
+    assert bank.notes == ["audit"]
+
+
+def test_tasks_take_turns_with_hidden_writes(async_app, bank):
+    async def audit(keep):
+        async with async_app.database() as session:
+            assert await session.scalar(HIDDEN) == "audit"
+            await asyncio.sleep(0.01)
+            await (session.commit() if keep else session.rollback())
+
+    async def work(event):
+        await asyncio.gather(*map(audit, [False, True, False, True, True]))
+
+    assert run(bank, async_app.consumer(), work) == ["applied"]
+    assert bank.notes == ["audit"] * 3
+
+
+def test_read_only_transaction(app, bank):
+    engine = app.engine.execution_options(postgresql_readonly=True)
+
+    def execute(query):
+        with engine.begin() as connection:
+            connection.execute(query)
+
+    assert app.run(lambda event: execute(HIDDEN), lambda event: execute(READ)) == ["retry", "applied"]
+    assert bank.notes == []
+    assert "read-only" in error(bank)
+
+
+def test_psycopg_rollback_of_an_outer_block(bank):
+    def work(event, connection):
+        with connection.transaction() as outer:
+            connection.execute(INSERT, ["undone"])
+            with connection.transaction():
+                raise psycopg.Rollback(outer)
+
+    assert run(bank, Application(bank, "psycopg").consumer(), work, raw=True) == ["applied"]
+    assert bank.notes == []
+
+
+def test_psycopg_cursor_that_is_built_directly(bank):
+    def work(event, connection):
+        for body, end in [("kept", connection.commit), ("undone", connection.rollback)]:
+            psycopg.ClientCursor(connection).execute(INSERT, [body])
+            end()
+
+    assert run(bank, Application(bank, "psycopg").consumer(), work, raw=True) == ["applied"]
+    assert bank.notes == ["kept"]
+
+
+def test_async_psycopg_block_commits_unless_a_transaction_is_open(bank):
+    app = Application(bank, "psycopg_async")
+
+    async def work(event):
+        for body in ("kept", "undone"):
+            async with app.async_engine.connect() as connection:
+                if body == "undone":
+                    await connection.execute(READ)
+                raw = (await connection.get_raw_connection()).driver_connection
+                async with raw.transaction():
+                    await raw.execute(INSERT, [body])
+
+    assert run(bank, app.consumer(), work) == ["applied"]
+    assert bank.notes == ["kept"]
