@@ -17,6 +17,7 @@ import psycopg
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
 from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
+from consumer.processing.containment.child_processes import share_process
 from consumer.processing.joined.startup import default_settings
 from consumer.processing.wrapper import thread_context
 from consumer.runtime.hosted import HostedWorker
@@ -144,6 +145,7 @@ class BackgroundServices:
                 "To run the application without servers, as in tests, use BackgroundServices(enabled=False)."
             )
             raise
+        share_process()
         self._threads = _ServiceThreads(self._consumers, settings, relay_settings, self._observer)
         return self._threads
 

@@ -38,6 +38,7 @@ import psycopg
 import sqlalchemy
 from psycopg.pq import TransactionStatus
 
+from consumer.processing.containment import child_processes
 from consumer.processing.containment.child_processes import ChildProcesses
 from outbox.errors import HandlerTimeout
 from outbox.postgres import watchdog as connection_watchdog
@@ -72,6 +73,7 @@ if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
 #: Code that an asynchronous exception could leave in an inconsistent state.
 _uninterruptible_files = [
     __file__,
+    child_processes.__file__,  # its hooks run inside any other code
     connection_watchdog.__file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
     str(Path(os.__file__).parent / "asyncio") + os.sep,
@@ -259,7 +261,8 @@ def within(
 ) -> T:
     """Call `work` under this thread's watchdog, or directly if `seconds` is None. See `HandlerWatchdog.run`."""
     if seconds is None:
-        return work()
+        with ChildProcesses(is_interruptible=False):  # so that its processes are not attributed to a concurrent call
+            return work()
     watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
     return watchdog.run(work, seconds, raw, overdue, deadline)
 
