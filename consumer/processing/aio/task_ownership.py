@@ -1,7 +1,7 @@
 """Decide whether a task that starts during a handler call is part of that call's work.
 
 A client library may start a task that serves later calls too. The application's own tasks must end with the call,
-whether its code runs from a checkout or is installed. Published libraries are recognized by their metadata.
+whether its code runs from a checkout or is installed. A library is any other installed distribution.
 """
 
 from __future__ import annotations
@@ -32,11 +32,9 @@ def is_application(starter: FrameType | None, handler_package: str) -> bool:
 
 @cache
 def _is_library(package: str, handler_package: str) -> bool:
-    """Return whether a package comes from another distribution than the handler's, and that has a project URL."""
+    """Return whether a package comes from an installed distribution other than the handler's."""
     providers = [each for each in distributions() if _provides(each, package)]
-    if any(_provides(each, handler_package) for each in providers):
-        return False
-    return any(field in each.metadata for each in providers for field in ("Project-URL", "Home-page"))
+    return bool(providers) and not any(_provides(each, handler_package) for each in providers)
 
 
 def _provides(distribution: Distribution, package: str) -> bool:

@@ -462,13 +462,13 @@ async def write():
 def start():
     start.task = asyncio.create_task(write())
 """
-#: By name: the packages, and whether the metadata has a project URL.
+#: By name: the packages, and whether the metadata has a project URL, which must make no difference.
 DISTRIBUTIONS = {"shop": (["shop", "sibling"], True), "internal": (["internal"], False), "client": (["client"], True)}
 
 
 @modes(lambda kind, runner: kind in ("async", "async-joined"))
 @pytest.mark.parametrize("folder", ["checkout", "site-packages"])
-def test_a_task_left_running_has_the_same_result_wherever_its_code_is_installed(app, folder):
+def test_only_the_tasks_of_other_installed_distributions_outlive_the_handler(app, folder):
     installed = app.site.folder / "site-packages"
     for name, (packages, has_url) in DISTRIBUTIONS.items():
         (about := installed / f"{name}-1.dist-info").mkdir(parents=True)
@@ -492,6 +492,7 @@ def test_a_task_left_running_has_the_same_result_wherever_its_code_is_installed(
         JOB start(ARGUMENTS):
             importlib.import_module(job.type).start()
     """)
-    eventually(lambda: app.site.pending() == app.site.unread() == 0 and app.site.state()[0])
-    assert ["left 1 of its tasks running" in error for error in app.errors(3)] == [True] * 3
-    assert app.site.state()[0] == 1  # the library's
+    libraries = 2 if folder == "site-packages" else 1  # client, and internal if it is installed
+    eventually(lambda: app.site.pending() == app.site.unread() == 0 and app.site.state()[0] == libraries)
+    failed = 4 - libraries
+    assert ["left 1 of its tasks running" in error for error in app.errors(failed)] == [True] * failed
