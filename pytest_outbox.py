@@ -17,6 +17,7 @@ import os
 import re
 import secrets
 import shutil
+import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -28,6 +29,8 @@ from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
 import pytest
 
 if TYPE_CHECKING:
+    from types import FrameType
+
     import psycopg
     import sqlalchemy
 
@@ -388,6 +391,19 @@ def _remove_keys(url: str, pattern: str) -> None:
                     break
     finally:
         servers.close()
+
+
+# --- the running test ----------------------------------------------------------------------------------------------
+
+_running_test: FrameType | None = None  # read by outbox.postgres.running_test
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol() -> Iterator[None]:
+    global _running_test
+    outer, _running_test = _running_test, sys._getframe()
+    yield
+    _running_test = outer
 
 
 # --- terminal summary ----------------------------------------------------------------------------------------------

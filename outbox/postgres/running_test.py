@@ -6,7 +6,6 @@ servers inherit environment variables, and Django's in-memory mail backend creat
 
 from __future__ import annotations
 
-import gc
 import sys
 from types import FrameType
 from typing import Any
@@ -19,27 +18,33 @@ _RUNNERS = {
     ("django.test.utils", "setup_databases"),  # data migrations
 }
 
+try:
+    from greenlet import getcurrent  # type: ignore[import-untyped]  # no stubs in the wheel
+except ImportError:  # optional
+    getcurrent = None
+
+
+def _greenlets() -> list[Any]:
+    """Return the current greenlet and its ancestors. The last one is the thread's main greenlet."""
+    found, greenlet = [], getcurrent and getcurrent()
+    while greenlet is not None:
+        found.append(greenlet)
+        greenlet = greenlet.parent
+    return found
+
+
+#: A test that waits in a greenlet, as with Playwright, is not on its thread's stack, and greenlet cannot list those of
+#: other threads. The thread that runs the tests is normally the one that imports this module.
+_IMPORTER = _greenlets()[-1:]
+
 
 def running_test() -> FrameType | None:
     """Return the runner's innermost frame, which identifies the test, or None if no test is running."""
-    module = sys.modules.get("greenlet")
-    if module is None:
-        return _find_runner([])
-    if frame := _find_runner([module.getcurrent()]):  # async SQLAlchemy
-        return frame
-    # A test can wait in a greenlet of another thread, as with Playwright. Only this slow search finds it.
-    return _find_runner([found for found in gc.get_objects() if type(found) is module.greenlet])
-
-
-def _find_runner(greenlets: list[Any]) -> FrameType | None:
-    """Search the greenlets' parents, whose frames they hide, and every thread, because live servers have their own."""
-    stacks: list[FrameType | None] = []
-    for greenlet in greenlets:
-        while (greenlet := greenlet.parent) is not None:
-            stacks.append(greenlet.gr_frame)
-    for frame in [*stacks, *sys._current_frames().values()]:
+    suspended = [greenlet.gr_frame for greenlet in (*_greenlets(), *_IMPORTER)]  # async SQLAlchemy uses greenlets too
+    for frame in (*suspended, *sys._current_frames().values()):  # live servers have their own threads
         while frame is not None:
             if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _RUNNERS:
                 return frame
             frame = frame.f_back
-    return None
+    # The pytest plugin knows the test even if a live server's thread has imported this module.
+    return getattr(sys.modules.get("pytest_outbox"), "_running_test", None)

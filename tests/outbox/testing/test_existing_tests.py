@@ -243,3 +243,46 @@ def test_live_server_thread_while_the_test_waits_in_a_greenlet() -> None:
     with ThreadPoolExecutor(1) as server:
         response = server.submit(view)
         assert greenlet.greenlet(wait).switch()
+
+
+_BROWSER_TESTS = """
+import gc, sqlite3, threading, unittest
+from concurrent.futures import ThreadPoolExecutor
+import greenlet
+
+def view(is_waiting):
+    from consumer import first_time
+
+    is_waiting.wait()
+    database.execute("BEGIN")
+    with database:
+        return first_time(database, "requests", 1)
+
+database = sqlite3.connect(":memory:", check_same_thread=False)
+
+class Browser(unittest.TestCase):
+    def test_first(self):
+        self.addCleanup(setattr, gc, "get_objects", gc.get_objects)
+        gc.get_objects = None  # the heap must not be searched
+        assert [self.visit(), self.visit()] == [True, False]
+
+    test_second = test_first
+
+    def visit(self):
+        is_waiting = threading.Event()
+        with ThreadPoolExecutor(1) as server:
+            response = server.submit(view, is_waiting)
+            return greenlet.greenlet(lambda: is_waiting.set() or response.result()).switch()
+"""
+
+
+@pytest.mark.parametrize(
+    ("runner", "imports"), [("unittest", "from outbox import record"), ("pytest -p pytest_outbox", "")]
+)
+def test_each_test_that_waits_in_a_greenlet_has_its_own_keys(tmp_path: Path, runner: str, imports: str) -> None:
+    """Under pytest, the server's thread may be the first to import the library."""
+    (tmp_path / "test_browser.py").write_text(imports + _BROWSER_TESTS)
+    command = [sys.executable, "-m", *runner.split(), "test_browser.py"]
+    environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
