@@ -18,6 +18,7 @@ from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
 from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
 from consumer.processing.containment.child_processes import share_process
+from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.startup import default_settings
 from consumer.processing.wrapper import thread_context
 from consumer.runtime.hosted import HostedWorker
@@ -88,6 +89,8 @@ class BackgroundServices:
         if not consumers and not relay:
             raise SettingsError("BackgroundServices has nothing to run: pass a consumer, or relay=True")
         check_distinct(consumers)
+        if enabled and consumers:
+            install_listeners()  # the application may be serving requests by the time the workers start
         self._consumers, self._relay, self._observer = consumers, relay, observer
         self._settings, self._relay_settings = settings, relay_settings
         self._enabled = enabled

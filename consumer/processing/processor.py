@@ -18,6 +18,7 @@ from consumer.processing.calls.invocation import check_thread
 from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.processing.errors import unavailable
 from consumer.processing.gateway import Gateway
+from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
@@ -65,6 +66,7 @@ class Processor:
         durable_commits: bool | None = None,
         on_overdue: Callable[[], None] | None = None,
     ) -> None:
+        install_listeners()
         self._on_overdue = on_overdue
         self._consumer, self._engine, self._starting = consumer, engine, starting
         self._durable = durable_commits

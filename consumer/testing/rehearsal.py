@@ -15,6 +15,7 @@ from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.invocation import check_thread
 from consumer.processing.calls.lifespan import LifespanUser
+from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner
@@ -48,6 +49,7 @@ class Rehearsal:
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
+        install_listeners()
         self._consumer = consumer
         self._ledger = MemoryLedger()
         self._transactions = SessionTransactions(session or (lambda: None), self._ledger)

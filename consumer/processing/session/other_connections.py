@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy import Connection, Engine, Pool
 from sqlalchemy.event.registry import _EventKey
 
 from consumer.ledger.session import database_identity
@@ -121,7 +121,7 @@ def report_separate_commit(fix: str) -> None:
         call.report(fix)
 
 
-def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
+def on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
     call, context = _current.get(), arguments[-1]
     if call and call._is_running and context:
         call._executing(context.root_connection, statement)
@@ -165,8 +165,3 @@ def _identity(engine: Engine) -> str:
             return database_identity(connection.cursor())
     finally:
         pool.dispose()
-
-
-# At import, because SQLAlchemy's listener lists must not change while workers execute statements.
-for _event in ("do_execute", "do_executemany", "do_execute_no_params"):
-    event.listen(Engine, _event, _on_execute)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -20,9 +21,12 @@ from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.session import other_connections
 from consumer.processing.session.flask_sessions import has_unflushed_work
 from consumer.processing.session.sql_text import Effect, parse
 from outbox.errors import SettingsError
+
+_installing = threading.Lock()
 
 
 class EngineDatabase(Database):
@@ -290,9 +294,18 @@ def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
             scope.separate_writes.setdefault(connection.get_transaction(), parsed.summary)
 
 
-# At import, because SQLAlchemy's listener lists must not change while workers execute statements.
-event.listen(Session, "after_transaction_create", _on_transaction_create)
-event.listen(Session, "after_begin", _on_begin, insert=True)
-event.listen(Session, "before_commit", _on_before_commit, insert=True)
-for _event in ("do_execute", "do_executemany", "do_execute_no_params"):
-    event.listen(Engine, _event, _on_execute)
+def install_listeners() -> None:
+    """Listen to all engines and sessions, once per process.
+
+    SQLAlchemy's listener lists must not change while other threads execute statements. Call this before starting
+    threads. It installs every listener, needed or not, because a later consumer would start beside running ones.
+    """
+    with _installing:
+        if event.contains(Session, "before_commit", _on_before_commit):
+            return
+        event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)
+        event.listen(Session, "after_begin", _on_begin, insert=True)
+        event.listen(Session, "before_commit", _on_before_commit, insert=True)
+        for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+            event.listen(Engine, name, other_connections.on_execute)
+            event.listen(Engine, name, _on_execute)
