@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from consumer.ledger.statements import Connection, execute
 
 #: The transaction and each open savepoint hold one such lock once they, or a savepoint inside them, have written or
@@ -27,8 +29,28 @@ _CHECK_AND_ROLL_BACK = (
 )
 
 
-def read_constraint_check(connection: Connection) -> tuple[str, ...]:
-    """Return statements that check deferred constraints as COMMIT would, if any is deferrable. Scans pg_constraint."""
-    statement = "SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable"
-    [(all_deferred,)] = execute(connection, statement)
-    return () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    """Facts about the whole database.
+
+    Attributes:
+        constraint_check: Statements that check deferred constraints as COMMIT would. Empty if none is deferrable.
+        writing_functions: The lower-case names of the application's functions that are declared volatile. A query
+            that calls one must wait for its turn, because afterwards the server cannot show a lock that it shared.
+    """
+
+    constraint_check: tuple[str, ...] = ()
+    writing_functions: frozenset[str] = frozenset()
+
+
+def read_catalog(connection: Connection) -> Catalog:
+    """Scan pg_constraint and pg_proc."""
+    statement = """
+        SELECT (SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable), ARRAY(
+            SELECT DISTINCT lower(proname)::text
+            FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = prolang
+            WHERE provolatile = 'v' AND lanname NOT IN ('c', 'internal') AND pronamespace <> 'pg_catalog'::regnamespace)
+    """
+    [(all_deferred, functions)] = execute(connection, statement)
+    check = () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
+    return Catalog(check, frozenset(functions))

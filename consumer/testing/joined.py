@@ -9,7 +9,7 @@ from typing import Any
 import sqlalchemy
 
 from consumer.handlers import Consumer, Registered
-from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, read_constraint_check
+from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, Catalog, read_catalog
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing.calls.invocation import Invocation
 from consumer.processing.joined.connection import LentConnection
@@ -30,11 +30,11 @@ from outbox.postgres.drivers import interceptors
 def _lend(driver: Driver) -> Loan:
     driver.send("SAVEPOINT rehearsal", FIRST_SAVEPOINT)
     if not driver.is_postgresql:
-        return Loan(driver, (), depth=0)
+        return Loan(driver, Catalog(), depth=0)
     driver.send(*ASSIGN_TRANSACTION_IDS, "ROLLBACK TO " + FIRST_SAVEPOINT)
     [(depth,)] = driver.query(COUNT_TRANSACTION_IDS)  # a test may have savepoints of its own
     connection: Any = ApplicationConnection(driver.query)
-    return Loan(driver, read_constraint_check(connection), depth=depth)
+    return Loan(driver, read_catalog(connection), depth=depth)
 
 
 class DatabaseTransactions(SessionTransactions):

@@ -43,11 +43,12 @@ RESET = """
     INSERT INTO items (id, actor, code) VALUES (0, -1, 0); INSERT INTO counters SELECT generate_series(-1, 3), 0
 """
 ROWS = "SELECT ARRAY(SELECT i::text FROM items i ORDER BY id) || ARRAY(SELECT c::text FROM counters c ORDER BY id)"
-#: A row lock counts as a write, because a rollback must not release another session's either.
+#: A row lock or advisory lock counts as a write, because a rollback must not release another session's either.
 OBSERVE = f"""
     SELECT ARRAY(
         SELECT pid FROM pg_locks JOIN pg_database d ON d.oid = database AND datname = current_database()
         WHERE relation IN ('items'::regclass, 'counters'::regclass) AND mode IN ('RowExclusiveLock', 'RowShareLock')
+            OR locktype = 'advisory' AND objid = 1
     ), ARRAY(
         SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND state LIKE '%(aborted)'
     ), ({ROWS})
@@ -56,6 +57,7 @@ SQL = {
     "read": """SELECT nullif(current_setting('app.tenant', true), ''),
         ARRAY(SELECT id FROM items WHERE actor <> ALL ('{{{hidden}}}') ORDER BY id)""",
     "bad_read": "SELECT 1 / 0",
+    "advisory": "SELECT pg_try_advisory_xact_lock_shared(1)",
     "set_local": "SET LOCAL app.tenant = 't{key}'",
     "set_config": "SELECT set_config('app.tenant', 't{key}', true)",
     "insert": "INSERT INTO items (id, actor) VALUES ({key}, {actor})",
@@ -79,6 +81,7 @@ WRITES = {
 OTHERS = {
     "read": 5, "bad_read": 1, "set_local": 2, "set_config": 1, "bound_set_config": 1, "remember": 4,
     "savepoint": 5, "release": 3, "rollback_to": 3, "commit": 8, "rollback": 3, "close": 2,
+    "advisory": 3,
 }  # fmt: skip
 
 

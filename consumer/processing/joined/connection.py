@@ -25,6 +25,8 @@ _CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "d
 _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 #: Cursor methods that execute SQL without passing it to ``execute``.
 _WRITING_METHODS = ("callproc", "copy_from")
+#: Methods with which a named cursor continues its query on the server, where it may write or lock rows.
+_FETCHING_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 
 
 class _NeedsTurn(Exception):
@@ -204,13 +206,16 @@ class LentConnection(Proxy):
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
         """The context of a statement that has at least `effect`."""
         loan = self.loan
-        effect = max(effect, statement.effect)
+        is_write = not statement.calls.isdisjoint(loan.catalog.writing_functions)
+        effect = Effect.WRITE if is_write else max(effect, statement.effect)
         may_lock = effect is Effect.WRITE or (statement.effect is Effect.STATE and not statement.session_settings)
         if may_lock and not loan.turns.take(self):
             raise loan.fail(
                 f"a task's statement ({statement.summary}) timed out waiting for another task's transaction to end. "
                 "A handler's tasks write one transaction at a time: commit before waiting for another task"
             )
+        if self._must_not_write():  # only the server can tell whether COPY, CALL or a function has written
+            effect = min(effect, Effect.STATE)
         with loan.driver.lock:
             loan.check()
             work = loan.unfinished[self] = self.work or Work()
@@ -286,8 +291,8 @@ class LentConnection(Proxy):
                     f"writes ({write}): put the statement that may fail in a savepoint"
                 )
             self._rollback()
-        elif self._must_not_write() and (write := self.loan.first_write(self.work)):
-            raise self.loan.fail(f"a read-only transaction has written ({write}): write in another transaction")
+        elif self._must_not_write() and self._has_written_or_locked():
+            raise self.loan.fail("a read-only transaction has written or locked rows: use another transaction")
         elif is_separate.get() and self.loan.first_write(self.work):
             raise self.loan.fail(
                 "a session from outside separate_transaction() was committed inside it, but belongs to the event's "
@@ -298,6 +303,10 @@ class LentConnection(Proxy):
 
     def _must_not_write(self) -> bool:
         return bool(self._is_read_only or vars(self).get("read_only") or vars(self).get("readonly"))
+
+    def _has_written_or_locked(self) -> bool:
+        self.loan.savepoints.verify()
+        return self.work is not None and any(level.effect >= Effect.POSSIBLE_WRITE for level in self.work.levels)
 
     def _rollback(self) -> None:
         if self.loan.is_closing and (write := self.loan.first_write(self.work)):
@@ -330,13 +339,19 @@ class LentCursor(Proxy):
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._real, name)
+        if self._effect and name in _FETCHING_METHODS:
+            return partial(self._fetch, value)
         return partial(self._run, ParsedSql(name), value) if name in _WRITING_METHODS else value
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._real
+        if not self._effect:
+            yield from self._real
+            return
+        while rows := self.fetchmany(getattr(self._real, "itersize", 1)):
+            yield from rows
 
     def __next__(self) -> Any:
-        return next(self._real)
+        return self._fetch(next, self._real) if self._effect else next(self._real)
 
     def __enter__(self) -> Self:
         return self
@@ -377,6 +392,15 @@ class LentCursor(Proxy):
             return self
         result = self._repeatable(statement, partial(method, *arguments, **options))
         return self if result is self._real else result
+
+    def _fetch(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+        try:
+            with self.connection.executing(ParsedSql("fetch", Effect.NONE)):
+                return method(*arguments, **options)
+        except _NeedsTurn:  # a rollback does not move the cursor back
+            raise self.connection.loan.fail(
+                "a streamed query wrote or locked rows while another task's transaction was open: commit that first"
+            ) from None
 
     def _repeatable(self, statement: ParsedSql, execute: Callable[[], Any]) -> Any:
         try:

@@ -8,7 +8,7 @@ from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar
 
-from consumer.ledger.catalog import COUNT_TRANSACTION_IDS
+from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog
 from consumer.ledger.statements import with_literals
 from consumer.processing import errors
 from consumer.processing.aio.event_loop import is_on_loop
@@ -45,7 +45,6 @@ class Loan:
     """The state that the views of one handler call share. Callers hold ``driver.lock`` to change it.
 
     Args:
-        constraint_check: See `read_constraint_check`.
         depth: The number of levels outside the last `FIRST_SAVEPOINT`: the transaction, and any earlier savepoints.
 
     Attributes:
@@ -54,8 +53,8 @@ class Loan:
         is_closing: The handler has returned, so discarding writes is no longer its decision.
     """
 
-    def __init__(self, driver: Driver, constraint_check: tuple[str, ...], *, depth: int) -> None:
-        self.driver, self._constraint_check, self._depth = driver, constraint_check, depth
+    def __init__(self, driver: Driver, catalog: Catalog, *, depth: int) -> None:
+        self.driver, self.catalog, self._depth = driver, catalog, depth
         self.settings = LocalSettings(self._setting, self._send)
         self.savepoints = Savepoints(self._send, self._has_written, self.settings)
         self.turns = Turns(driver, self._switch_to)
@@ -119,12 +118,12 @@ class Loan:
             self.savepoints.switch_to(transaction)
             self._send(*(f"DROP TABLE IF EXISTS pg_temp.{name} CASCADE" for name in transaction.dropped_at_commit))
             self.savepoints.cover(transaction, Effect.WRITE)
-        if transaction.effect < Effect.POSSIBLE_WRITE or not self._constraint_check:
+        if transaction.effect < Effect.POSSIBLE_WRITE or not self.catalog.constraint_check:
             return
         self.savepoints.switch_to(transaction)
         self.settings.switch(transaction.settings)  # for constraint triggers
         try:
-            self.savepoints.renew(*self._constraint_check, ending=transaction)
+            self.savepoints.renew(*self.catalog.constraint_check, ending=transaction)
         except Exception as error:
             self.failure = None  # set by `_send`; the rollback reports a broken connection again
             others = (work.first_write for work in self.unfinished.values() if work.root is not transaction)

@@ -107,7 +107,6 @@ class Savepoints:
         self._send, self._has_written, self._settings = send, has_written, settings
         self._stack = [_Savepoint("consumer_0", settings.applied)]
         self._unverified: Work | None = None  # it may have written since the last savepoint, and nobody else has
-        self._unverified_summary = ""
         self.is_bypassed = False
 
     @property
@@ -120,7 +119,7 @@ class Savepoints:
         work, self._unverified = self._unverified, None
         if work and not self.is_bypassed and self._has_written(len(self._stack)):
             may_have_locked = work.effect in (Effect.STATE, Effect.POSSIBLE_WRITE)
-            self.record(work, Effect.POSSIBLE_WRITE if may_have_locked else Effect.WRITE, self._unverified_summary)
+            self.record(work, Effect.POSSIBLE_WRITE if may_have_locked else Effect.WRITE, "a query")
 
     def switch_to(self, work: Work | None) -> None:
         """Verify any other work. Other transactions that have only read give up their savepoints."""
@@ -132,8 +131,7 @@ class Savepoints:
                 owner.savepoint = None
 
     def prepare(self, work: Work, effect: Effect) -> None:
-        """Make sure that the next statement of `work` can be undone, and verified unless `effect` is a write."""
-        self.switch_to(work)
+        """After `switch_to`, make sure that the next statement can be undone, and verified unless it is a write."""
         if work.effect < Effect.POSSIBLE_WRITE and work.savepoint and work.savepoint.conflict_with(work):
             work.savepoint = None
         last = self._stack[-1]
@@ -145,9 +143,7 @@ class Savepoints:
         """Execute `first`, and leave an unused savepoint on top. `ending` no longer needs its own."""
         self.verify()
         stack, statements = self._stack, list(first)
-        if not stack[-1].covers:
-            if statements:
-                self._send(*statements)
+        if not (stack[-1].covers or statements):  # `first` may lock rows, so it too needs a savepoint after it
             return
         kept = len(stack)
         while kept and not stack[kept - 1].is_needed(ending):
@@ -165,7 +161,7 @@ class Savepoints:
             last.owner = last.owner if last.covers else work
         work.add(effect, summary)
         self.cover(work, effect)
-        self._unverified, self._unverified_summary = None if last.is_written_by(work) else work, summary
+        self._unverified = None if last.is_written_by(work) else work
 
     def cover(self, work: Work, effect: Effect) -> None:
         """Note that `work` has had an effect after all current savepoints."""
@@ -192,7 +188,7 @@ class Savepoints:
         if any(savepoint.is_needed(transaction) for savepoint in self._stack):
             self.verify()
         else:
-            self.record(transaction, Effect.POSSIBLE_WRITE, self._unverified_summary)
+            self.record(transaction, Effect.POSSIBLE_WRITE, "a query")
 
     def undo(self, work: Work, *, is_aborted: bool = False) -> Work | None:
         """Roll back `work`. If that would undo another transaction's work, return that instead.
@@ -222,5 +218,7 @@ class Savepoints:
     def _roll_back_to(self, savepoint: _Savepoint) -> None:
         self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
         self._settings.applied, self._unverified = savepoint.settings, None
-        del self._stack[self._stack.index(savepoint) + 1 :]
+        while self._stack[-1] is not savepoint:
+            if (destroyed := self._stack.pop()).owner and destroyed.is_needed(None):
+                destroyed.owner.savepoint = None  # it has only read since
         savepoint.owner, savepoint.covers = None, {}

@@ -20,7 +20,7 @@ import sqlalchemy
 
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
-from consumer.ledger.catalog import read_constraint_check
+from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts
 from consumer.ledger.session import describe
@@ -69,8 +69,7 @@ class JoinedTransactions:
         self._scripts, self._loses_prepared = InsertScripts(), False
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._first_savepoints = 0  # executed in this transaction
-        self._constraint_check: tuple[str, ...] = ()
-        self._catalog_read_at = -math.inf
+        self._catalog, self._catalog_read_at = Catalog(), -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
         self.is_reused = self.is_chained = False
         self.raw = cast(Connection, ApplicationConnection(self._query))
@@ -126,13 +125,13 @@ class JoinedTransactions:
         driver = self._driver
         assert driver is not None
         if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
-            self._constraint_check, self._catalog_read_at = read_constraint_check(self.raw), time.monotonic()
+            self._catalog, self._catalog_read_at = read_catalog(self.raw), time.monotonic()
         limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
             self._first_savepoints += 1
         driver.is_reused = True
-        loan = Loan(driver, self._constraint_check, depth=self._first_savepoints)
+        loan = Loan(driver, self._catalog, depth=self._first_savepoints)
         self._invocation = JoinedInvocation(handler, self._database(), loan, self._engine)
         return self._invocation
 

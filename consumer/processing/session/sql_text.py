@@ -53,7 +53,7 @@ _TEMPORARY_TABLE = re.compile(
         ((?:"[^"]*")++ | [\w$]++) [^;]*\bon\s+commit\s+drop\b""",
     re.IGNORECASE | re.VERBOSE,
 )
-_CALLS_SET_CONFIG = re.compile(r'\bset_config"?\s*\(')
+_CALL = re.compile(r'\b(\w+)"?\s*\(')
 _SET_CONFIG = re.compile(r"set_config\s*\(\s*'([\w.]+)'[^;]*?,\s*(true|false)\s*\)")
 _SET_CONFIG_NAME = re.compile(r"set_config\s*\(\s*'([\w.]+)'\s*[,:]")
 _SETTING_NAME = re.compile(r"[^\W\d][\w.]*")
@@ -80,7 +80,7 @@ class ParsedSql:
             ``isolation`` for SET TRANSACTION.
         argument: The savepoint's name, or the isolation level if it is above READ COMMITTED.
         is_read_only: For ``begin`` and ``isolation``, whether it asks for a read-only transaction.
-        calls_set_config: Its parameters may name further settings.
+        calls: The functions that its queries name. `effect` ignores them.
         local_settings: The settings that it may change for the rest of the transaction.
         session_settings: The settings that it may change for the rest of the session.
         dropped_at_commit: The tables that it creates with ON COMMIT DROP.
@@ -92,7 +92,7 @@ class ParsedSql:
     control: str = ""
     argument: str = ""
     is_read_only: bool = False
-    calls_set_config: bool = False
+    calls: frozenset[str] = frozenset()
     local_settings: tuple[str, ...] = ()
     session_settings: tuple[str, ...] = ()
     dropped_at_commit: tuple[str, ...] = ()
@@ -125,7 +125,7 @@ def _template_text(template: Any, cursor: Any) -> str:
 
 def parse(text: str, parameters: Any = None) -> ParsedSql:
     parsed = _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
-    return _with_set_config(parsed, text.lower(), parameters) if parsed.calls_set_config else parsed
+    return _with_set_config(parsed, text.lower(), parameters) if "set_config" in parsed.calls else parsed
 
 
 def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql:
@@ -159,7 +159,7 @@ def _parse(original: str) -> ParsedSql:
     return ParsedSql(
         summary,
         max(map(_effect, statements), default=Effect.NONE),
-        calls_set_config=any(_QUERY.match(each) and _CALLS_SET_CONFIG.search(each) for each in statements),
+        calls=frozenset(name for each in statements if _QUERY.match(each) for name in _CALL.findall(each)),
         local_settings=(*_setting_names(_SET_LOCAL, statements), *configured),
         session_settings=_setting_names(_SET_SESSION, statements),
         dropped_at_commit=_dropped_at_commit(original) if "temp" in text else (),

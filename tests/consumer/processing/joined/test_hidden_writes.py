@@ -75,7 +75,7 @@ def test_hidden_write_that_is_left_open_fails_by_name(app, bank):
 def test_row_lock_that_is_left_open_is_rolled_back(app, bank):
     def work(event):
         connection = app.engine.connect()
-        connection.execute(text("SELECT audit() FROM wallets FOR UPDATE"))
+        connection.execute(text("SELECT * FROM audited, wallets FOR UPDATE OF wallets"))
 
     assert app.run(work) == ["applied"]
     assert bank.notes == []
@@ -155,3 +155,68 @@ def test_async_psycopg_block_commits_unless_a_transaction_is_open(bank):
 
     assert run(bank, app.consumer(), work) == ["applied"]
     assert bank.notes == ["kept"]
+
+
+def test_tasks_take_turns_when_a_function_locks(async_app, bank):
+    bank.connection.execute("""CREATE FUNCTION locked_balance() RETURNS bigint LANGUAGE sql
+        AS 'SELECT balance::bigint FROM wallets WHERE id = 1 FOR UPDATE'""")
+
+    async def credit():
+        async with async_app.database.begin() as session:
+            balance = await session.scalar(text("SELECT locked_balance()"))
+            await asyncio.sleep(0.01)
+            await session.execute(text("UPDATE wallets SET balance = :new WHERE id = 1"), {"new": balance + 1})
+
+    async def work(event):
+        await asyncio.gather(credit(), credit(), credit())
+
+    assert run(bank, async_app.consumer(), work) == ["applied"]
+    assert bank.column("SELECT sum(balance) FROM wallets") == [3]
+
+
+@pytest.mark.parametrize("query", ["SELECT audit() FROM generate_series(1, 6)", "TABLE audited_rows"])
+def test_a_readers_rollback_keeps_the_writes_of_a_stream(app, bank, query):
+    bank.connection.execute("CREATE VIEW audited_rows AS SELECT audit() FROM generate_series(1, 6)")
+
+    def work(event):
+        with app.Session.begin() as streaming:
+            for _ in streaming.execute(text(query).execution_options(yield_per=1)):
+                with app.Session() as reader:
+                    reader.execute(READ)
+
+    assert app.run(work) == ["applied"]
+    assert bank.notes == ["audit"] * 6
+
+
+def test_a_constraint_check_is_not_a_later_readers_write(app, bank):
+    bank.connection.execute("CREATE TABLE postings (wallet int REFERENCES wallets DEFERRABLE INITIALLY DEFERRED)")
+
+    def work(event):
+        with app.Session.begin() as writer:
+            writer.execute(text("INSERT INTO postings VALUES (1)"))
+            with app.Session() as reader:
+                reader.execute(READ)
+        with app.Session() as reader:
+            reader.execute(READ)
+            app.add_note("a")
+
+    assert app.run(work) == ["applied"]
+
+
+def test_export_in_a_read_only_transaction(bank):
+    def export(event, connection):
+        connection.read_only = True
+        with connection.cursor().copy("COPY wallets TO STDOUT") as rows:
+            assert len(list(rows)) == 3
+
+    assert run(bank, Application(bank, "psycopg").consumer(), export, raw=True) == ["applied"]
+
+
+def test_a_writer_rolls_back_across_the_fetches_of_a_stream(app, bank):
+    def work(event):
+        with app.Session() as streaming, app.Session() as writer:
+            for _ in streaming.execute(READ.execution_options(yield_per=1)):
+                writer.execute(ADD_NOTE, {"body": "undone"})
+
+    assert app.run(work) == ["applied"]
+    assert bank.notes == []

@@ -92,6 +92,10 @@ def test_a_temporary_table_keeps_its_spelling(name):
     assert parse(text).dropped_at_commit == (name,)
 
 
+def test_calls_are_found_outside_strings():
+    assert parse("""SELECT billing."Charge" (1), 'refund(1)'""").calls == {"charge"}
+
+
 def test_the_summary_has_no_values():
     assert parse("-- secret\nINSERT  INTO t VALUES ('secret')").summary == "insert into t"
     assert parse("SELECT 'secret'").summary == "select"
