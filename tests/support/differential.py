@@ -212,6 +212,7 @@ class DirectRun:
         self._writers = {pid: self._writers.get(pid, number) for pid in writers}
         self._aborted = {pid: self._aborted.get(pid, number) for pid in aborted}
         has_written = number in self._writers.values() or self.rows != rows_before or str(result).endswith("23503")
+        has_written |= operation in ("adopt", "delete") and result == 0  # in autocommit mode, its lock is already gone
         if others and has_written:
             self.hazards.add("overlap")
 
