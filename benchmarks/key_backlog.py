@@ -34,7 +34,7 @@ from benchmarks.peers.environments import Library, running
 from benchmarks.peers.key_backlog_ours import KEY, TOPIC, app
 from benchmarks.processes import peak_resident_bytes
 from consumer import Consumer
-from consumer.ledger.actions import OperatorActions
+from consumer.ledger.operator.actions import OperatorActions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record

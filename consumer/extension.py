@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from consumer.ledger.event_records import event_records, failed_events
-from consumer.ledger.inspection import (
+from consumer.ledger.operator.event_records import event_records, failed_events
+from consumer.ledger.operator.inspection import (
     count_dead_letters,
     count_waiting_events,
     failure_summaries,

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 import typer
 
 from consumer.cli.options import Name, OptionalName, Schema, Yes, load_settings, open_operations
-from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import Gap, Gaps, list_gaps, pending_streams
+from consumer.ledger.operator.gap_reports import summarize_gap
 from outbox.cli.commands import Json, confirmed, reject_json_prompt
 from outbox.errors import SettingsError, TransportError
 from outbox.text.formatting import plain

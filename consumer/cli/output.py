@@ -12,7 +12,7 @@ from typing import Any
 import typer
 
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.selection import NO_PLACE
+from consumer.ledger.operator.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
 from consumer.operations.views import (
     SKIP_EXPLANATIONS,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from consumer.ledger.activity import PERIOD
+from consumer.ledger.operator.activity import PERIOD
 
 _HOURS_PER_LABEL = 6
 

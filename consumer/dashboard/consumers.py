@@ -16,10 +16,10 @@ from consumer.dashboard.charts import bar_chart
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.activity import Activity, DailyCounts
-from consumer.ledger.inspection import schedules
+from consumer.ledger.operator.activity import Activity, DailyCounts
+from consumer.ledger.operator.inspection import schedules
+from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMessage
 from consumer.ledger.pauses import Pauses, list_pauses
-from consumer.ledger.selection import BlockedKey, ErrorGroup, FailedMessage
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
 from outbox.errors import OutboxError
 from outbox.operations.rates import StatusSnapshot

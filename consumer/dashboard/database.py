@@ -13,7 +13,7 @@ from pydantic import SecretStr
 
 from consumer.dashboard.cache import CachedQuery, CachedResult
 from consumer.ledger import Connection, Operations, registered_queues
-from consumer.ledger.inspection import consumer_names
+from consumer.ledger.operator.inspection import consumer_names
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, OutboxError
 from outbox.operations.rates import StatusSnapshot

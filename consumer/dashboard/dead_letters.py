@@ -13,7 +13,7 @@ from flask.typing import ResponseReturnValue
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.inspection import count_dead_letters
+from consumer.ledger.operator.inspection import count_dead_letters
 from consumer.ledger.pauses import list_pauses
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choose, discard, requeue
 from consumer.operations.filters import parse_selection

@@ -7,7 +7,7 @@
 * `retries`: scheduled retries and parked events (``message_failures``).
 * `dead_letters`: permanent failures (``dead_letters``).
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
-* `gaps`: events that the consumer group will not deliver (``consumer_gaps``). `gap_reports` describes them.
+* `gaps`: events that the consumer group will not deliver (``consumer_gaps``).
 * `lost_events`: published events that the outbox's database lost.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
@@ -16,10 +16,7 @@
 * `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
-* `operations`, `actions`, `selection`: operator queries, operator changes (``failure_history``), and their filter.
-* `waiting_actions`: an operator's changes to waiting events.
-* `activity`: counts of the last day, for the dashboard's charts.
-* `inspection`, `event_records`: read-only queries for the outbox commands, on consumers and on single events.
+* `operator`: the queries and changes of the commands and the dashboard.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.
 """
@@ -31,11 +28,11 @@ from consumer.ledger.dead_letters import MAX_EVENT_BYTES, TRUNCATED_BYTES, DeadL
 from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
 from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
-from consumer.ledger.operations import Operations, registered_queues
+from consumer.ledger.operator.operations import Operations, registered_queues
+from consumer.ledger.operator.selection import FailedMessage, Selection
 from consumer.ledger.processed import InsertResult, ProcessedMessages, insert_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
-from consumer.ledger.selection import FailedMessage, Selection
 from consumer.ledger.statements import TABLES, Connection
 from consumer.ledger.versions import Entity, Versions
 from outbox.postgres.restores import RestoreGuard

@@ -7,8 +7,8 @@ from contextlib import closing
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
-from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.inspection import pauses, summarize_failures
+from consumer.ledger.operator.gap_reports import summarize_gap
+from consumer.ledger.operator.inspection import pauses, summarize_failures
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints

@@ -23,7 +23,7 @@ from typing import Literal, Protocol
 import psycopg
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
-from consumer.ledger.actions import placeholder_consumer
+from consumer.ledger.operator.actions import placeholder_consumer
 from consumer.ledger.session import read_committed, read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from consumer.ledger import Connection, Entity
-from consumer.ledger.actions import OperatorActions
 from consumer.ledger.lost_events import LostEvents
+from consumer.ledger.operator.actions import OperatorActions
 from outbox.store import Store
 from outbox.transport import topic_of
 

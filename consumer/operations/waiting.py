@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.waiting_actions import WaitingRow
+from consumer.ledger.operator.waiting_actions import WaitingRow
 from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, run_pages
 from outbox.envelope import is_queue
 from outbox.errors import TransportError

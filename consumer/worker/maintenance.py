@@ -11,7 +11,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.ledger import Connection
-from consumer.ledger.actions import OperatorActions
+from consumer.ledger.operator.actions import OperatorActions
 from consumer.processing.errors import brief
 from consumer.processing.transactions import driver_connection
 from consumer.worker.context import WorkerContext

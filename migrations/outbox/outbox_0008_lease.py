@@ -1,4 +1,4 @@
-"""Add the table that distinguishes the publishing database from its copies (see `outbox.relay.lease`)."""
+"""Add the table that distinguishes the publishing database from its copies (see `outbox.relay.recovery.lease`)."""
 
 from alembic import op
 

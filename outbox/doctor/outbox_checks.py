@@ -15,7 +15,7 @@ from outbox.errors import OtherOutbox, SettingsError, StreamUnusable
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
 from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
-from outbox.relay.lease import Candidate
+from outbox.relay.recovery.lease import Candidate
 from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings

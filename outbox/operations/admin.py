@@ -10,8 +10,8 @@ from outbox.errors import AccessDenied, SettingsError, TransportError, WrongKeyT
 from outbox.operations.connections import opened
 from outbox.operations.consumer_status import count_workers
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
-from outbox.relay.lease import RENEW_SECONDS, force_acquire, refusal_reason
-from outbox.relay.predecessors import PREDECESSORS, Owner, classify_owners, database_recreated
+from outbox.relay.recovery.lease import RENEW_SECONDS, force_acquire, refusal_reason
+from outbox.relay.recovery.predecessors import PREDECESSORS, Owner, classify_owners, database_recreated
 from outbox.relay.registration import assign_name
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store

@@ -23,7 +23,7 @@ from itertools import islice
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
 from outbox.envelope import is_queue, wire
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
-from outbox.relay.lease import refusal_reason
+from outbox.relay.recovery.lease import refusal_reason
 from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from outbox.errors import SettingsError, TransportError
 from outbox.operations.connections import opened
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT, groups_by_stream
-from outbox.relay.lease import RENEW_SECONDS
+from outbox.relay.recovery.lease import RENEW_SECONDS
+from outbox.relay.recovery.succession import EXPIRY_SECONDS
 from outbox.relay.streams import is_other_outbox
-from outbox.relay.succession import EXPIRY_SECONDS
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.text.counts import format_count

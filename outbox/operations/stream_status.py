@@ -24,7 +24,7 @@ from outbox.operations.consumer_status import (
 )
 from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
-from outbox.relay.lease import Candidate
+from outbox.relay.recovery.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves

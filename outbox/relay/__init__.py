@@ -6,11 +6,7 @@ batch number stands by and retries later.
 * `loop`: `Relay`, which runs the other components in order.
 * `sealer`, `publisher`: sealing and publishing new events.
 * `sleep`: waking an idle relay at commit.
-* `catch_up`: republishing to streams that are behind.
-* `backfill`, `backfill_range`: republishing to one consumer at its request.
-* `epochs`, `lost_events`: failovers, restores and moves.
-* `lease`, `succession`: refusing relays on copies of the database.
-* `predecessors`: recognizing the streams of a database that was dropped and recreated.
+* `recovery`: republishing, failovers, restores and copies.
 * `registration`: the outbox's name, and its entries in the registry.
 * `backpressure`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.

@@ -25,7 +25,7 @@ import psycopg
 
 from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
-from outbox.relay.epochs import EpochTracker
+from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from outbox.envelope import Run, wire
 from outbox.relay.context import RelayContext
-from outbox.relay.epochs import EpochTracker
+from outbox.relay.recovery.epochs import EpochTracker
 from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
 from outbox.telemetry import Sealed
 from outbox.transport import stream_of, topic_of

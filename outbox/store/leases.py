@@ -1,4 +1,4 @@
-"""The database's side of the publisher lease (see `outbox.relay.lease`).
+"""The database's side of the publisher lease (see `outbox.relay.recovery.lease`).
 
 Invariants:
 

@@ -28,10 +28,11 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.restores.takeover import Comparison
-from outbox.relay import Relay, loop, sealer, succession
-from outbox.relay.catch_up import CatchUp
-from outbox.relay.epochs import EpochTracker
+from outbox.relay import Relay, loop, sealer
 from outbox.relay.publisher import Publisher
+from outbox.relay.recovery import succession
+from outbox.relay.recovery.catch_up import CatchUp
+from outbox.relay.recovery.epochs import EpochTracker
 from outbox.settings import RelaySettings
 from outbox.store import BEGINNING, Window
 from outbox.store.batches import BatchQueries

@@ -15,7 +15,7 @@ def _extend_time_limits(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
     """A test of one of these limits sets it again. Child processes inherit only the environment variables."""
     for name in (
         "outbox.relay.context._TIME_SLICE_SECONDS",
-        "outbox.relay.lost_events._SCAN_TIMEOUT_SECONDS",
+        "outbox.relay.recovery.lost_events._SCAN_TIMEOUT_SECONDS",
         "outbox.postgres.partitioned_table._IDLE_TIMEOUT_SECONDS",
         "outbox.postgres.partitioned_table._STATEMENT_TIMEOUT_SECONDS",
         "outbox.store.moves._IDLE_TIMEOUT_SECONDS",

@@ -7,8 +7,8 @@ from typing import Any
 
 from consumer import Consumer
 from consumer.ledger import Ledger
-from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import Cause, Gap, list_gaps
+from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.relay import Relay

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from consumer.ledger.gap_reports import summarize_gap
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.operator.gap_reports import summarize_gap
+from consumer.ledger.operator.inspection import summarize_failures
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType

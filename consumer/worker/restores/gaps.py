@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 import psycopg
 
 from consumer.ledger import Connection
-from consumer.ledger.gap_reports import CONDITIONS, summarize_gap
 from consumer.ledger.gaps import Gap
+from consumer.ledger.operator.gap_reports import CONDITIONS, summarize_gap
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.pending_gaps import PendingGapReporter

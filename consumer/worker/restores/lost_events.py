@@ -18,8 +18,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from consumer.ledger import Connection, DeadLetter, LeasedRetry
-from consumer.ledger.actions import OperatorActions
 from consumer.ledger.lost_events import LostEvents
+from consumer.ledger.operator.actions import OperatorActions
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
 from consumer.worker.context import WorkerContext

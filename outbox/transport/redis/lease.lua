@@ -1,4 +1,4 @@
--- Read or write the publisher lease of one outbox. `outbox.relay.lease` decides who may write it.
+-- Read or write the publisher lease of one outbox. `outbox.relay.recovery.lease` decides who may write it.
 --
 -- KEYS[1]  unused
 -- KEYS[2]  hash     the fields of Lease in lease.py

@@ -14,7 +14,7 @@ from flask.testing import FlaskClient
 from consumer import Consumer, Order, Reject
 from consumer.dashboard import events
 from consumer.ledger import Operations, Selection
-from consumer.ledger.event_records import event_records, failed_events
+from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.operations import dead_letters
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker

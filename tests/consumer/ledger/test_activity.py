@@ -6,8 +6,9 @@ import psycopg
 import pytest
 
 from consumer import Consumer, Order, Reject, Retry
-from consumer.ledger import Operations, Selection, activity
-from consumer.ledger.activity import PERIOD, PERIODS, Activity
+from consumer.ledger import Operations, Selection
+from consumer.ledger.operator import activity
+from consumer.ledger.operator.activity import PERIOD, PERIODS, Activity
 from consumer.operations import dead_letters
 from outbox import Event, record
 

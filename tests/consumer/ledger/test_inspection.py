@@ -6,7 +6,7 @@ import psycopg
 import pytest
 
 from consumer.ledger import Ledger
-from consumer.ledger.event_records import event_records
+from consumer.ledger.operator.event_records import event_records
 from outbox.envelope import uuid7
 
 

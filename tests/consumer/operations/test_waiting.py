@@ -18,7 +18,7 @@ from sqlalchemy import text
 from consumer import Consumer, Order, Retry
 from consumer.cli import app
 from consumer.ledger import Ledger, Operations, Selection
-from consumer.ledger.waiting_actions import WaitingActions
+from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.operations import dead_letters
 from consumer.operations.waiting import give_up
 from consumer.processing.processor import Processor

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from consumer import Consumer, Order, Retry, RetryLater
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.operator.inspection import summarize_failures
 from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal

@@ -24,7 +24,7 @@ from outbox.operations.consumer_status import stored_consumers
 from outbox.operations.problems import consumer_problems
 from outbox.operations.replay import Selection, replay
 from outbox.operations.trace import trace
-from outbox.relay.backfill_range import BackfillRange
+from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.telemetry import OpenGaps
 from outbox.transport import MemoryTransport, Router, streams_of
@@ -46,7 +46,7 @@ def short_intervals_and_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("_IDLE_SECONDS", 0.05), ("_BUSY_SECONDS", 0.0), ("_RESEND_SECONDS", 0.05)):
         monkeypatch.setattr(gap_tracking, name, value)
     monkeypatch.setattr(gap_tracking, "HOLD_SECONDS", 600)
-    monkeypatch.setattr("outbox.relay.backfill._PAGE_EVENTS", 5)
+    monkeypatch.setattr("outbox.relay.recovery.backfill._PAGE_EVENTS", 5)
 
 
 @pytest.fixture
@@ -259,7 +259,9 @@ def test_without_a_reply_new_events_resume_and_the_gap_is_reported(
     site: BackfillHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     ids, position = restored(site)
-    monkeypatch.setattr("outbox.relay.backfill.BackfillServer.run_due", lambda _: None)  # as in earlier releases
+    monkeypatch.setattr(
+        "outbox.relay.recovery.backfill.BackfillServer.run_due", lambda _: None
+    )  # as in earlier releases
     site.open_gap(position, "restored")
     new, measurements = site.write(2), list[Any]()
     site.start_worker(handlers(), observer=measurements.append)
@@ -301,7 +303,7 @@ def test_pending_gap_is_dismissed_only_on_request(site: BackfillHarness) -> None
 def test_finished_jobs_wait_for_an_operator(
     site: BackfillHarness, redis_lost: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.relay.backfill._REPLY_BYTES", 20)
+    monkeypatch.setattr("outbox.relay.recovery.backfill._REPLY_BYTES", 20)
     clerk = handlers(queues=[TOPIC])
     site.start_relay()
     kept = site.deliver(2, clerk, topic=QUEUE)

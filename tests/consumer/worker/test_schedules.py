@@ -13,7 +13,7 @@ import pytest
 
 from consumer import Consumer, Reject, Retry
 from consumer.cli import app
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.operator.inspection import summarize_failures
 from consumer.ledger.pauses import Pauses
 from consumer.ledger.schedules import Schedules, tick_id
 from consumer.worker.fetching.retries import RetryPoller

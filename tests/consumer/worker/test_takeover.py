@@ -10,8 +10,8 @@ from consumer import Consumer
 from consumer.cli import app
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
-from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
+from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.operations.doctor import examine
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings

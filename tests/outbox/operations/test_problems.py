@@ -20,7 +20,7 @@ from typer.testing import Result
 from consumer import Consumer, Reject
 from consumer.cli.application import app as consumer_cli
 from consumer.dashboard.sources import Sources
-from consumer.ledger.inspection import count_waiting_events, failure_summaries
+from consumer.ledger.operator.inspection import count_waiting_events, failure_summaries
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker

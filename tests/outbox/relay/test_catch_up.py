@@ -129,7 +129,7 @@ def test_catch_up_resumes_from_an_older_marker(harness: RelayHarness) -> None:
 def test_data_loss_is_repaired_during_oversized_batch_backoff(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.relay.catch_up._BACKOFF_FACTOR", 10**9)
+    monkeypatch.setattr("outbox.relay.recovery.catch_up._BACKOFF_FACTOR", 10**9)
     relay = harness.relay(check_seconds=0.001)
     ids = harness.write(3)
     drain(relay)

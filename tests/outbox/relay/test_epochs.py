@@ -85,7 +85,7 @@ def test_unknown_timeline_opens_no_epoch(harness: RelayHarness) -> None:
 def test_lost_events_are_reported_once_up_to_the_scan_limit(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.relay.lost_events._MAX_COMPARED", 3)
+    monkeypatch.setattr("outbox.relay.recovery.lost_events._MAX_COMPARED", 3)
 
     class Full(StreamTransport):
         refusals = 2
@@ -139,7 +139,7 @@ def test_only_events_missing_from_the_outbox_are_reported_lost(
 def test_slow_lost_event_scan_does_not_block_publishing(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("outbox.relay.lost_events._SCAN_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr("outbox.relay.recovery.lost_events._SCAN_TIMEOUT_SECONDS", 0.3)
     harness.write(2)
     harness.write(2, topic="other")
     drain(harness.relay())

@@ -13,7 +13,8 @@ import pytest
 from outbox import Job, doctor, operations, record
 from outbox.embedded import ValkeyServer
 from outbox.errors import RelayRefused, StaleRelay
-from outbox.relay import Relay, succession
+from outbox.relay import Relay
+from outbox.relay.recovery import succession
 from outbox.telemetry import Measurement, RoundFailed
 from outbox.transport.redis.acl import users
 from tests.support.relay_harness import RelayHarness, drain
@@ -24,7 +25,7 @@ from tests.support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def _renew_in_every_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox.relay.lease.RENEW_SECONDS", 0)
+    monkeypatch.setattr("outbox.relay.recovery.lease.RENEW_SECONDS", 0)
     monkeypatch.setattr(succession, "EXPIRY_SECONDS", 300)
 
 

@@ -70,7 +70,7 @@ def test_restart_of_postgresql_is_told_from_a_snapshot(own_postgres, redis_url, 
         [key] = eventually(lambda: relay.run_once() and harness.redis.keys(f"{prefix}*lease*"))
         eventually(lambda: relay.run_once() and harness.redis.hget(key, "rested") != b"0")
         monkeypatch.setattr("outbox.scheduler.QUIET_SECONDS", 300)  # once woken, it stays awake
-        monkeypatch.setattr("outbox.relay.succession.EXPIRY_SECONDS", 300)
+        monkeypatch.setattr("outbox.relay.recovery.succession.EXPIRY_SECONDS", 300)
         if holder == "stops":
             threading.Timer(0.1, relay.stop).start()
             relay.run()

@@ -123,7 +123,7 @@ def test_base_backup_started_beside_production_is_refused(
     monkeypatch: pytest.MonkeyPatch,
     promoted: bool,
 ) -> None:
-    monkeypatch.setattr("outbox.relay.succession.EXPIRY_SECONDS", 300)
+    monkeypatch.setattr("outbox.relay.recovery.succession.EXPIRY_SECONDS", 300)
     old = failover.old
     old.write(3)
     drain(old.relay())

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from outbox.relay.succession import classify
+from outbox.relay.recovery.succession import classify
 from outbox.store.leases import Database, LeaseRecord
 from outbox.transport.redis.lease import Lease
 

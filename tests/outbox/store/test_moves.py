@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("moves")]  # start the t
 
 @pytest.fixture(autouse=True)
 def _no_wait_for_the_old_relay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox.relay.succession.EXPIRY_SECONDS", 0)
+    monkeypatch.setattr("outbox.relay.recovery.succession.EXPIRY_SECONDS", 0)
 
 
 @pytest.fixture(scope="module")

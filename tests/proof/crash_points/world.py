@@ -23,7 +23,8 @@ from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres import schema as schemas
-from outbox.relay import Counts, Relay, lease
+from outbox.relay import Counts, Relay
+from outbox.relay.recovery import lease
 from outbox.settings import RelaySettings
 from tests.proof.crash_points import handlers
 from tests.proof.crash_points.handlers import QUEUE, TABLES, TOPIC, job_consumer, ledger

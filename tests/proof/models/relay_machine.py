@@ -16,7 +16,8 @@ from outbox.envelope import ROW
 from outbox.errors import StaleRelay
 from outbox.operations import new_epoch
 from outbox.postgres import partitions
-from outbox.relay import catch_up, context, inspection, loop, publisher, succession
+from outbox.relay import context, inspection, loop, publisher
+from outbox.relay.recovery import catch_up, succession
 from outbox.settings import RelaySettings
 from outbox.store import Store
 from outbox.telemetry import repeats

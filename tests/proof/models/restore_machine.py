@@ -14,7 +14,7 @@ from hypothesis.stateful import invariant, precondition, rule
 
 from outbox import Event, record
 from outbox.errors import RelayRefused, StaleConsumer, StaleRelay
-from outbox.relay import backfill, succession
+from outbox.relay.recovery import backfill, succession
 from tests.proof.models.deployment import LATE, OWN, TAKEOVER_SECONDS, TOPIC, Deployment, create_tables
 from tests.proof.models.restore_promises import LateConsumer, Restores, Results
 from tests.proof.models.running import FaultMachine, one_of

@@ -13,7 +13,7 @@ from sqlalchemy.pool import NullPool
 
 from consumer import Consumer, Order, Reject, RetryLater
 from consumer.ledger import Operations, Selection
-from consumer.ledger.inspection import summarize_failures
+from consumer.ledger.operator.inspection import summarize_failures
 from consumer.operations import dead_letters
 from consumer.operations.views import failure_record
 from consumer.processing.outcomes import LOCKED

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, Literal
 
 from outbox.relay.context import RelayContext
-from outbox.relay.epochs import EpochTracker
+from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Batch, Row, StreamPart

@@ -14,9 +14,9 @@ from outbox.envelope import wire
 from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
-from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
-from outbox.relay.lost_events import LostEventFinder
+from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.recovery.lost_events import LostEventFinder
 from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams, check_marker_owners
 from outbox.store import Connection

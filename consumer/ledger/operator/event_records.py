@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import LiteralString, TypeVar
 
-from consumer.ledger.inspection import consumer_names
+from consumer.ledger.operator.inspection import consumer_names
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure

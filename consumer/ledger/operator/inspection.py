@@ -10,8 +10,8 @@ from typing import Any
 from psycopg import Connection, Cursor, sql
 from psycopg.rows import tuple_row
 
-from consumer.ledger.gap_reports import summarize_gap
 from consumer.ledger.gaps import list_gaps
+from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
 from consumer.ledger.schedules import list_schedules

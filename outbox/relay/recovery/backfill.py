@@ -12,10 +12,10 @@ import time
 
 from outbox.envelope import ROW, RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
-from outbox.relay.backfill_range import BackfillRange
 from outbox.relay.context import RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
-from outbox.relay.epochs import EpochTracker
+from outbox.relay.recovery.backfill_range import BackfillRange
+from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row

@@ -11,8 +11,8 @@ from contextlib import suppress
 from typing import Literal
 
 from outbox.errors import SettingsError, StreamUnusable
+from outbox.relay.recovery.succession import EXPIRY_SECONDS
 from outbox.relay.streams import is_other_outbox
-from outbox.relay.succession import EXPIRY_SECONDS
 from outbox.store import Connection, Store
 from outbox.transport import Transport
 from outbox.transport.capabilities import capabilities_of

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.dead_letters import GIVEN_UP
-from consumer.ledger.selection import IS_BLOCKED
+from consumer.ledger.operator.selection import IS_BLOCKED
 from consumer.ledger.statements import Connection, ConsumerQueries
 
 _IS_LEASED: LiteralString = "(lease IS NOT NULL AND coalesce(next_attempt_at > clock_timestamp(), false))"

@@ -1,7 +1,7 @@
 """The publisher lease, which keeps relays on copies of the database away from Redis.
 
 The lease belongs to a database, and all its relays renew it: each writes a stamp to the database and then to Redis. A
-copy lacks the stamps written after it branched off. `outbox.relay.succession` decides whether another database may take
+copy lacks the stamps written after it branched off. `succession` decides whether another database may take
 over. A refusal is recorded in the refused database, so that it outlasts the relay and data loss in Redis.
 
 The lease only selects the database. Markers and epochs still order the batches, so a relay may publish between
@@ -18,10 +18,10 @@ from dataclasses import dataclass, replace
 import psycopg
 
 from outbox.errors import AlreadySealed, OutboxError, RelayRefused, StaleRelay, StreamUnusable, TransportError
-from outbox.relay import succession
 from outbox.relay.context import RelayContext
+from outbox.relay.recovery import succession
+from outbox.relay.recovery.succession import Refusal
 from outbox.relay.streams import check_marker_owners
-from outbox.relay.succession import Refusal
 from outbox.settings import RelaySettings
 from outbox.settings.redis_url import RedisAddress
 from outbox.store import Connection, Store, is_readable, moves

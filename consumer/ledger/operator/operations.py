@@ -1,7 +1,7 @@
 """SQL for operator queries on dead letters and waiting events.
 
-Invariant: these queries take no row locks. Statements that change rows are in `consumer.ledger.actions` and
-`consumer.ledger.waiting_actions`.
+Invariant: these queries take no row locks. Statements that change rows are in `consumer.ledger.operator.actions` and
+`consumer.ledger.operator.waiting_actions`.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -14,8 +14,8 @@ from typing import Any, LiteralString
 
 from psycopg import sql
 
-from consumer.ledger.actions import TOPIC, OperatorActions
-from consumer.ledger.selection import (
+from consumer.ledger.operator.actions import TOPIC, OperatorActions
+from consumer.ledger.operator.selection import (
     ERROR,
     IS_BLOCKED,
     PLACE,
@@ -26,6 +26,7 @@ from consumer.ledger.selection import (
     Selection,
     where_clause,
 )
+from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import (
     Connection,
@@ -33,7 +34,6 @@ from consumer.ledger.statements import (
     qualify,
     uuid_array,
 )
-from consumer.ledger.waiting_actions import WaitingActions
 from outbox.envelope import QUEUE_PREFIX
 
 #: The table, topic and failure time of dead letters and of waiting events.
