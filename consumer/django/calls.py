@@ -36,9 +36,9 @@ from consumer.ledger import Connection
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import with_names
 from consumer.ledger.statements import execute, uuid_array
+from consumer.processing.django_requests import RequestCycle
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
-from consumer.processing.session.django_orm import RequestCycle
 from outbox.errors import HandlerTimeout, OutboxError, Reject
 from outbox.text.exceptions import SafeError
 

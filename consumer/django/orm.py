@@ -10,7 +10,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from consumer.ledger.session import set_local
-from consumer.processing.session.django_orm import AliasConfig, DjangoScope, current_scope
+from consumer.processing.own.django_orm import AliasConfig, DjangoScope, current_scope
 from outbox.errors import HandlerMisuse
 
 

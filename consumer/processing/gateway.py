@@ -1,4 +1,4 @@
-"""Queries of the consumer's tables outside any handler's transaction."""
+"""The consumer's own connections, and its queries outside any handler's transaction."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, TypeVar
 
+import psycopg
 import sqlalchemy
 
 from consumer.ledger import Connection, LeasedRetry, Ledger
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
-from consumer.processing.transactions import connect, driver_connection
-from outbox.errors import DatabaseUnavailable
+from outbox.errors import DatabaseUnavailable, SettingsError
+from outbox.postgres import watchdog
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -62,3 +63,39 @@ class Gateway:
         """Release leased events that were not started."""
         if leased:
             self.query(self.ledger.retries.release, leased)
+
+
+def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:
+    """Check out a connection.
+
+    Raises:
+        DatabaseUnavailable: PostgreSQL cannot be reached.
+        SettingsError: See `driver_connection`.
+    """
+    try:
+        connection = engine.connect()
+    except DATABASE_ERRORS as error:
+        raise unavailable(error) from error
+    try:
+        watchdog.watch(driver_connection(connection))  # the engine may be the application's
+    except SettingsError:
+        connection.close()
+        raise
+    return connection
+
+
+def driver_connection(connection: sqlalchemy.Connection) -> Connection:
+    """Return the psycopg connection under SQLAlchemy's.
+
+    Raises:
+        SettingsError: The engine uses another driver, or autocommit.
+    """
+    raw = connection.connection.driver_connection
+    if not isinstance(raw, psycopg.Connection):
+        raise SettingsError("the consumer's engine must use psycopg 3 (postgresql+psycopg://)")
+    if raw.autocommit:
+        raise SettingsError(
+            "the consumer's engine is in AUTOCOMMIT mode: an event's ledger row and its effect would not be one "
+            "transaction, and a crash between them would lose the event; remove isolation_level"
+        )
+    return raw

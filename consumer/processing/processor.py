@@ -14,7 +14,6 @@ from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.direct_jobs import DirectCaller
-from consumer.processing.calls.invocation import check_thread
 from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.processing.errors import unavailable
 from consumer.processing.gateway import Gateway
@@ -24,10 +23,11 @@ from consumer.processing.joined.startup import check_database, check_handlers, o
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.journal import JournaledConsumer
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
+from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, Runner
 from consumer.processing.transactions import Transactions
-from consumer.processing.wrapper import Contained
+from consumer.processing.wrapper import Contained, check_thread
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
 
@@ -226,10 +226,12 @@ class Processor:
     def _request(self) -> AbstractContextManager[object]:
         return nullcontext() if self._consumer.database is None else self._open_database().request()
 
-    def _new_transactions(self) -> Transactions | JoinedTransactions:
+    def _new_transactions(self) -> Transactions:
         if self._consumer.database is not None and self._consumer.transactional_functions:
             return JoinedTransactions(self._open_database, self._engine, self._ledger, self._lock_wait)
-        return Transactions(self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine)
+        return OwnTransactions(
+            self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine
+        )
 
     def process(
         self,
@@ -252,7 +254,7 @@ class Processor:
         """From another thread, before the process exits: roll back the open transaction and begin no other."""
         self._transactions.abort()
 
-    def _runner(self, transactions: Transactions | JoinedTransactions, callbacks: Callbacks) -> Runner:
+    def _runner(self, transactions: Transactions, callbacks: Callbacks) -> Runner:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
@@ -267,7 +269,7 @@ class Processor:
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
                 item.entry = items[0].entry
                 item.fail(timeout, Cause.EVENT)
-                self._runner(Transactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
+                self._runner(OwnTransactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run([item])
                 if item.outcome is LOCKED:
                     self.reporter.failure_not_written(item)
         except Exception as error:

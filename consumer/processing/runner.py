@@ -26,9 +26,6 @@ from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
 from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
-from consumer.processing.calls.invocation import Invocation
-from consumer.processing.joined.invocation import JoinedInvocation
-from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.key_order import StoppedKeys, set_aside
 from consumer.processing.on_dead import bound_callback
 from consumer.processing.outcomes import (
@@ -47,11 +44,9 @@ from consumer.processing.outcomes import (
 )
 from consumer.processing.planning import Unit, plan
 from consumer.processing.reporting import Reporter
-from consumer.processing.transactions import Transactions
+from consumer.processing.transactions import Invocation, Transactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
-
-_Invocation = Invocation | JoinedInvocation
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05
@@ -101,7 +96,7 @@ class Runner:
     def __init__(
         self,
         consumer: Consumer,
-        transactions: Transactions | JoinedTransactions,
+        transactions: Transactions,
         bookkeeper: Bookkeeper,
         reporter: Reporter,
         callbacks: Callbacks,
@@ -275,7 +270,7 @@ class Runner:
         finally:
             self._callbacks.starting(())
 
-    def _call(self, invocation: _Invocation, items: Sequence[Item]) -> None:
+    def _call(self, invocation: Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]
         for item in items:
             item.in_doubt = None  # its ledger row was inserted again, so the earlier transaction did not commit
@@ -283,7 +278,7 @@ class Runner:
             overdue = partial(self._callbacks.overdue, items)
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
-    def _commit(self, outcomes: dict[Item, Outcome], invocation: _Invocation | None, call_seconds: float = 0.0) -> None:
+    def _commit(self, outcomes: dict[Item, Outcome], invocation: Invocation | None, call_seconds: float = 0.0) -> None:
         has_hooks = (invocation is not None and invocation.has_after_commit_hooks) or _has_receivers(
             next(iter(outcomes))
         )
@@ -300,11 +295,10 @@ class Runner:
             or _barrier_cannot_verify(outcomes)
         )
         try:
-            last = invocation.returned if invocation else None
             journal = [
                 each for item, outcome in outcomes.items() if item.entry for each in item.entry.end(item, outcome)
             ]
-            self._transactions.commit(last, journal, durable=durable, following=None if has_hooks else following)
+            self._transactions.commit(journal, durable=durable, following=None if has_hooks else following)
         except psycopg.Error as error:
             if not self._transactions.is_connected:
                 for item, outcome in outcomes.items():
@@ -323,7 +317,7 @@ class Runner:
             item.outcome = item.in_doubt if outcome is DUPLICATE and item.in_doubt else outcome
         self._reporter.committed(outcomes)
 
-    def _close(self, invocation: _Invocation, item: Item, committed: bool | None) -> None:
+    def _close(self, invocation: Invocation, item: Item, committed: bool | None) -> None:
         has_hooks = invocation.has_after_commit_hooks
         if has_hooks and committed is None:
             self._reporter.hooks_skipped(item)

@@ -1,24 +1,26 @@
-"""The parts of a handler call that do not depend on a transaction: containment, the wrapper and the result."""
+"""The parts of a handler call that are the same in both engines: containment, the wrapper and the result."""
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import decimal
 import inspect
 import os
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import FrozenInstanceError, is_dataclass
 from typing import Any
 
 import sqlalchemy
 from psycopg import sql
 
+from consumer.handlers import Consumer, Execute
 from consumer.handlers.table import Wrapper
+from consumer.processing import django_requests
 from consumer.processing.errors import brief
 from consumer.processing.outcomes import JobResult
-from consumer.processing.session import django_orm
 from outbox.envelope import encode_json
-from outbox.errors import HandlerMisuse
+from outbox.errors import HandlerMisuse, SettingsError
 
 _MAX_RESULT_BYTES = 64 << 10
 #: Context variables in which Flask and Django keep sessions and cache clients, which threads must not share.
@@ -74,8 +76,8 @@ class Wrapped:
 
 def own_context() -> contextvars.Context:
     """Return a copy of the current context for one call, so that the variables it sets cannot reach the next."""
-    if django_orm.is_configured():
-        django_orm.create_caches()
+    if django_requests.is_configured():
+        django_requests.create_caches()
     context = contextvars.copy_context()
     context.run(copy_decimal_context)
     return context
@@ -123,3 +125,19 @@ def refuse_unexecuted(result: object) -> None:
         f"the handler returned a {type(result).__name__}, which is never run: register an `async def` function "
         "directly; generators cannot be handlers"
     )
+
+
+def execute(last: Execute, target: Any) -> None:
+    """Execute a handler's returned statement on its Session or connection."""
+    target.execute(last.statement, *(() if last.parameters is None else (last.parameters,)))
+
+
+def check_thread(consumer: Consumer) -> None:
+    """Raise SettingsError if the consumer has async handlers and this thread already runs an event loop."""
+    if consumer.asynchronous:
+        with suppress(RuntimeError):
+            asyncio.get_running_loop()
+            raise SettingsError(
+                f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
+                "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
+            )

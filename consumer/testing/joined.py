@@ -11,7 +11,6 @@ import sqlalchemy
 from consumer.handlers import Consumer, Registered
 from consumer.ledger.catalog import ASSIGN_TRANSACTION_IDS, COUNT_TRANSACTION_IDS, Catalog, read_catalog
 from consumer.ledger.statements import ApplicationConnection
-from consumer.processing.calls.invocation import Invocation
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import active_scope
 from consumer.processing.joined.drivers import Driver
@@ -20,6 +19,7 @@ from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, Work
 from consumer.processing.joined.startup import check_handlers, open_database
 from consumer.processing.planning import Unit
+from consumer.processing.transactions import Invocation
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import event_from_row
 from consumer.testing.transactions import SessionTransactions
@@ -53,7 +53,7 @@ class DatabaseTransactions(SessionTransactions):
         check_handlers(self._consumer, self._database)
         super().begin(unit)
 
-    def invocation(self, handler: Registered) -> Invocation | JoinedInvocation:
+    def invocation(self, handler: Registered) -> Invocation:
         if not handler.transactional:
             self._call_context.enter_context(self._database.request())
             return super().invocation(handler)

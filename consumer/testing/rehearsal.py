@@ -13,13 +13,12 @@ from consumer.handlers.validation import is_database
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
-from consumer.processing.calls.invocation import check_thread
 from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.outcomes import Outcome, ProcessingLimits
 from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, Runner
-from consumer.processing.transactions import Transactions
+from consumer.processing.wrapper import check_thread
 from consumer.testing.events import stream_fields
 from consumer.testing.joined import DatabaseTransactions
 from consumer.testing.ledger import MemoryLedger
@@ -147,8 +146,8 @@ class Rehearsal:
     def _process(self, deliveries: Sequence[Delivery]) -> None:
         check_thread(self._consumer)
         items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
-        transactions = cast(Transactions, self._transactions)
-        Runner(self._consumer, transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True).run(items)
+        runner = Runner(self._consumer, self._transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True)
+        runner.run(items)
         self._reporter.add_to_result(items)
         if any(item.outcome is Outcome.LOCKED for item in items):
             raise AssertionError("the session's transactions fail, so the failure cannot be recorded; see the log")

@@ -16,12 +16,13 @@ import sqlalchemy
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from consumer.handlers import Execute, Registered
-from consumer.processing.calls.invocation import Invocation, execute
 from consumer.processing.errors import brief
-from consumer.processing.joined.invocation import JoinedInvocation
+from consumer.processing.own.django_orm import AliasFinder
+from consumer.processing.own.guard import ENDED
+from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.planning import Unit
-from consumer.processing.session.django_orm import AliasFinder
-from consumer.processing.session.guard import ENDED
+from consumer.processing.transactions import Invocation, Transactions
+from consumer.processing.wrapper import execute
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import capture_events
 from outbox.envelope import (
@@ -36,11 +37,10 @@ def _placeholder_engine() -> sqlalchemy.Engine:
     return sqlalchemy.create_engine("sqlite://")
 
 
-class SessionTransactions:
-    """Replaces `Transactions`: each transaction is a savepoint in the test's Session, plus the ledger in memory."""
+class SessionTransactions(Transactions):
+    """Each transaction is a savepoint in the test's Session, plus the ledger in memory."""
 
-    is_connected, is_chained, is_reused = True, True, False
-    always_needs_barrier = False
+    is_connected = is_chained = True
 
     def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
         self._factory, self._ledger = factory, ledger
@@ -80,13 +80,9 @@ class SessionTransactions:
         # As in production, a handler's connection.commit() leaves the transaction open.
         self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
 
-    def invocation(self, handler: Registered) -> Invocation | JoinedInvocation:
+    def invocation(self, handler: Registered) -> Invocation:
         django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
-        return Invocation(self._adapted(handler), self.connection, self.raw, django)
-
-    def repeat(self, run_next: Callable[[], bool], _has_work: Callable[[], bool]) -> None:
-        """Run one unit. See `JoinedTransactions.repeat`."""
-        run_next()
+        return OwnInvocation(self._adapted(handler), self.connection, self.raw, django)
 
     def commit(self, *_: object, **__: object) -> None:
         if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):

@@ -20,8 +20,8 @@ import sqlalchemy
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
-from consumer.processing.calls.invocation import close_thread
 from consumer.processing.calls.lifespan import LifespanUser
+from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
@@ -273,7 +273,7 @@ class Worker:
         self._lifespan.release()
         self._processor.close()
         self._transport.close()
-        close_thread()
+        close_watchdog()
         if self._own_engine:
             self._engine.dispose()
 

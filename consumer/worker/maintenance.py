@@ -13,7 +13,7 @@ import sqlalchemy
 from consumer.ledger import Connection
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.processing.errors import brief
-from consumer.processing.transactions import driver_connection
+from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics

@@ -15,8 +15,8 @@ from sqlalchemy import NullPool, event, text
 
 from consumer import Consumer, Execute, Reject
 from consumer.flask import init_app
+from consumer.processing import other_connections
 from consumer.processing.processor import Processor
-from consumer.processing.session import other_connections
 from consumer.testing import Rehearsal
 from outbox import Event, Job, SettingsError, record
 from outbox.errors import HandlerMisuse

@@ -22,8 +22,8 @@ from consumer import Envelope
 from consumer.ledger import Entity
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
+from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.runner import Runner
-from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.restores.checkpoints import Checkpointer
@@ -65,7 +65,7 @@ def acknowledges_first() -> None:
 
 def _disable_chained_claims() -> None:
     """Route every event through `ProcessedMessages.insert` and `Versions.lock`, so that one patch covers all events."""
-    _patch(Transactions, "_opening", lambda *_: [])
+    _patch(OwnTransactions, "_opening", lambda *_: [])
 
 
 def _misread_versions(change: Callable[[int], int | None]) -> None:
@@ -87,10 +87,10 @@ def skips_barrier() -> None:
 def skips_row_check() -> None:
     """Flush at the barrier, but ignore commits that PostgreSQL has lost."""
     _disable_checkpoints()
-    confirm, barrier = Runner._confirm, Transactions.barrier
+    confirm, barrier = Runner._confirm, OwnTransactions.barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
     _patch(Runner, "_confirm", lambda self, items, **_: confirm(self, items))
-    _patch(Transactions, "barrier", lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids))
+    _patch(OwnTransactions, "barrier", lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids))
 
 
 def keeps_no_ledger() -> None:

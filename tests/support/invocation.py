@@ -15,8 +15,9 @@ from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from consumer import Consumer, Envelope
-from consumer.processing.calls.invocation import Invocation, close_thread
-from consumer.processing.transactions import driver_connection
+from consumer.processing.containment.timeouts import close_watchdog
+from consumer.processing.gateway import driver_connection
+from consumer.processing.own.invocation import OwnInvocation
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import Delivery
@@ -61,7 +62,7 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
     yield made
     made.dispose()
-    close_thread()
+    close_watchdog()
 
 
 @pytest.fixture
@@ -77,7 +78,7 @@ def call(engine: sqlalchemy.Engine) -> CallHandler:
         with engine.connect() as connection:
             raw = driver_connection(connection)
             connection.execute(text("SELECT 1"))  # begins the transaction, as the ledger insert would
-            invocation, committed = Invocation(handler, connection, raw), False
+            invocation, committed = OwnInvocation(handler, connection, raw), False
             try:
                 invocation.run(events or [event()], overdue)
                 raw.commit()

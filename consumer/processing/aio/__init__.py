@@ -2,5 +2,4 @@
 
 * `event_loop`, `calls`: the handlers' event loop, and timeouts on it.
 * `tasks`, `task_ownership`: the tasks that a handler starts.
-* `transaction`, `session`, `savepoints`, `suspension`: a transaction on the consumer's own connection.
 """

@@ -1,6 +1,5 @@
-"""Call the application's code.
+"""Call the application's code outside a transaction.
 
-* `invocation`: one handler call on the consumer's own connection.
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.
 * `lifespan`: the consumer's start-up and shutdown code.
 """

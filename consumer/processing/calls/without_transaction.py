@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any, cast
 
 from consumer.handlers import Execute, Registered
+from consumer.processing import django_requests
 from consumer.processing.aio.calls import AsyncCall
 from consumer.processing.containment import timeouts
 from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.session import django_orm
 from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
@@ -34,7 +34,7 @@ def call_without_transaction(handler: Registered, event: Envelope, overdue: Call
             work = partial(handler.function, event)
             return _result(timeouts.within(handler.timeout_seconds, work, None, overdue))
 
-    with Contained(), django_orm.RequestCycle() if django_orm.is_configured() else nullcontext():
+    with Contained(), django_requests.RequestCycle() if django_requests.is_configured() else nullcontext():
         return own_context().run(call)
 
 
@@ -47,8 +47,8 @@ async def call_without_transaction_async(
     cancels it. Any other cancellation raises HandlerMisuse.
     """
     with Contained(keyboard_interrupt=True):
-        if django_orm.is_configured():
-            return await django_orm.as_async_request(partial(_call_async, handler, event, overdue))
+        if django_requests.is_configured():
+            return await django_requests.as_async_request(partial(_call_async, handler, event, overdue))
         return await _call_async(handler, event, overdue)
 
 

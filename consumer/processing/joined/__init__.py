@@ -1,4 +1,4 @@
-"""Run handlers on the application's own connection, for ``Consumer(database=…)``.
+"""The engine that runs handlers on the application's connection, for ``Consumer(database=…)``.
 
 A function runs as if it were called directly, but its commits become permanent together::
 

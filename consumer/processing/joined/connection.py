@@ -13,7 +13,7 @@ import psycopg
 
 from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.session.sql_text import Effect, ParsedSql, parse, text_of
+from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of
 
 #: These make the driver raise its own error for a statement that a connection of its own would refuse.
 _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING

@@ -15,15 +15,14 @@ from consumer.handlers import Execute, Registered
 from consumer.processing import errors
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.aio.tasks import OwningCall
-from consumer.processing.calls.invocation import execute
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
+from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.session.other_connections import OtherConnections
-from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
+from consumer.processing.wrapper import Contained, Wrapped, encode_result, execute, own_context, refuse_unexecuted
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 
@@ -32,13 +31,11 @@ _NO_SAVEPOINT = "3B001"
 
 
 class JoinedInvocation:
-    """The counterpart of `consumer.processing.calls.invocation.Invocation`.
+    """Calls a handler once, and lends it the connection of `loan`.
 
     Args:
         engine: The consumer's own engine, with which writes that bypass the application's database are recognized.
     """
-
-    returned = None
 
     def __init__(self, handler: Registered, database: Database, loan: Loan, engine: sqlalchemy.Engine | None) -> None:
         self._handler, self._engine, self.loan = handler, engine, loan
@@ -55,7 +52,6 @@ class JoinedInvocation:
         return bool(self.loan.hooks)
 
     def run(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
-        """Call the handler and commit its session. See `Invocation.run`."""
         self._overdue, driver = overdue, self.loan.driver
         argument = list(events) if self._handler.batch else events[0]
         call = partial(self._in_scope, argument, events[0].type)

@@ -17,7 +17,7 @@ from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.turns import Turns
-from consumer.processing.session.sql_text import Effect
+from consumer.processing.sql_text import Effect
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 
 timeouts.never_interrupt(os.path.dirname(__file__))

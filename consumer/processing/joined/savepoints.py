@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from consumer.processing.joined.local_settings import Applied, LocalSettings, Values
-from consumer.processing.session.sql_text import Effect
+from consumer.processing.sql_text import Effect
 
 FIRST_SAVEPOINT = "SAVEPOINT consumer_0"
 

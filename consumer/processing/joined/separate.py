@@ -6,10 +6,9 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from consumer.processing import errors
+from consumer.processing import errors, other_connections
 from consumer.processing.joined import database
 from consumer.processing.joined.loan import is_separate
-from consumer.processing.session import other_connections
 from outbox.errors import HandlerMisuse
 
 

@@ -34,6 +34,7 @@ from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
+from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -48,8 +49,8 @@ _RELEASE_ERRORS = ("3B001", "25P02")
 _NOT_PREPARED = "26000"
 
 
-class JoinedTransactions:
-    """The counterpart of `Transactions`. Errors of its own statements are psycopg's, whatever the driver.
+class JoinedTransactions(Transactions):
+    """Transactions on the application's connections. Session settings stay on them, as between two requests.
 
     Args:
         database: Returns the application's database, which must not be read before start-up.
@@ -61,7 +62,7 @@ class JoinedTransactions:
         self, database: Callable[[], Database], engine: sqlalchemy.Engine, ledger: Ledger, lock_wait: LockWait
     ) -> None:
         self._database, self._engine, self._ledger, self._lock_wait = database, engine, ledger, lock_wait
-        self._own = Transactions(engine, ledger, lock_wait, runs_handlers=False)
+        self._own = OwnTransactions(engine, ledger, lock_wait, runs_handlers=False)
         self._driver: Driver | None = None
         self._invocation: JoinedInvocation | None = None
         # The unit whose transaction the last commit began, and the result of its ledger insert.
@@ -71,15 +72,18 @@ class JoinedTransactions:
         self._first_savepoints = 0  # executed in this transaction
         self._catalog, self._catalog_read_at = Catalog(), -math.inf
         self._is_open = self._can_chain = self._is_lost = self._aborted = False
-        self.is_reused = self.is_chained = False
+        self._is_chained = False
         self.raw = cast(Connection, ApplicationConnection(self._query))
 
     @property
     def is_connected(self) -> bool:
         return not (self._is_lost or (self._driver and self._driver.is_closed))
 
+    @property
+    def is_chained(self) -> bool:
+        return self._is_chained
+
     def begin(self, unit: Unit) -> InsertResult | None:
-        """Begin a unit's transaction. If the unit has a `first_statement`, also execute it and return its result."""
         self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain or (self._begun and self._begun[0] is not unit):
             self.rollback()
@@ -118,10 +122,9 @@ class JoinedTransactions:
                 "sessions to the engine, and in Django use TransactionTestCase"
             )
         self.is_reused, self._is_open = driver.is_reused, True
-        self._is_lost = self.is_chained = False
+        self._is_lost = self._is_chained = False
 
     def invocation(self, handler: Registered) -> JoinedInvocation:
-        """Prepare a handler call in the open transaction."""
         driver = self._driver
         assert driver is not None
         if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
@@ -142,12 +145,7 @@ class JoinedTransactions:
         else:
             run_next()
 
-    def commit(self, last: object, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
-        """Execute `journal`, commit, and begin the transaction of `following` where possible, in one round trip.
-
-        Raises:
-            psycopg.Error: The transaction failed, or the connection was lost and it may have committed.
-        """
+    def commit(self, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
         driver, invocation, self._invocation = self._driver, self._invocation, None
         assert driver is not None
         if self._aborted:
@@ -175,19 +173,18 @@ class JoinedTransactions:
                 self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
         self._begun = (following, rows) if following and opening else None
-        self._is_open = self.is_chained = chains
+        self._is_open = self._is_chained = chains
         if not chains:
             self._scripts.end_chain()
 
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
-        """A context for the hooks that follow a transaction. They use the application's connections as usual."""
+        """Hooks use the application's connections as usual."""
         self._release(discard=False)
         yield
 
     def rollback(self) -> None:
-        """Roll back any open transaction. If that fails, discard the connection, which has the same effect."""
-        is_open, self._is_open, self.is_chained = self._is_open, False, False
+        is_open, self._is_open, self._is_chained = self._is_open, False, False
         self._invocation = self._begun = None
         self._scripts.end_chain()
         if is_open and self._driver:
@@ -197,19 +194,13 @@ class JoinedTransactions:
                 self._release(discard=True)
 
     def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
-        """See `Transactions.barrier`."""
         self.rollback()
         self.is_reused = False
         stored = self._own.barrier(ids)
         self._scripts.may_prepare = self._own.raw.prepare_threshold is not None and not self._loses_prepared
         return stored
 
-    def has_session_settings(self) -> bool:
-        """Return False: settings stay on the application's connections, as between two requests."""
-        return False
-
     def check_same_server(self) -> None:
-        """Raise DatabaseUnavailable if the connections reach different databases, as they can after a failover."""
         self.connect()
         self.check_writable()
         theirs, ours = describe(self.raw), outside_loop(describe, self._own.raw)
@@ -226,19 +217,16 @@ class JoinedTransactions:
         outside_loop(self._own.check_writable)
 
     def close(self) -> None:
-        """Roll back and return both connections."""
         self._release(discard=False)
         self._own.close()
         with suppress(SettingsError):  # `connect` has reported it
             self._database().end_fetch()
 
     def disconnect(self) -> None:
-        """Discard both connections."""
         self._release(discard=True)
         self._own.disconnect()
 
     def abort(self) -> None:
-        """From another thread: make PostgreSQL roll back the open transaction, and refuse to begin another."""
         self._aborted = True
         if driver := self._driver:
             driver.abort()
@@ -248,7 +236,7 @@ class JoinedTransactions:
         if not discard:
             self.rollback()
         driver, self._driver = self._driver, None
-        self._is_open = self.is_chained = False
+        self._is_open = self._is_chained = False
         self._begun = None
         self._scripts.end_chain()
         if driver:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 
-from consumer.processing.calls.invocation import close_thread
+from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.wrapper import thread_context
 
 
@@ -51,4 +51,4 @@ class HandlerThreads:
                 task()
                 del task  # its events must not stay in memory while the thread is idle
         finally:
-            close_thread()
+            close_watchdog()

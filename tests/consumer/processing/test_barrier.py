@@ -20,8 +20,8 @@ from consumer import Consumer, Envelope, Reject
 from consumer.operations.jobs import open_job_admin, status_of
 from consumer.processing import runner
 from consumer.processing.outcomes import APPLIED, DUPLICATE, Outcome
+from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.processor import Processor
-from consumer.processing.transactions import Transactions
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job
@@ -147,18 +147,18 @@ Before = Callable[..., list[Any]]
 
 @pytest.fixture
 def before(monkeypatch: pytest.MonkeyPatch) -> Before:
-    """Run an action before the nth call of a `Transactions` method. Return a list of each call's connection."""
+    """Run an action before the nth call of a `OwnTransactions` method. Return a list of each call's connection."""
 
     def patch(method: str, action: Callable[[], object] = lambda: None, nth: int = 1) -> list[Any]:
-        original, connections = getattr(Transactions, method), []
+        original, connections = getattr(OwnTransactions, method), []
 
-        def patched(self: Transactions, *arguments: Any, **options: Any) -> Any:
+        def patched(self: OwnTransactions, *arguments: Any, **options: Any) -> Any:
             connections.append(getattr(self, "raw", None))
             if len(connections) == nth:
                 action()
             return original(self, *arguments, **options)
 
-        monkeypatch.setattr(Transactions, method, patched)
+        monkeypatch.setattr(OwnTransactions, method, patched)
         return connections
 
     return patch

@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Execute
+from consumer.processing.own.sessions import HandlerSession
 from consumer.processing.processor import Processor
-from consumer.processing.session.sessions import HandlerSession
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Bank, Entry, Note, Wallet, delivery
 
 SQL_STEPS = {

@@ -158,7 +158,7 @@ def test_each_alias_keeps_its_search_path(bank, add_alias):
 
 
 def test_unreachable_alias_delays_only_its_events_until_it_is_available(bank, add_alias, monkeypatch):
-    monkeypatch.setattr("consumer.processing.session.django_orm._RETRY_SECONDS", 0)
+    monkeypatch.setattr("consumer.processing.own.django_orm._RETRY_SECONDS", 0)
     add_alias("no_such_database")
     consumer = Consumer("bank", topics=["bank"])
     consumer.on("noted")(lambda event, session: note(event.payload, event.payload))

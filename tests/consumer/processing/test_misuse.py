@@ -19,9 +19,9 @@ from psycopg.rows import dict_row
 from sqlalchemy import text
 
 from consumer import Envelope, Reject
+from consumer.processing.gateway import driver_connection
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from consumer.processing.transactions import driver_connection
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import HandlerMisuse, SettingsError

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer, Envelope
 from consumer.processing.aio.event_loop import run_on_loop
-from consumer.processing.calls.invocation import close_thread
 from consumer.processing.containment import timeouts
+from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
@@ -40,7 +40,7 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
     yield made
     made.dispose()
-    close_thread()
+    close_watchdog()
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def start(call: CallHandler) -> Iterator[Start]:
         try:
             call(handler, **options)
         finally:
-            close_thread()
+            close_watchdog()
 
     with ThreadPoolExecutor(4) as pool:
         yield lambda handler, **options: pool.submit(run, handler, **options)
@@ -283,7 +283,7 @@ def test_scoped_session_refers_to_each_handlers_own_session(engine: sqlalchemy.E
 
 
 def test_all_psycopg_io_passes_through_wait(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`async_transaction` depends on this undocumented method."""
+    """`async_call` depends on this undocumented method."""
     with psycopg.connect(database_url) as connection, monkeypatch.context() as patch:
         patch.setattr(connection, "wait", lambda *_, **__: 1 / 0)
         with pytest.raises(ZeroDivisionError):

@@ -6,7 +6,7 @@ from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from consumer import Execute
-from consumer.processing.session.text_statements import driver_sql
+from consumer.processing.own.text_statements import driver_sql
 
 INSERT = text(r"INSERT INTO notes (body) VALUES (CAST(:body AS text) || ' 5%\:x')")
 

@@ -18,8 +18,8 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order
-from consumer.processing import transactions
 from consumer.processing.outcomes import Outcome
+from consumer.processing.own import transactions
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable

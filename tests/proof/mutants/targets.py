@@ -15,20 +15,22 @@ _SOURCES = {
     "outbox/transport/stream/{}.lua": "publish marker inspect hold forget find",
     "outbox/transport/redis/{}.lua": "pieces lease checkpoints",
     "outbox/relay/{}.py": (
-        "loop sealer publisher epochs catch_up context streams backpressure failures inspection lost_events "
-        "maintenance retention trimming lease succession backfill backfill_range"
+        "loop sealer publisher context streams backpressure failures inspection maintenance retention trimming"
     ),
+    "outbox/relay/recovery/{}.py": "epochs catch_up lost_events lease succession backfill backfill_range",
     "outbox/store/{}.py": (
         "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
     ),
     "outbox/{}.py": "inserts",
     "consumer/ledger/{}.py": (
-        "processed versions retries dead_letters retention actions operations selection session statements "
-        "checkpoints gaps lost_events"
+        "processed versions retries dead_letters retention session statements checkpoints gaps lost_events"
     ),
+    "consumer/ledger/operator/{}.py": "actions operations selection",
     "consumer/worker/{}.py": "deliveries renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
-    "consumer/processing/{}.py": "runner transactions bookkeeping planning outcomes processor pipeline",
+    "consumer/processing/{}.py": "runner bookkeeping planning outcomes processor pipeline",
+    "consumer/processing/own/{}.py": "transactions",
+    "consumer/processing/joined/{}.py": "transactions savepoints",
     "outbox/transport/queue/{}.lua": (
         "queue queue_publish queue_claim queue_settle queue_hold queue_group queue_inspect"
     ),

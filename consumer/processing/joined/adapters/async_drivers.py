@@ -14,7 +14,7 @@ import sqlalchemy
 
 from consumer.processing.joined.connection import LentConnection, Proxy
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.session.sql_text import Effect
+from consumer.processing.sql_text import Effect
 
 
 def driver_connection(view: LentConnection, *, is_used: bool = False) -> Any:

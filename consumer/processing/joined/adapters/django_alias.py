@@ -23,6 +23,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.aio.event_loop import is_on_loop
+from consumer.processing.django_requests import RequestCycle, run_with_connections
 from consumer.processing.joined import database
 from consumer.processing.joined.adapters import django_locks
 from consumer.processing.joined.connection import LentConnection, LentCursor
@@ -30,9 +31,8 @@ from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.loan import Hook, Loan, is_separate
-from consumer.processing.session.django_orm import RequestCycle, run_with_connections
-from consumer.processing.session.other_connections import report_separate_commit
-from consumer.processing.session.sql_text import Effect, parse
+from consumer.processing.other_connections import report_separate_commit
+from consumer.processing.sql_text import Effect, parse
 from outbox.errors import HandlerMisuse, SettingsError
 
 _LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b""))

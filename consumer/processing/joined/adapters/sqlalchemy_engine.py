@@ -14,6 +14,7 @@ from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
 from consumer.handlers.session_config import SessionConfig
+from consumer.processing import other_connections
 from consumer.processing.joined import database
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
@@ -21,9 +22,8 @@ from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Loan, is_separate
-from consumer.processing.session import other_connections
-from consumer.processing.session.flask_sessions import has_unflushed_work
-from consumer.processing.session.sql_text import Effect, parse
+from consumer.processing.other_connections import has_unflushed_work
+from consumer.processing.sql_text import Effect, parse
 from outbox.errors import SettingsError
 
 _installing = threading.Lock()

@@ -16,7 +16,8 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
-from consumer.processing.session.sessions import HandlerSession
+from consumer.processing.other_connections import has_unflushed_work
+from consumer.processing.own.sessions import HandlerSession
 from outbox.errors import HandlerMisuse
 
 _current: ContextVar[_LostWorkCheck | None] = ContextVar("lost_work_check", default=None)
@@ -79,7 +80,3 @@ class _LostWorkCheck:
 def _on_push(app: Any, **_: object) -> None:
     if (check := _current.get()) and check.is_running:
         check.watch(app)
-
-
-def has_unflushed_work(session: Session) -> bool:
-    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))

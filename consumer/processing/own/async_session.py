@@ -1,4 +1,4 @@
-"""The AsyncSession that an async handler receives. `async_transaction` keeps its statements from blocking the loop."""
+"""The AsyncSession that an async handler receives. `async_call` keeps its statements from blocking the loop."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any, NoReturn
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from consumer.processing.aio.transaction import current_call
-from consumer.processing.session.sessions import most_derived
+from consumer.processing.own.async_call import current_call
+from consumer.processing.own.sessions import most_derived
 from outbox.errors import HandlerMisuse
 
 

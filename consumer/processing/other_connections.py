@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, Pool
 from sqlalchemy.event.registry import _EventKey
+from sqlalchemy.orm import Session
 
 from consumer.ledger.session import database_identity
 from consumer.processing.errors import brief
@@ -165,3 +166,7 @@ def _identity(engine: Engine) -> str:
             return database_identity(connection.cursor())
     finally:
         pool.dispose()
+
+
+def has_unflushed_work(session: Session) -> bool:
+    return bool(session.new or session.deleted or any(map(session.is_modified, session.dirty)))

@@ -5,33 +5,32 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
 import psycopg
 import sqlalchemy
 
-from consumer.handlers import Consumer, Execute, Registered
+from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.containment import timeouts
+from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.own import sessions
+from consumer.processing.own.django_orm import Aliases, DjangoScope
+from consumer.processing.own.flask_sessions import refuse_lost_work
+from consumer.processing.own.guard import Guard
+from consumer.processing.own.text_statements import driver_sql
 from consumer.processing.pipeline import Statement
-from consumer.processing.session import sessions
-from consumer.processing.session.django_orm import Aliases, DjangoScope
-from consumer.processing.session.flask_sessions import refuse_lost_work
-from consumer.processing.session.guard import Guard
-from consumer.processing.session.other_connections import OtherConnections
-from consumer.processing.session.text_statements import driver_sql
-from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
+from consumer.processing.wrapper import Contained, Wrapped, encode_result, execute, own_context, refuse_unexecuted
 from outbox.envelope import Envelope
-from outbox.errors import SettingsError
 
 _T = TypeVar("_T")
 
 
-class Invocation:
+class OwnInvocation:
     """Calls a handler once. The caller then ends the transaction and calls `close`.
 
     Args:
@@ -64,7 +63,6 @@ class Invocation:
 
     @property
     def escaped(self) -> bool:
-        """Whether the handler ended the transaction in SQL, and so may have committed."""
         return self._guard is not None and self._guard.escaped
 
     @property
@@ -74,16 +72,6 @@ class Invocation:
         return self._session is not None and sessions.has_after_commit_hooks(self._session)
 
     def run(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
-        """Call the handler, run the before-commit hooks and flush.
-
-        Args:
-            overdue: Called from another thread if the handler has timed out and cannot be interrupted.
-
-        Raises:
-            HandlerTimeout: The handler exceeded its time-out.
-            HandlerMisuse: It ended or aborted the transaction, left work running, or tried to exit the process.
-            Exception: Anything that the handler raised.
-        """
         self._overdue, self._hook_context = overdue, own_context()
         return self._hook_context.run(self._run, events, is_job)
 
@@ -104,7 +92,6 @@ class Invocation:
                 return self._call_wrapped(argument, is_job) if handler.around else self._call(argument, is_job)
 
     def close(self, *, committed: bool | None) -> list[Exception]:
-        """Run the after-commit or after-rollback hooks (neither if `committed` is None), and return their errors."""
         hooks: list[Callable[[], object]] = []
         if self._session:
             close = partial(sessions.close_session, self._session, committed=committed)
@@ -138,8 +125,8 @@ class Invocation:
         if not (handler.asynchronous and self._session):
             return self._within_timeout(lambda: self._finish(handler.call(argument, self._target), is_job))
         # These modules require greenlet, which is optional.
-        from consumer.processing.aio.session import async_session
-        from consumer.processing.aio.transaction import TransactionCall
+        from consumer.processing.own.async_call import TransactionCall
+        from consumer.processing.own.async_session import async_session
 
         call = TransactionCall(handler, self._session, self._raw, self._overdue, handler.session.scoped)
         function: Any = partial(handler.call, argument, async_session(handler.session.async_classes, self._session))
@@ -149,7 +136,7 @@ class Invocation:
 
     def _run_hook_on_loop(self, hook: Callable[[], object]) -> None:
         """Call a synchronous hook on the event loop, and wait for the tasks that it starts."""
-        from consumer.processing.aio.transaction import TransactionCall
+        from consumer.processing.own.async_call import TransactionCall
 
         assert self._session is not None
         call = TransactionCall(self._handler, self._session, self._raw, self._overdue)
@@ -200,24 +187,3 @@ class Invocation:
                 return
             guard.capturing = True
         execute(last, self._target)
-
-
-def execute(last: Execute, target: Any) -> None:
-    """Execute a handler's returned statement on its Session or connection."""
-    target.execute(last.statement, *(() if last.parameters is None else (last.parameters,)))
-
-
-def check_thread(consumer: Consumer) -> None:
-    """Raise SettingsError if the consumer has async handlers and this thread already runs an event loop."""
-    if consumer.asynchronous:
-        with suppress(RuntimeError):
-            asyncio.get_running_loop()
-            raise SettingsError(
-                f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
-                "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
-            )
-
-
-def close_thread() -> None:
-    """Stop this thread's time-out watchdog."""
-    timeouts.close_watchdog()

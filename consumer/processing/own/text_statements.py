@@ -8,7 +8,7 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 from sqlalchemy.types import NullType
 
-from consumer.processing.session.sessions import has_statement_listeners
+from consumer.processing.own.sessions import has_statement_listeners
 
 
 def driver_sql(statement: object, session: Session, connection: sqlalchemy.Connection) -> str | None:

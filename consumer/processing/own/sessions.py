@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.exc import FlushError
 
 from consumer.handlers.session_config import SessionConfig
-from consumer.processing.session.guard import ABORTED, ROLLED_BACK
+from consumer.processing.own.guard import ABORTED, ROLLED_BACK
 from outbox.errors import HandlerMisuse
 
 #: As in Session.commit(): flush hooks may create more changes, but not indefinitely.

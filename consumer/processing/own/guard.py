@@ -15,9 +15,9 @@ from psycopg.pq import TransactionStatus
 from consumer.ledger import Connection
 from consumer.ledger.session import transaction_tag
 from consumer.processing.containment import timeouts
+from consumer.processing.own import driver_lock
 from consumer.processing.pipeline import Statement, bind
-from consumer.processing.session import driver_lock
-from consumer.processing.session.sql_text import text_of
+from consumer.processing.sql_text import text_of
 from outbox.errors import HandlerMisuse
 from outbox.postgres import watchdog
 

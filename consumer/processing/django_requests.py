@@ -1,0 +1,87 @@
+"""Give a handler call what Django gives a request. Django is imported only if the application has configured it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+
+#: The connections that Django has opened for the current async call without a transaction.
+_opened: ContextVar[list[object]] = ContextVar("django_connections")
+
+
+def is_configured() -> bool:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)  # another thread may be importing it
+    return settings is not None and bool(settings.configured)
+
+
+def create_caches() -> None:
+    """Create the cache clients in this thread's context. In a call's own, each call would open new connections."""
+    from django.core.cache import caches
+
+    for alias in caches:
+        with suppress(Exception):  # a handler that uses this cache gets the error
+            caches[alias]
+
+
+class RequestCycle:
+    """A context that closes this thread's broken and expired connections on entry and exit, as a request does."""
+
+    def __enter__(self) -> None:
+        from django.db import connections
+
+        for connection in connections.all(initialized_only=True):
+            if not connection.in_atomic_block:  # a TestCase's transaction
+                connection.close_if_unusable_or_obsolete()
+
+    def __exit__(self, *_: object) -> None:
+        self.__enter__()
+
+
+async def as_async_request(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Await `call` like an ASGI request: if it uses the ORM, it gets a thread and connections, which end with it."""
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+    from django.db import connections
+
+    _track_connections()
+    _opened.set(opened := list[object]())
+    async with ThreadSensitiveContext():
+        try:
+            return await call()
+        finally:
+            if opened:
+                await sync_to_async(connections.close_all)()
+
+
+@cache
+def _track_connections() -> None:
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(lambda connection, **_: _opened.get([]).append(connection), weak=False)
+
+
+async def run_with_connections(wrappers: Mapping[str, Any], call: Callable[[], Awaitable[object]]) -> object:
+    """Await a handler. Django's async ORM runs in another thread, which needs the wrappers too."""
+    from asgiref.sync import ThreadSensitiveContext, sync_to_async
+
+    async with ThreadSensitiveContext():
+        await sync_to_async(install_connections)(wrappers)
+        try:
+            return await call()
+        finally:  # the thread continues after a cancellation, and older asgiref blocks the loop to wait for it
+            await sync_to_async(lambda: None)()
+
+
+def install_connections(wrappers: Mapping[str, Any]) -> dict[str, Any]:
+    """Set this thread's connections, and return the previous ones."""
+    from django.db import connections
+
+    previous = {alias: connections[alias] for alias in wrappers}
+    for alias, wrapper in wrappers.items():
+        connections[alias] = wrapper
+    return previous

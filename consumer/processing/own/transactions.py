@@ -1,0 +1,267 @@
+"""The PostgreSQL transactions of one fetch, on the consumer's own connection.
+
+One event's COMMIT shares a round trip with the next event's BEGIN and ledger insert.
+"""
+
+from __future__ import annotations
+
+import select
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+import psycopg
+import sqlalchemy
+from psycopg.pq import PollingStatus, TransactionStatus
+from psycopg.pq.abc import PGcancelConn, PGresult
+
+from consumer.handlers import Registered
+from consumer.ledger import InsertResult, Ledger
+from consumer.ledger.processed import Insert
+from consumer.ledger.session import is_changed, set_local
+from consumer.ledger.statements import execute
+from consumer.processing.bookkeeping import LockWait
+from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.gateway import connect, driver_connection
+from consumer.processing.own.django_orm import Aliases, AliasFinder
+from consumer.processing.own.engine_settings import EngineSettings, read_engine_settings
+from consumer.processing.own.invocation import OwnInvocation
+from consumer.processing.pipeline import Pipeline, Statement
+from consumer.processing.planning import Unit
+from consumer.processing.transactions import Transactions, first_statement, statement_limit
+from outbox.errors import DatabaseUnavailable
+from outbox.postgres import watchdog
+from outbox.postgres.connections import shut_down
+
+_BEGIN_READ_COMMITTED = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")
+_COMMIT = Statement(b"COMMIT")
+_ASYNCHRONOUS = Statement(b"SET LOCAL synchronous_commit = off")
+#: Keys in Connection.info, which lasts as long as the driver connection.
+_PIPELINE, _USED = "consumer.pipeline", "consumer.used"
+#: Time allowed for a cancel request to reach PostgreSQL.
+_CANCEL_SECONDS = 2.0
+
+
+class OwnTransactions(Transactions):
+    """Transactions on a psycopg connection of `engine`.
+
+    Args:
+        application: Returns the current engine of ``session_factory``, whose settings handlers get.
+        runs_handlers: If false, Django's databases are not examined.
+    """
+
+    def __init__(
+        self,
+        engine: sqlalchemy.Engine,
+        ledger: Ledger,
+        lock_wait: LockWait,
+        application: Callable[[], sqlalchemy.Engine | None] = lambda: None,
+        *,
+        runs_handlers: bool = True,
+    ) -> None:
+        self._application, self._runs_handlers = application, runs_handlers
+        self._settings = EngineSettings()
+        self._engine, self._ledger, self._lock_wait = engine, ledger, lock_wait
+        self._connection: sqlalchemy.Connection | None = None
+        self._invocation: OwnInvocation | None = None
+        self._alias_finder = AliasFinder()
+        self._django: Aliases | None = None
+        # The unit whose transaction the last commit began, and the result of its ledger insert.
+        self._begun: tuple[Unit, PGresult | psycopg.Error] | None = None
+        self._is_limited = False  # the transaction's opening included `statement_limit`
+        self._aborted = False
+
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and not self.raw.closed
+
+    @property
+    def is_chained(self) -> bool:
+        return self._begun is not None and self.is_connected
+
+    def begin(self, unit: Unit) -> InsertResult | None:
+        if self._begun and self._begun[0] is not unit:
+            self.rollback()
+        self.is_reused = _USED in self._connect().info
+        begun, self._begun, self._is_limited = self._begun, None, False
+        if begun and self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
+            reply = begun[1]
+        elif opening := self._opening(unit):
+            results, error = self._pipeline.execute(opening)
+            reply = error or results[1]
+        elif not any(item.is_runnable or item.on_dead for item in unit):  # only handlers need their own isolation level
+            _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
+            if error:
+                raise error
+            return None
+        else:
+            return None  # psycopg sends BEGIN before the first statement
+        if isinstance(reply, psycopg.Error):
+            raise reply
+        self._is_limited = True
+        return InsertResult(reply.get_value(0, 0)) if reply.ntuples else InsertResult.DUPLICATE
+
+    def invocation(self, handler: Registered) -> OwnInvocation:
+        connection = self._connection
+        assert connection is not None
+        connection.info[_USED] = True
+        if self._settings.local:
+            set_local(self.raw, **self._settings.local)
+        if self._settings.local or not self._is_limited:
+            for limit in statement_limit(handler):
+                execute(self.raw, limit)
+        connection.begin()
+        self._invocation = OwnInvocation(handler, connection, self.raw, self._django, may_return=True)
+        return self._invocation
+
+    def commit(self, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
+        assert self._connection is not None
+        last, self._invocation = self._invocation and self._invocation.returned, None
+        closing = [self._encode(*statement) for statement in journal]
+        closing += [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
+        opening = self._opening(following) if following and self._is_unmodified(self._connection) else []
+        results, error = self._pipeline.execute(closing + opening)
+        if error and len(results) < len(closing):
+            raise error
+        if following and opening and not self.raw.closed:
+            self._begun = following, error or results[len(closing) + 1]
+
+    @contextmanager
+    def after_transaction(self) -> Iterator[None]:
+        """Hooks may load objects, but a write would be lost."""
+        raw, read_only = self.raw, self.raw.read_only
+        if self.is_connected:
+            raw.read_only = True
+        try:
+            yield
+        finally:
+            self.rollback()
+            if self.is_connected:
+                raw.read_only = read_only
+
+    def rollback(self) -> None:
+        self._invocation = self._begun = None
+        if self._connection is None:
+            return
+        try:
+            if self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
+                self.raw.rollback()
+                self._pipeline.deallocate()
+            self._connection.rollback()
+        except DATABASE_ERRORS:
+            self.disconnect()
+
+    def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+        self.rollback()
+        self.is_reused = _USED in self._connect().info
+        check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
+        results, error = self._pipeline.execute([_BEGIN_READ_COMMITTED, check, _COMMIT])
+        if error:
+            raise error
+        rows = results[1]
+        return {
+            ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
+        }
+
+    def has_session_settings(self) -> bool:
+        try:
+            return is_changed(self.raw)
+        except psycopg.Error:
+            return True
+        finally:
+            self.rollback()
+
+    def check_writable(self) -> None:
+        self._connect()
+        try:
+            self._ledger.processed.insert(self.raw, ())
+        except psycopg.Error as error:
+            self.disconnect()
+            raise unavailable(error) from error
+        self.rollback()
+
+    def close(self) -> None:
+        self.rollback()
+        if self._connection is not None:
+            connection, self._connection = self._connection, None
+            connection.close()
+
+    def disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        self._invocation = self._begun = None
+        if connection is not None and not connection.closed:
+            connection.invalidate()
+            connection.close()
+
+    def abort(self) -> None:
+        self._aborted = True
+        if self._connection is None:
+            return
+        with suppress(psycopg.Error, OSError):
+            pgconn = self.raw.pgconn
+            request = pgconn.cancel_conn() if psycopg.capabilities.has_cancel_safe() else None
+            legacy = None if request else pgconn.get_cancel()  # libpq before 17
+            # Shut down first, so that the cancelled statement is not recorded as the event's failure.
+            shut_down(pgconn.socket)
+            if request:
+                _cancel(request)
+            elif legacy:
+                legacy.cancel()
+
+    def _connect(self) -> sqlalchemy.Connection:
+        if self._connection is not None and (self.raw.closed or not self._is_unmodified(self._connection)):
+            self.close()
+        if self._connection is None:
+            self._connection = self._check_out()
+        if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
+            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
+        return self._connection
+
+    def _check_out(self) -> sqlalchemy.Connection:
+        self.is_reused = False
+        application = self._application()
+        connection = connect(self._engine)
+        raw = self.raw = driver_connection(connection)
+        try:
+            self._django = self._alias_finder.find(raw) if self._runs_handlers else None
+            if application not in (self._settings.engine, self._engine):
+                self._settings = read_engine_settings(application, raw)
+            self._settings.configure(raw)
+        except Exception as error:
+            connection.invalidate()
+            connection.close()
+            raise unavailable(error) from error
+        self._pipeline: Pipeline = connection.info.setdefault(_PIPELINE, Pipeline(raw, watchdog.watch(raw)))
+        self._options = connection.get_execution_options()
+        level = f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}" if raw.isolation_level else ""
+        self._begin = Statement(f"BEGIN{level}{' READ ONLY' if raw.read_only else ''}".encode())
+        return connection
+
+    def _is_unmodified(self, connection: sqlalchemy.Connection) -> bool:
+        """Whether the connection is open and has its original execution options, which the next event would inherit."""
+        return not connection.closed and connection.get_execution_options() is self._options
+
+    def _opening(self, unit: Unit) -> list[Statement]:
+        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        limit = [Statement(text.encode()) for text in statement_limit(unit[0].handler)]
+        try:
+            return [self._begin, self._encode(*insert), *limit] if insert else []
+        except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
+            return []
+
+    def _encode(self, text: str, values: Sequence[str]) -> Statement:
+        encoding = "ascii" if text.isascii() and "".join(values).isascii() else self.raw.info.encoding  # a slow lookup
+        return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
+
+
+def _cancel(request: PGcancelConn) -> None:
+    """Send a cancel request with a deadline. The blocking call would stop every thread while the server hangs."""
+    events = {PollingStatus.READING: select.POLLIN, PollingStatus.WRITING: select.POLLOUT}
+    deadline = time.monotonic() + _CANCEL_SECONDS
+    request.start()
+    while (wanted := events.get(PollingStatus(request.poll()))) and (left := deadline - time.monotonic()) > 0:
+        poll = select.poll()
+        poll.register(request.socket, wanted)
+        poll.poll(left * 1000)
+    request.finish()
