@@ -77,8 +77,8 @@ bench: $(READY)  ## compare speed with hand-written code; writes benchmarks/resu
 bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (hours)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
-bench-failures: $(READY)  ## compare failure behaviour with other outbox libraries (10 minutes)
-	@$(BIN)/python -m benchmarks.behaviour $(ARGS)
+bench-failures: $(READY)  ## compare failure behavior with other outbox libraries (10 minutes)
+	@$(BIN)/python -m benchmarks.behavior $(ARGS)
 
 bench-publish: $(READY)  ## update the plots and tables in the documentation; ARGS names other result files
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'

@@ -1,4 +1,4 @@
-"""Run and inspect one outbox library in the failure scenarios of `benchmarks.behaviour`."""
+"""Run and inspect one outbox library in the failure scenarios of `benchmarks.behavior`."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
     WEBHOOK_URL=https://example.com/events consumer run examples.webhook:app
 
-A request may be repeated after a crash or a time-out, so the receiver must deduplicate by ``Idempotency-Key``.
+A request may be repeated after a crash or a timeout, so the receiver must deduplicate by ``Idempotency-Key``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The Django app. See docs/how-to/django.md.
 
-- `apps`, `checks`: the app's start-up, the migration of the outbox and consumer tables, and the system checks.
+- `apps`, `checks`: the app's startup, the migration of the outbox and consumer tables, and the system checks.
 - `configuration`: the ``OUTBOX`` setting.
 - `discovery`: the consumers that ``manage.py outbox_worker`` runs. The commands are in `management`.
 - `backend`, `options`: enqueueing the tasks of ``django.tasks``, through `framework`.

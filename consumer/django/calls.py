@@ -182,7 +182,7 @@ class Call:
         if timeout_seconds is None or not iscoroutinefunction(task.func):
             return task.call(*args, **result.kwargs)
 
-        async def call() -> object:  # the worker's time-out interrupts this thread, which only waits for the loop
+        async def call() -> object:  # the worker's timeout interrupts this thread, which only waits for the loop
             async with asyncio.timeout(timeout_seconds):
                 return await task.acall(*args, **result.kwargs)
 

@@ -35,7 +35,7 @@ class Execute:
     """A statement that a handler returns instead of executing it: ``return Execute(CREDIT, {"id": event.key})``.
 
     It runs in the event's own transaction. It shares a round trip with the COMMIT if it is the handler's only
-    statement, it writes without RETURNING, and the handler has no time-out. Its row count is not checked.
+    statement, it writes without RETURNING, and the handler has no timeout. Its row count is not checked.
 
     Attributes:
         statement: Any statement that the handler's session or connection accepts.

@@ -373,7 +373,7 @@ class Consumer:
             self.dead_callback.set_session_config(config)
 
     def lifespan(self, function: L) -> L:
-        """Register start-up and shutdown code for each worker process: a function without arguments that yields once.
+        """Register startup and shutdown code for each worker process: a function without arguments that yields once.
 
         It may be async, or return a context manager. It starts before the first handler call, on the handlers' event
         loop if it is async, and resumes when the process's last worker for this consumer has stopped.

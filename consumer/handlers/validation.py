@@ -146,7 +146,7 @@ def is_database(value: object) -> bool:
 
 
 def check_database_type(consumer: str, database: object, session_factory: object) -> None:
-    """Check only the type. `consumer.processing.joined` reads the value at start-up."""
+    """Check only the type. `consumer.processing.joined` reads the value at startup."""
     if database is None:
         return
     if session_factory is not None:

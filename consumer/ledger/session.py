@@ -13,7 +13,7 @@ from consumer.ledger.statements import Connection, execute, milliseconds
 
 #: The settings that handlers inherit from the application's engine.
 _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
-#: About the largest time-out that PostgreSQL accepts.
+#: About the largest timeout that PostgreSQL accepts.
 _MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
 _IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"

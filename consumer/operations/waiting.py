@@ -101,7 +101,7 @@ def give_up(
                 queues.settle(*failed.popitem())
         except TransportError as error:
             _log.warning("the jobs are dead letters, but Redis still reports them as waiting: %s", error)
-            queues = None  # each further page could wait for a time-out
+            queues = None  # each further page could wait for a timeout
         failed.clear()
         yield progress
 

@@ -21,7 +21,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 
 Both engines use:
 
-* `wrapper`, `containment`, `aio`, `django_requests`: the context of a call, its time-out, and async calls.
+* `wrapper`, `containment`, `aio`, `django_requests`: the context of a call, its timeout, and async calls.
 * `other_connections`: reports writes that are outside the transaction.
 * `sql_text`, `pipeline`: recognize transaction control, and send several statements per round trip.
 """

@@ -1,6 +1,6 @@
 """The consumer's own writes in a unit's transaction: ledger rows, versions, key backlogs, retries and dead letters.
 
-They all precede the handler, so its role, search path or time-outs cannot affect them. If the handler fails, they are
+They all precede the handler, so its role, search path or timeouts cannot affect them. If the handler fails, they are
 rolled back with its effects.
 """
 
@@ -37,10 +37,10 @@ _MIN_LOCK_WAIT_SECONDS = 0.01
 
 
 class LockWait:
-    """The lock time-out of ledger statements, in `seconds`.
+    """The lock timeout of ledger statements, in `seconds`.
 
-    It halves on each time-out and doubles after a fetch without one. A healthy process is waited for, while a frozen
-    one that locks hundreds of rows does not cost the full time-out for each.
+    It halves on each timeout and doubles after a fetch without one. A healthy process is waited for, while a frozen
+    one that locks hundreds of rows does not cost the full timeout for each.
     """
 
     def __init__(self, seconds: float) -> None:

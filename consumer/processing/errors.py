@@ -98,7 +98,7 @@ def is_transient(error: BaseException) -> bool:
 
 
 def may_be_caused_by_settings(error: BaseException) -> bool:
-    """Whether a session setting, such as a role, time-out or search path, could explain a handler's error."""
+    """Whether a session setting, such as a role, timeout or search path, could explain a handler's error."""
     state = sqlstate(error)
     return bool(state) and not state.startswith((*_VALUES, "P0"))  # P0: raised deliberately in PL/pgSQL
 

@@ -55,7 +55,7 @@ def bound_callback(item: Item) -> Registered | None:
 def _finish(item: Item, letter: DeadLetter) -> Outcome:
     row, failure = item.leased_retry, item.failure
     assert row is not None
-    # A crash, a lost connection or a lock time-out may not be the callback's fault.
+    # A crash, a lost connection or a lock timeout may not be the callback's fault.
     if failure and failure.cause is not Cause.EVENT and row.starts < MAX_CALLBACK_STARTS:
         item.next_retry = replace(pending_retry(letter), seconds=_RETRY_SECONDS, starts=row.starts)
         return RETRY

@@ -258,7 +258,7 @@ class Processor:
         return Runner(self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable)
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
-        """Record the failure of a handler that cannot be interrupted, and exit. Runs in the time-out thread."""
+        """Record the failure of a handler that cannot be interrupted, and exit. Runs in the timeout thread."""
         if self._on_overdue is None:
             exit_after(_EXIT_SECONDS, OVERDUE)  # the handler may hold the logging lock
         try:

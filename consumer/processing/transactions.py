@@ -46,7 +46,7 @@ class Invocation(Protocol):
             overdue: Called from another thread if the handler has timed out and cannot be interrupted.
 
         Raises:
-            HandlerTimeout: The handler exceeded its time-out.
+            HandlerTimeout: The handler exceeded its timeout.
             HandlerMisuse: It ended or aborted the transaction, left work running, or tried to exit the process.
             Exception: Anything that the handler raised.
         """
@@ -156,6 +156,6 @@ def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert |
 
 
 def statement_limit(handler: Registered | None) -> list[str]:
-    """Return the statement that backs up the handler's time-out on the server, if it has one."""
+    """Return the statement that backs up the handler's timeout on the server, if it has one."""
     seconds = handler and handler.timeout_seconds
     return [limit_statements(timeouts.statement_seconds(seconds))] if seconds else []

@@ -89,7 +89,7 @@ def ignore_signal(_number: int, _frame: object) -> None:
 
 
 def _exit_with(work: Callable[[], int]) -> NoReturn:
-    """Exit as the interpreter would, but without returning to the parent's callers, which have their own clean-up."""
+    """Exit as the interpreter would, but without returning to the parent's callers, which have their own cleanup."""
     code, finishing = 1, threading.Lock()
 
     def finish() -> NoReturn:

@@ -28,7 +28,7 @@ _log = logging.getLogger("consumer.drain")
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
-#: Time allowed after the deadline for cancelled handlers, releasing deliveries and the application's clean-up.
+#: Time allowed after the deadline for cancelled handlers, releasing deliveries and the application's cleanup.
 RELEASE_SECONDS = 5.0
 #: Time for an abandoned worker to return, if its handlers have ended.
 _RETURN_SECONDS = 0.25

@@ -25,7 +25,7 @@ def eager() -> Iterator[None]:
     A call that would commit with a synchronous SQLAlchemy Session runs when that commits, and any other at once.
 
     Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Retries,
-    time-outs, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
+    timeouts, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
     """
     tasks.eager_modes.append(mode := _EagerMode())
     try:

@@ -62,7 +62,7 @@ class Renewal:
         return self._was_suspended and self._is_stalled()
 
     def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
-        """Add a task, which may use both servers. A Redis time-out in it delays the leases' next renewal."""
+        """Add a task, which may use both servers. A Redis timeout in it delays the leases' next renewal."""
         self._postgres.every(seconds, purpose, task)
 
     def start(self) -> None:

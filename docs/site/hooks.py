@@ -30,7 +30,7 @@ ORDER = {
         tls pgbouncer cluster scaling-out
     """,
     "reference": """
-        api transaction-semantics django settings cli errors doctor metrics tables wire benchmarks behaviour
+        api transaction-semantics django settings cli errors doctor metrics tables wire benchmarks behavior
     """,
     "explanation": "architecture guarantees failure-matrix workers decisions comparison threat-model evidence",
 }

@@ -251,9 +251,9 @@ def public_modules() -> Iterator[str]:
 # --- results and formatting ----------------------------------------------------------------------------------------
 
 
-def behaviour(part: str) -> Iterator[str]:
+def behavior(part: str) -> Iterator[str]:
     """Render the scenarios of `make bench-failures`, or each library's results."""
-    found = json.loads((ROOT / "benchmarks/behaviour.json").read_text())
+    found = json.loads((ROOT / "benchmarks/behavior.json").read_text())
     if part == "rows":
         yield from (f"* **{row}.** {how}." for row, how in found["rows"].items())
         return
@@ -340,8 +340,8 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "metrics-state": lambda: metrics("state"),
     "api": api,
     "public-modules": public_modules,
-    "behaviour-rows": lambda: behaviour("rows"),
-    "behaviour-libraries": lambda: behaviour("libraries"),
+    "behavior-rows": lambda: behavior("rows"),
+    "behavior-libraries": lambda: behavior("libraries"),
     "evidence": evidence,
     "evidence-matrix": configurations,
     "evidence-sabotage": sabotages,

@@ -73,7 +73,7 @@ def suspended_worker(sandbox: Sandbox, worker: Callable[[PaymentSystem], None]) 
 
 SCENARIOS = (
     Scenario(
-        "time-out",
+        "timeout",
         "a visibility timeout shorter than the handler's run time",
         naive_timeout,
         "1 of 1 twice",

@@ -181,14 +181,14 @@ def _notes(error: BaseException) -> list[str]:
 def _attached(error: BaseException) -> list[BaseException]:
     """Return every exception reachable through chains, groups, arguments and attributes."""
 
-    def neighbours(one: BaseException) -> Iterator[object]:
+    def neighbors(one: BaseException) -> Iterator[object]:
         yield from (one.__cause__, one.__context__, *_members(one))
         for value in (*one.args, *vars(one).values()):
             yield from value if isinstance(value, list | tuple) else (value,)
 
     found, left = {id(error): error}, [error]
     while left:
-        for other in _attempt(lambda: list(neighbours(left.pop())), list[object]()):
+        for other in _attempt(lambda: list(neighbors(left.pop())), list[object]()):
             if isinstance(other, BaseException) and id(other) not in found:
                 found[id(other)] = other
                 left.append(other)

@@ -25,7 +25,7 @@ OUTCOMES = {
     "brpop": ("1 of 5 lost", "all 5 once"),
     "ack-first": ("1 of 5 lost", "all 5 once"),
     "dedup-mark": ("1 of 5 lost", "all 5 once"),
-    "time-out": ("1 of 1 twice", "all 1 once"),
+    "timeout": ("1 of 1 twice", "all 1 once"),
     "eviction": ("100 of 100 lost", "all 100 once"),
     "no-aof": ("5,000 of 5,000 lost", "all 5,000 once"),
     "power-cut": ("100 of 500 lost", "all 500 once"),
@@ -102,7 +102,7 @@ def test_failed_crash_injection_is_an_error(capsys: pytest.CaptureFixture[str]) 
 def test_interrupted_run_leaves_no_processes() -> None:
     tag = secrets.token_hex(8)  # inherited by all descendants
     with subprocess.Popen(
-        [*COMMAND, "valkey9", "--only", "brpop", "--only", "time-out"],
+        [*COMMAND, "valkey9", "--only", "brpop", "--only", "timeout"],
         cwd=ROOT,
         env=os.environ | {TAG_VARIABLE: tag},
         stdout=subprocess.DEVNULL,

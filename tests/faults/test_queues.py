@@ -1,4 +1,4 @@
-"""Jobs from the outbox to their effect. Behaviour shared with events is tested together with events."""
+"""Jobs from the outbox to their effect. Behavior shared with events is tested together with events."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Start a handler's time-out at a chosen point, so that it does not apply to the steps before."""
+"""Start a handler's timeout at a chosen point, so that it does not apply to the steps before."""
 
 from __future__ import annotations
 

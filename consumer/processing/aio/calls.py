@@ -1,4 +1,4 @@
-"""Track an async handler call on the shared event loop, and enforce its time-out.
+"""Track an async handler call on the shared event loop, and enforce its timeout.
 
 At the deadline, a watchdog thread cancels the call's task. Cancellation cannot reach code that does not await, so each
 step of the call's tasks is recorded: only a call that is itself blocking the loop is interrupted, and the time for

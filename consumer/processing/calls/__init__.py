@@ -1,5 +1,5 @@
 """Call the application's code outside a transaction.
 
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.
-* `lifespan`: the consumer's start-up and shutdown code.
+* `lifespan`: the consumer's startup and shutdown code.
 """

@@ -38,7 +38,7 @@ class LifespanUser:
         """Start the lifespan unless it is running. Call this before each fetch.
 
         Raises:
-            SettingsError: Its start-up failed, or it has ended early.
+            SettingsError: Its startup failed, or it has ended early.
         """
         if self._consumer.lifespan_function:
             self._lifespan.acquire(self, self._consumer)
@@ -78,7 +78,7 @@ class _Lifespan:
         _log_failure(consumer, error)
 
     def release(self, user: LifespanUser, consumer: Consumer) -> None:
-        if user not in self._users:  # do not wait for another worker's start-up
+        if user not in self._users:  # do not wait for another worker's startup
             return
         with self._lock:
             self._users.discard(user)

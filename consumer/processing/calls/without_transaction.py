@@ -24,7 +24,7 @@ def call_without_transaction(handler: Registered, event: Envelope, overdue: Call
         overdue: Called from another thread if the handler has timed out and cannot be interrupted.
 
     Raises:
-        HandlerTimeout: The handler exceeded its time-out.
+        HandlerTimeout: The handler exceeded its timeout.
         HandlerMisuse: It returned work that would never run, or tried to exit the process.
         Exception: Anything that the handler or the wrapper raised.
     """
@@ -43,7 +43,7 @@ async def call_without_transaction_async(
 ) -> JobResult:
     """The equivalent of `call_without_transaction` for an async handler.
 
-    Await it on the handlers' event loop, in a task of its own: the task isolates context variables, and a time-out
+    Await it on the handlers' event loop, in a task of its own: the task isolates context variables, and a timeout
     cancels it. Any other cancellation raises HandlerMisuse.
     """
     with Contained(keyboard_interrupt=True):

@@ -72,7 +72,7 @@ def share_process() -> None:
 
 
 def exit_now(code: int) -> NoReturn:
-    """Exit without the interpreter's clean-up, and leave no descendant running."""
+    """Exit without the interpreter's cleanup, and leave no descendant running."""
     try:
         _kill(psutil.Process().children())
     finally:

@@ -232,7 +232,7 @@ class HandlerWatchdog:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
                 if time.monotonic() >= interrupt_at and interrupt(self._worker):
                     interrupt_at = time.monotonic() + REPEAT_SECONDS
-                if not (has_killed and _is_handling_interrupt(self._worker)):  # its clean-up may start processes
+                if not (has_killed and _is_handling_interrupt(self._worker)):  # its cleanup may start processes
                     has_killed = True
                     call.processes.kill()
                 cancel_statement(call.raw)

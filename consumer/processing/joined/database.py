@@ -13,7 +13,7 @@ from consumer.handlers.session_config import SessionConfig
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.loan import Loan
 
-#: The lock time-out in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
+#: The lock timeout in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
 SEPARATE_LOCK_SECONDS = 5
 
 current_scope: ContextVar[Scope | None] = ContextVar("joined_scope", default=None)

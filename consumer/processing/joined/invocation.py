@@ -155,7 +155,7 @@ class JoinedInvocation:
 
 
 class _JoinedCall(OwningCall):
-    """An async call whose time-out also reaches statements in other threads, such as those of Django's async ORM."""
+    """An async call whose timeout also reaches statements in other threads, such as those of Django's async ORM."""
 
     def __init__(self, handler: Registered, overdue: Callable[[], object], loan: Loan) -> None:
         super().__init__(handler, overdue)

@@ -53,7 +53,7 @@ class JoinedTransactions(Transactions):
     """Transactions on the application's connections. Session settings stay on them, as between two requests.
 
     Args:
-        database: Returns the application's database, which must not be read before start-up.
+        database: Returns the application's database, which must not be read before startup.
     """
 
     always_needs_barrier = True

@@ -46,7 +46,7 @@ class Turns:
         self._reserved: dict[object, _Turn] = {}  # for the view of the latest query
 
     def take(self, view: object) -> bool:
-        """Wait for the other transactions to end, without ``driver.lock``. Return False after a time-out."""
+        """Wait for the other transactions to end, without ``driver.lock``. Return False after a timeout."""
         waiting_for, deadline = None, 0.0
         while view not in self._turns and (other := self._try(view)):
             if other is not waiting_for:

@@ -35,7 +35,7 @@ _ENDS_TRANSACTION = re.compile(
     r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
     re.IGNORECASE | re.DOTALL,
 )
-#: Statements that unwind a savepoint, which must still work after a time-out.
+#: Statements that unwind a savepoint, which must still work after a timeout.
 _UNWINDS = re.compile(r"\s*(rollback|release)\b", re.IGNORECASE)
 _MAX_CHAINED_ERRORS = 100
 

@@ -52,7 +52,7 @@ class OwnInvocation:
         self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
         self._django = None if django is None else DjangoScope(raw, django)
         self._session: sessions.HandlerSession | None = None
-        # The time-out and the wrapper must cover the statement.
+        # The timeout and the wrapper must cover the statement.
         self._may_return = may_return and handler.timeout_seconds is None and handler.around is None
         self._hook_context = contextvars.Context()  # replaced by the call's
 

@@ -7,7 +7,7 @@ database may lack. A resting worker checks rarely, and stays active in between w
 Invariants:
 
 * A checkpoint commits after the outcomes that it covers, so a database that has it also has them.
-* A checkpoint is deleted from Redis only after a gap covers it, or in favour of a later commit in the same database.
+* A checkpoint is deleted from Redis only after a gap covers it, or in favor of a later commit in the same database.
 * A position advances only while no checkpoint is foreign, and no outage hides one.
 * A delivery is acknowledged without a checkpoint only if Redis denies it or its key has the wrong type. After any other
   failure, the stream is not read until a check has succeeded on it. The other streams continue.

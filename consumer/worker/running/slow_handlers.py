@@ -52,7 +52,7 @@ class HandlerCall:
 
 
 class SlowHandlerLog:
-    """Logs a call at half of the standstill time or of its longer time-out, and again each time its duration doubles.
+    """Logs a call at half of the standstill time or of its longer timeout, and again each time its duration doubles.
 
     A thread polls the running calls, so that a fast call costs no wake-up. The thread exits when the worker is idle.
 

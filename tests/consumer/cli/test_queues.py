@@ -20,8 +20,8 @@ from tests.support.waiting import eventually
 
 @pytest.mark.long
 def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, worker: Worker) -> None:
-    for behaviour in ("done", "done", "fails", "rejected"):
-        jobs.job(behaviour)
+    for behavior in ("done", "done", "fails", "rejected"):
+        jobs.job(behavior)
     drain_queue(jobs, worker)
     due = datetime.fromisoformat("2030-01-31T09:00:00+00:00")
     jobs.job(run_at=due)

@@ -50,15 +50,15 @@ def example_url(new_database_url: Callable[[], str]) -> Iterator[str]:
 
 #: Returns the texts below the WCAG 2 AA contrast ratio for small text, and the luminance of the page background.
 CONTRAST = """() => {
-  const parts = colour => colour.match(/[\\d.]+/g).map(Number)
-  const luminance = colour => {
-    const [r, g, b] = parts(colour).map(part => part / 255)
+  const parts = color => color.match(/[\\d.]+/g).map(Number)
+  const luminance = color => {
+    const [r, g, b] = parts(color).map(part => part / 255)
       .map(part => part <= 0.04045 ? part / 12.92 : ((part + 0.055) / 1.055) ** 2.4)
     return 0.2126 * r + 0.7152 * g + 0.0722 * b
   }
   const behind = element => {
-    const colour = getComputedStyle(element).backgroundColor
-    return (parts(colour)[3] ?? 1) === 1 || !element.parentElement ? luminance(colour) : behind(element.parentElement)
+    const color = getComputedStyle(element).backgroundColor
+    return (parts(color)[3] ?? 1) === 1 || !element.parentElement ? luminance(color) : behind(element.parentElement)
   }
   const found = []
   for (const element of document.body.querySelectorAll("*")) {

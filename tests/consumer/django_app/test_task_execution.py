@@ -15,7 +15,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 both_modes = pytest.mark.parametrize("transaction", [True, False], ids=["transaction", "autocommit"])
-#: For behaviour that both modes share. CI runs the mode that the guide recommends.
+#: For behavior that both modes share. CI runs the mode that the guide recommends.
 either_mode = pytest.mark.parametrize(
     "transaction", [pytest.param(True, marks=pytest.mark.extended), False], ids=["transaction", "autocommit"]
 )

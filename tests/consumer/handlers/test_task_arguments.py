@@ -27,7 +27,7 @@ ID = uuid.UUID("0190a1b2-0000-7000-8000-000000000001")
 NAIVE = datetime.fromisoformat("2030-01-02T03:04:05.000006")
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
@@ -116,13 +116,13 @@ def test_unannotated_value_arrives_as_sent(value):
         (bytes | None, b"\xff\x00"),
         (dict, {"order": {"token": ID}}),
         (dict[int, list[Line]], {1: [Line(Decimal("0.10"), {"at": NAIVE})]}),
-        (dict[Colour, int], {Colour.RED: 1}),
+        (dict[Color, int], {Color.RED: 1}),
         (dict[int, Address], {1: Address(city="Riyadh")}),
         (set[uuid.UUID], {ID}),
         (frozenset[Line], frozenset([Line(Decimal(1))])),
         (Iterable[int], [1, 2]),
         (Iterable[int] | None, {1, 2}),
-        (Collection[Colour], frozenset([Colour.RED])),
+        (Collection[Color], frozenset([Color.RED])),
         (typing.Iterable, [ID]),
         (Iterable[Address], [Address(city="Riyadh")]),
         (dict[str, Iterable[date]], {"a": [date(2030, 1, 2)]}),
@@ -145,9 +145,9 @@ def cycle():
     ("kind", "value", "field"),
     [
         (Any, {"id": ID, "lines": [1, Context({})]}, "payload.value.lines[1]"),
-        (Any, {1: [ID, Colour.RED]}, "payload.value.1[1]"),
+        (Any, {1: [ID, Color.RED]}, "payload.value.1[1]"),
         (Any, [ID, Line(Decimal(1))], "payload.value[1]"),
-        (Any, {"a": {Colour.RED: 1}}, "payload.value.a"),
+        (Any, {"a": {Color.RED: 1}}, "payload.value.a"),
         (Any, [Decimal("NaN")], "payload.value[0]"),
         (Any, [ID, float("inf")], "payload.value[1]"),
         (Any, [time(1, tzinfo=ZoneInfo("Europe/Berlin"))], "payload.value[0]"),
@@ -155,7 +155,7 @@ def cycle():
         (Any, functools.reduce(lambda inner, _: [inner] * 100, range(6), [ID]), "payload"),
         (list[str], ["a", ID], "payload.value[1]"),
         (list[uuid.UUID], [ID, str(ID)], "payload.value[1]"),
-        (list[Line], [Line(Decimal(1), [Colour.RED])], "payload.value[0].extra[0]"),
+        (list[Line], [Line(Decimal(1), [Color.RED])], "payload.value[0].extra[0]"),
         (list[int], {1}, "payload.value"),
         (dict[str, int], {1: 1}, "payload.value.<key>"),
         (dict[int, Address], {(1, 2): Address(city="Riyadh")}, "payload.value"),

@@ -25,7 +25,7 @@ from tests.support.paths import ROOT
 from tests.support.waiting import eventually
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
@@ -71,12 +71,12 @@ def test_worker_passes_the_arguments_of_a_direct_call(app, db, outbox_run):
         *rest: Decimal,
         default: Order = marker,
         session: uuid.UUID | None = None,
-        when: tuple[date, datetime, Colour] | None = None,
+        when: tuple[date, datetime, Color] | None = None,
         **extra,
     ):
         calls.append(repr((first, lines, to, note, rest, default, session, when, extra)))
 
-    when = (date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), Colour.RED)
+    when = (date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), Color.RED)
     for args, kwargs in [
         ((1, []), {}),
         ((2**70, [Line("a", Decimal("0.10"))], Address(city="Riyadh"), None, Decimal("1.50"), Decimal(2)), {}),
@@ -151,7 +151,7 @@ def test_options_accumulate_on_a_copy(app):
         ({"order_id": True}, InvalidEvent, "payload.order_id: Expected `int`, got `bool`"),
         ({"order_id": Order()}, InvalidEvent, "payload.order_id: is a Order"),
         ({"order_id": 1, "lines": [{"sku": 1}]}, InvalidEvent, r"payload.lines\[0\].sku: Expected `str`"),
-        ({"order_id": 1, "untyped": [{"a": Colour.RED}]}, InvalidEvent, r"payload.untyped\[0\].a: .* different value"),
+        ({"order_id": 1, "untyped": [{"a": Color.RED}]}, InvalidEvent, r"payload.untyped\[0\].a: .* different value"),
         ({"order_id": 1, "name": uuid.uuid4()}, InvalidEvent, "payload.name: Expected `str`, got `uuid`"),
     ],
 )

@@ -285,7 +285,7 @@ def test_another_consumers_shorter_retention_purges_nothing(harness: RelayHarnes
     harness.db.execute("UPDATE public.consumer_retention SET outbox_since = NULL, before_since = NULL")
     if topic == "other":
         harness.transport().leave([topic], 3600, int(time.time()))
-    consume(harness, Consumer("neighbour", topics=[topic]), ledger_retention_days=2)
+    consume(harness, Consumer("neighbor", topics=[topic]), ledger_retention_days=2)
     assert ledger_rows(harness) == 3
     replay_all(harness)
     assert consume(harness) == once
@@ -297,7 +297,7 @@ def test_another_consumer_respects_an_inactive_consumers_outbox_bound(harness: R
     harness.transport().open("silent", [TOPIC])
     once = apply_old_events(harness, 40)
     harness.transport().leave(["other"], 3600, int(time.time()))
-    consume(harness, Consumer("neighbour", topics=["other"]))
+    consume(harness, Consumer("neighbor", topics=["other"]))
     assert ledger_rows(harness) == 3
     replay_all(harness)
     assert consume(harness) == once

@@ -19,7 +19,7 @@ def _load_independent_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
-    """The clock of synchronous handlers' time-outs. None expires before the test starts it."""
+    """The clock of synchronous handlers' timeouts. None expires before the test starts it."""
     monkeypatch.setattr(timeouts, "time", stopped := HandlerClock())
     return stopped
 

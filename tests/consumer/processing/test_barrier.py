@@ -80,7 +80,7 @@ class System:
             self._redis.xadd(self._stream, self.fields(number, type))
 
     def worker(self) -> Worker:
-        """Return a worker that has finished its start-up writes. Call this before `publish`."""
+        """Return a worker that has finished its startup writes. Call this before `publish`."""
         settings = ConsumerSettings(
             database_url=self.url, redis_url=self._redis_url, key_prefix=self._prefix,
             block_seconds=0.01, claim_seconds=600, check_seconds=60,

@@ -233,7 +233,7 @@ def test_o_63_undecodable_message_is_dead_lettered_verbatim(database: Database, 
     del bad[2][b"id"]
     for fields in bad:
         transport.add(TOPIC, fields)
-    transport.add(TOPIC, entry(payload={"amount": "0.00"}, colour="red", shape="round"))
+    transport.add(TOPIC, entry(payload={"amount": "0.00"}, color="red", shape="round"))
     for _ in range(5):
         transport.add(TOPIC, entry(payload={"amount": "50.00"}))
     assert drain(start(wallet(), transport), transport, deliveries=9) == {DEAD: 3, APPLIED: 6}
@@ -305,7 +305,7 @@ def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
 
 
 @pytest.mark.long
-def test_o_07_an_update_before_its_create_does_not_touch_its_neighbours(
+def test_o_07_an_update_before_its_create_does_not_touch_its_neighbors(
     database: Database, start: Callable[..., Worker]
 ) -> None:
     """A's update raises until its create was seen; B's credits share the batch and are applied once."""

@@ -1,4 +1,4 @@
-"""A time-out stops a handler that spends nearly all its time in the driver."""
+"""A timeout stops a handler that spends nearly all its time in the driver."""
 
 import pytest
 from sqlalchemy import text

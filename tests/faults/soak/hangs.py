@@ -10,11 +10,11 @@ from tests.faults.soak.network import Fault, freeze
 from tests.faults.soak.servers import Servers
 from tests.support.proxy import Proxy
 
-#: Seconds of a freeze that no time-out detects, and of those that outlast a client's time-out and retries.
+#: Seconds of a freeze that no timeout detects, and of those that outlast a client's timeout and retries.
 BRIEF_SECONDS, REDIS_SECONDS, POSTGRES_SECONDS = 1.0, 8.0, 35.0
 REDIS_FROZEN, REDIS_REPLACED, REDIS_DEAF = "Redis frozen", "Redis frozen and replaced", "Redis deaf"
 POSTGRES_FROZEN, POSTGRES_DEAF = "PostgreSQL frozen", "PostgreSQL deaf"
-#: The hangs that last until a time-out. Runs ration them, and most short tests omit them.
+#: The hangs that last until a timeout. Runs ration them, and most short tests omit them.
 SLOW = (REDIS_FROZEN, REDIS_REPLACED, REDIS_DEAF, POSTGRES_FROZEN, POSTGRES_DEAF)
 
 

@@ -231,7 +231,7 @@ class Clustered(Servers):
 
     @contextmanager
     def _without_failover(self) -> Iterator[None]:
-        """Also keep the cluster up, so that clients get time-outs instead of CLUSTERDOWN."""
+        """Also keep the cluster up, so that clients get timeouts instead of CLUSTERDOWN."""
         self.cluster.set_node_timeout(60)
         yield
         self.cluster.set_node_timeout(1)

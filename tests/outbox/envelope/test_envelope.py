@@ -160,7 +160,7 @@ def test_o_71_a_naive_datetime_is_refused_and_an_aware_one_keeps_its_instant() -
     assert got.time == kolkata
 
 
-class Colour(enum.Enum):
+class Color(enum.Enum):
     RED = "red"
 
 
@@ -171,7 +171,7 @@ class Size(str, enum.Enum):  # noqa: UP042 - the older form, whose str() is not 
 @dataclasses.dataclass
 class Money:
     amount: Decimal
-    of: Colour = Colour.RED
+    of: Color = Color.RED
 
 
 class Struct(msgspec.Struct):

@@ -175,7 +175,7 @@ class Restores:
 
     Attributes:
         events: Committed events that must all have an effect.
-        changes: Committed versions, which may be dropped in favour of a newer one.
+        changes: Committed versions, which may be dropped in favor of a newer one.
         consumer_disruptions: Restores and copies of the consumers' database so far.
         is_consumer_disrupted: One has occurred since the system was last idle.
         is_outbox_disrupted: The same for moves and failovers of the outbox.

@@ -223,7 +223,7 @@ def _with_role(url: str, role: str) -> str:
 
 
 def _can_log_in(url: str) -> bool:
-    """Return whether the login succeeds. A time-out gives no answer, and is raised."""
+    """Return whether the login succeeds. A timeout gives no answer, and is raised."""
     try:
         with psycopg.connect(url, connect_timeout=5):
             return True

@@ -96,7 +96,7 @@ def _watch(connection: Any, **_: object) -> None:
 
 def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
     native = context["connection"].connection
-    is_exempt = is_separate.get() or _is_without_transaction.get()  # the first has its own time-out
+    is_exempt = is_separate.get() or _is_without_transaction.get()  # the first has its own timeout
     if not _tasks or is_exempt or native is None or isinstance(native, LentConnection):
         return execute(sql, params, many, context)
     monitor = threading.Thread(target=_monitor, name="task lock monitor", daemon=True)

@@ -19,7 +19,7 @@ class FlaskDatabase(EngineDatabase):
         apps: list[Any] = list(db._app_engines)
         if not apps:
             raise SettingsError(
-                "database: Flask-SQLAlchemy's db has no app at start-up; run the consumer from a module that creates "
+                "database: Flask-SQLAlchemy's db has no app at startup; run the consumer from a module that creates "
                 "the app and keeps it in a variable: app = create_app()"
             )
         self._app = apps[apps.index(flask.current_app) if flask.has_app_context() and flask.current_app in apps else -1]

@@ -143,7 +143,7 @@ def _bind_of(keywords: dict[str, Any]) -> Any:
         raise SettingsError("database: the sessionmaker uses two-phase commit, but an event has one transaction")
     if len(binds) != 1:
         raise SettingsError(
-            f"database: the sessionmaker has {'several engines' if binds else 'no engine'} at start-up; configure its "
+            f"database: the sessionmaker has {'several engines' if binds else 'no engine'} at startup; configure its "
             "bind when the module is imported, or pass the engine of the consumer's database instead"
         )
     return binds[0]

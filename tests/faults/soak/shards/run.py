@@ -56,7 +56,7 @@ class ShardSoak:
         seed: Determines the order of each outbox's faults and of the shared ones, but not their timing.
         server: A key of `redis_servers()`.
         log: File for relay and consumer output.
-        slow_hangs: Include the hangs that last until a time-out.
+        slow_hangs: Include the hangs that last until a timeout.
 
     Attributes:
         faults: Counts of the injected faults.

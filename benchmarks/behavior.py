@@ -36,7 +36,7 @@ from benchmarks.peers.wallet import AMOUNT
 from outbox.embedded import PostgresServer, ValkeyServer
 from tests.support.proxy import Proxy, port_of
 
-RESULTS = ROOT / "benchmarks/behaviour.json"
+RESULTS = ROOT / "benchmarks/behavior.json"
 LIBRARIES = {
     "outbox-consumer": OURS,
     "faststream-outbox": FASTSTREAM,
@@ -279,7 +279,7 @@ def run_scenario(library: Library, row: str, database: str, valkey: ValkeyServer
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.behaviour", description=__doc__.split("\n\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.behavior", description=__doc__.split("\n\n")[0])
     parser.add_argument("libraries", nargs="*", metavar="LIBRARY", help=f"default: {', '.join(LIBRARIES)}")
     parser.add_argument("--rows", default="", help="run only scenarios whose name contains this text")
     parser.add_argument("--json", type=Path, default=RESULTS, help="results file to update")
@@ -312,7 +312,7 @@ def _run_library(name: str, rows: list[str], postgres: str) -> dict[str, dict[st
     cells = {}
     for row in rows:
         started = time.monotonic()
-        database = f"behaviour_{uuid.uuid4().hex[:12]}"
+        database = f"behavior_{uuid.uuid4().hex[:12]}"
         with psycopg.connect(postgres, autocommit=True) as db:
             db.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(database)))
         try:

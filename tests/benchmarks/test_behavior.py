@@ -1,4 +1,4 @@
-"""The recorded failure behaviour matches the code."""
+"""The recorded failure behavior matches the code."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import asdict
 
 import pytest
 
-from benchmarks import behaviour, deployment
+from benchmarks import behavior, deployment
 from outbox.embedded import ValkeyServer
 
 
@@ -25,5 +25,5 @@ def test_outcome_matches_the_recorded_one(
     database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch, scenario: str
 ) -> None:
     monkeypatch.setattr(deployment, "_TIMEOUT_SECONDS", 60)
-    recorded = json.loads(behaviour.RESULTS.read_text())["libraries"]["outbox-consumer"]["cells"][scenario]
-    assert asdict(behaviour.run_scenario(behaviour.OURS, scenario, database_url, own_valkey())) == recorded
+    recorded = json.loads(behavior.RESULTS.read_text())["libraries"]["outbox-consumer"]["cells"][scenario]
+    assert asdict(behavior.run_scenario(behavior.OURS, scenario, database_url, own_valkey())) == recorded
