@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from consumer.ledger.statements import Connection, execute
+from consumer.ledger.statements import TABLES, Connection, execute, with_literals
 
 #: The transaction and each open savepoint hold one such lock once they, or a savepoint inside them, have written or
 #: locked a row. Reading pg_locks briefly blocks the server's lock manager, so keep this off an event's usual path.
@@ -54,3 +54,16 @@ def read_catalog(connection: Connection) -> Catalog:
     [(all_deferred, functions)] = execute(connection, statement)
     check = () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
     return Catalog(check, frozenset(functions))
+
+
+def count_write_locks(schema: str) -> str:
+    """Return a query for this transaction's locks that allow a write to a table outside the ledger in `schema`."""
+    query = """
+        SELECT count(*) FROM pg_catalog.pg_locks
+        WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation'
+            AND mode NOT IN ('AccessShareLock', 'RowShareLock') AND NOT EXISTS (
+                SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+                WHERE c.oid = coalesce(pg_catalog.pg_partition_root(relation), relation)
+                    AND (relkind IN ('i', 'I', 't', 'S') OR nspname = %s AND relname = ANY (%s::name[])))
+    """
+    return with_literals(query, [schema, list(TABLES)])

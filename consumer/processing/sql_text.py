@@ -65,8 +65,9 @@ class Effect(enum.IntEnum):
 
     NONE = 0
     STATE = 1  # locks, cursors, or settings other than `ParsedSql.local_settings`
-    POSSIBLE_WRITE = 2  # the server was not asked, or cannot tell a write from a row lock
-    WRITE = 3
+    ROW_LOCK = 2  # the server has confirmed that no table was written
+    POSSIBLE_WRITE = 3  # the server was not asked, or cannot tell a write from a row lock
+    WRITE = 4
 
 
 @dataclass(frozen=True, slots=True)

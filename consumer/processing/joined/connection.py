@@ -172,6 +172,16 @@ class LentConnection(Proxy):
             with self.loan.driver.lock:
                 self.loan.require_isolation(name)
 
+    def set_session(
+        self, isolation_level: Any = None, readonly: Any = None, deferrable: Any = None, autocommit: Any = None
+    ) -> None:
+        """psycopg2's method. None keeps a value."""
+        autocommit = self.autocommit if autocommit is None else autocommit
+        self.set_isolation_level(isolation_level)
+        self.autocommit = autocommit
+        if readonly is not None:
+            self.readonly = readonly and str(readonly).lower() != "default"
+
     def set_read_only(self, value: bool) -> None:
         self.read_only = value
 
@@ -306,7 +316,7 @@ class LentConnection(Proxy):
 
     def _has_written_or_locked(self) -> bool:
         self.loan.savepoints.verify()
-        return self.work is not None and any(level.effect >= Effect.POSSIBLE_WRITE for level in self.work.levels)
+        return self.work is not None and any(level.effect >= Effect.ROW_LOCK for level in self.work.levels)
 
     def _rollback(self) -> None:
         if self.loan.is_closing and (write := self.loan.first_write(self.work)):

@@ -8,7 +8,7 @@ from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar
 
-from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog
+from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, count_write_locks
 from consumer.ledger.statements import with_literals
 from consumer.processing import errors
 from consumer.processing.aio.event_loop import is_on_loop
@@ -46,6 +46,7 @@ class Loan:
 
     Args:
         depth: The number of levels outside the last `FIRST_SAVEPOINT`: the transaction, and any earlier savepoints.
+        schema: The ledger's.
 
     Attributes:
         unfinished: The innermost work of each view that is in a transaction.
@@ -53,10 +54,10 @@ class Loan:
         is_closing: The handler has returned, so discarding writes is no longer its decision.
     """
 
-    def __init__(self, driver: Driver, catalog: Catalog, *, depth: int) -> None:
-        self.driver, self.catalog, self._depth = driver, catalog, depth
+    def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
+        self.driver, self.catalog, self._depth, self._schema = driver, catalog, depth, schema
         self.settings = LocalSettings(self._setting, self._send)
-        self.savepoints = Savepoints(self._send, self._has_written, self.settings)
+        self.savepoints = Savepoints(self._send, self._has_written, self._holds_write_lock, self.settings)
         self.turns = Turns(driver, self._switch_to)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
@@ -211,6 +212,9 @@ class Loan:
         if has_written := bool(count >= self._depth + savepoints):
             self.turns.confirm()
         return has_written
+
+    def _holds_write_lock(self) -> bool:
+        return bool(self._call(self.driver.query, count_write_locks(self._schema))[0][0])
 
     def _setting(self, name: str) -> str | None:
         with self.driver.watch:

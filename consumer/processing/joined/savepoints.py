@@ -86,7 +86,7 @@ class _Savepoint:
     def conflict_with(self, work: Work) -> Work | None:
         """Return work of another transaction that a rollback must not undo."""
         for other, effect in self.covers.items():
-            is_needed = effect >= Effect.POSSIBLE_WRITE or (effect is Effect.STATE and other.root.is_open)
+            is_needed = effect >= Effect.POSSIBLE_WRITE or (effect >= Effect.STATE and other.root.is_open)
             if other.root is not work.root and is_needed and not other.is_undone:
                 return other
         return None
@@ -98,13 +98,21 @@ class Savepoints:
     Args:
         send: Executes statements in one round trip.
         has_written: Asks the server whether the innermost of this many savepoints has written or locked a row.
+        holds_write_lock: Asks whether the whole transaction may have written to a table of the application.
 
     Attributes:
         is_bypassed: Statements may arrive unobserved, so a write that the server reports has no known author.
     """
 
-    def __init__(self, send: Callable[..., None], has_written: Callable[[int], bool], settings: LocalSettings) -> None:
-        self._send, self._has_written, self._settings = send, has_written, settings
+    def __init__(
+        self,
+        send: Callable[..., None],
+        has_written: Callable[[int], bool],
+        holds_write_lock: Callable[[], bool],
+        settings: LocalSettings,
+    ) -> None:
+        self._send, self._settings = send, settings
+        self._has_written, self._holds_write_lock = has_written, holds_write_lock
         self._stack = [_Savepoint("consumer_0", settings.applied)]
         self._unverified: Work | None = None  # it may have written since the last savepoint, and nobody else has
         self.is_bypassed = False
@@ -117,9 +125,13 @@ class Savepoints:
     def verify(self) -> None:
         """Ask the server whether the latest statements have written, unless that is known."""
         work, self._unverified = self._unverified, None
-        if work and not self.is_bypassed and self._has_written(len(self._stack)):
-            may_have_locked = work.effect in (Effect.STATE, Effect.POSSIBLE_WRITE)
-            self.record(work, Effect.POSSIBLE_WRITE if may_have_locked else Effect.WRITE, "a query")
+        if work is None or self.is_bypassed or not self._has_written(len(self._stack)):
+            return
+        if work.effect in (Effect.NONE, Effect.WRITE):
+            self.record(work, Effect.WRITE, "a query")
+        else:
+            self.record(work, Effect.POSSIBLE_WRITE if self._holds_write_lock() else Effect.ROW_LOCK, "a query")
+        self._unverified = None
 
     def switch_to(self, work: Work | None) -> None:
         """Verify any other work. Other transactions that have only read give up their savepoints."""

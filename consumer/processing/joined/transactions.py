@@ -134,7 +134,7 @@ class JoinedTransactions(Transactions):
             self._call(driver.send, *limit, FIRST_SAVEPOINT)
             self._first_savepoints += 1
         driver.is_reused = True
-        loan = Loan(driver, self._catalog, depth=self._first_savepoints)
+        loan = Loan(driver, self._catalog, depth=self._first_savepoints, schema=self._ledger.schema)
         self._invocation = JoinedInvocation(handler, self._database(), loan, self._engine)
         return self._invocation
 

@@ -64,6 +64,9 @@ class EngineDatabase(Database):
         started = time.time()  # the pool's clock
         connection = self.test_connection or self.engine.connect()
         pooled: Any = connection.connection
+        options = (self.maker.kw.get("execution_options") if self.maker else None) or {}
+        if "isolation_level" in options and connection is not self.test_connection:
+            connection.execution_options(isolation_level=options["isolation_level"])
 
         def release(discard: bool) -> None:
             del self._checked_out[driver]

@@ -5,7 +5,7 @@ import asyncio
 import psycopg
 import pytest
 from sqlalchemy import text
-from sqlalchemy.orm import sessionmaker
+from sqlalchemy.orm import Session, sessionmaker
 
 from consumer import Consumer
 from consumer.processing.joined import loan
@@ -220,3 +220,64 @@ def test_a_writer_rolls_back_across_the_fetches_of_a_stream(app, bank):
 
     assert app.run(work) == ["applied"]
     assert bank.notes == []
+
+
+@pytest.mark.parametrize(
+    ("tables", "outcome", "notes"), [("wallets", "applied", ["a", "b"]), ("audited, wallets", "retry", [])]
+)
+def test_session_that_only_holds_a_row_lock_can_close_after_other_commits(app, bank, tables, outcome, notes):
+    def work(event):
+        with app.Session() as guard:
+            guard.execute(text(f"SELECT * FROM {tables} WHERE id = 1 FOR UPDATE OF wallets"))  # noqa: S608 - constants
+            app.add_note("a")
+            guard.execute(READ)
+            app.add_note("b")
+
+    assert app.run(work) == [outcome]
+    assert bank.notes == notes
+
+
+def test_row_lock_in_a_read_only_transaction(app, bank):
+    def work(event):
+        with app.engine.execution_options(postgresql_readonly=True).begin() as connection:
+            connection.execute(text("SELECT * FROM wallets FOR UPDATE"))
+
+    assert app.run(work) == ["retry"]
+    assert "read-only" in error(bank)
+
+
+@pytest.mark.parametrize("is_database", [True, False])
+@pytest.mark.parametrize("option_of", ["engine", "sessionmaker"])
+def test_isolation_level_of_a_sessionmaker_applies_or_fails_by_name(sync_app, bank, option_of, is_database):
+    options, levels = {"isolation_level": "SERIALIZABLE"}, []
+    if option_of == "engine":
+        strict = sessionmaker(sync_app.engine.execution_options(**options))
+    elif hasattr(Session(), "execution_options"):
+        strict = sessionmaker(sync_app.engine, execution_options=options)
+    else:
+        pytest.skip("sessions have execution options since SQLAlchemy 2.1")
+
+    def work(event):
+        with strict.begin() as session:
+            levels.append(session.scalar(text("SHOW transaction_isolation")))
+
+    outcomes = run(bank, sync_app.consumer(database=strict if is_database else sync_app.Session), work, work)
+    if is_database:
+        assert (outcomes, levels) == (["applied"] * 2, ["serializable"] * 2)
+    else:
+        assert (bank.failures, levels) == ([("HandlerMisuse", 1)] * 2, [])
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({"autocommit": True}, ""), ({"readonly": True}, "read-only"), ({"isolation_level": "SERIALIZABLE"}, "SERIAL")],
+)
+def test_psycopg2_set_session(bank, options, expected):
+    def work(event, connection):
+        connection.set_session(**options)
+        connection.cursor().execute(INSERT, ["a"])
+        connection.rollback() if options.get("autocommit") else connection.commit()
+
+    run(bank, Application(bank, "psycopg2").consumer(), work, raw=True)
+    assert bank.notes == ([] if expected else ["a"])
+    assert not expected or expected in error(bank)

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import flask
+import psycopg
 import pytest
 from django.db.backends.postgresql.base import DatabaseWrapper
 from flask_sqlalchemy import SQLAlchemy
@@ -85,3 +86,19 @@ def test_transaction_state_used_by_django_alias():
     assert {*state, "connection", "autocommit", "run_commit_hooks_on_set_autocommit_on"} <= vars(wrapper).keys()
     assert callable(wrapper.create_cursor)
     assert callable(wrapper.run_and_clear_commit_hooks)
+
+
+def test_cursor_connection_used_by_django_alias(bank):
+    with psycopg.connect(bank.url) as other:
+        cursor = psycopg.Cursor(bank.connection)
+        cursor._conn = other
+        assert cursor.connection is other
+
+
+def test_generators_used_by_drivers(bank):
+    async def check():
+        async with await psycopg.AsyncConnection.connect(bank.url) as native, native.lock:
+            native.pgconn.send_query(b"SELECT 1; TABLE wallets")
+            return await native.wait(psycopg.generators.execute(native.pgconn))
+
+    assert [result.ntuples for result in asyncio.run(check())] == [1, 3]
