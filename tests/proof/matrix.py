@@ -67,6 +67,8 @@ FEATURE_TESTS = (
     # The oldest packages lack type annotations.
     "--deselect=tests/outbox/writer/test_drivers.py::test_mypy_strict_accepts_every_connection",
 )
+#: The code that reads CPython's frames.
+PYTHON_TESTS = ("tests/consumer/processing/test_child_processes.py",)
 #: A soak test that injects each selected fault once.
 SOAK = """
 import sys
@@ -140,7 +142,10 @@ def cells() -> list[Cell]:
     """Return all cells, most relevant first."""
     return [
         *(Cell(f"PostgreSQL {version}", postgres=version) for version in (14, 15, 16, 17, 18)),
-        *(Cell(f"Python {version}", python=version) for version in ("3.11", "3.12", "3.13", "3.14")),
+        *(
+            Cell(f"Python {version}", python=version, more_tests=PYTHON_TESTS)
+            for version in ("3.11", "3.12", "3.13", "3.14")
+        ),
         Cell("oldest packages", packages=lowest()),
         Cell("SQLAlchemy 2.0", packages=("sqlalchemy<2.1",)),
         Cell("SQLAlchemy 2.1", packages=("sqlalchemy>=2.1,<2.2",)),
@@ -377,7 +382,7 @@ def main() -> int:
     stopped = threading.Event()
     signal.signal(signal.SIGINT, lambda *_: stopped.set())  # the children also receive the signal
     print(f"{'':28}passed  failed  seconds", flush=True)
-    chosen.sort(key=lambda cell: not cell.more_tests)  # the longest cell first, so that the others overlap it
+    chosen.sort(key=lambda cell: -len(cell.more_tests))  # the longest cell first, so that the others overlap it
     with ThreadPoolExecutor(CONCURRENCY) as pool:
         for done in as_completed([pool.submit(one, cell) for cell in chosen]):
             cell, found = done.result()

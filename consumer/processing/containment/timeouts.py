@@ -2,7 +2,7 @@
 
 At the deadline, a watchdog thread cancels the running PostgreSQL statement, kills the call's child processes and raises
 `_Interrupt` in the worker thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the
-`overdue` callback handles that case. `async_calls` applies the same steps to async handlers.
+`overdue` callback handles that case. `aio.calls` applies the same steps to async handlers.
 
 `_Interrupt` can arrive between any two bytecode instructions, which requires three precautions:
 
