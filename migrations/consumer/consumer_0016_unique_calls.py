@@ -1,4 +1,4 @@
-"""Add the table of the calls of tasks that are unique while pending."""
+"""Add the table of the calls of tasks that are unique while pending, and validate an empty ledger."""
 
 from alembic import op
 
@@ -29,6 +29,15 @@ def upgrade(schema: str) -> None:
     WHERE state = 'waiting'
     """)
     op.execute(COPY_GRANTS.replace("{quoted}", schema.replace("'", "''")))
+    # A dump adds a NOT VALID constraint separately, which can deadlock with the loading of a partition in a parallel
+    # restore. A ledger with rows is left to the operator, because the scan would prolong the migration's locks.
+    op.execute(f"""
+    DO $validate_ledger$ BEGIN
+        IF NOT EXISTS (SELECT FROM {schema}.processed_messages) THEN
+            ALTER TABLE {schema}.processed_messages VALIDATE CONSTRAINT processed_messages_outcome;
+        END IF;
+    END $validate_ledger$
+    """)
 
 
 def downgrade(schema: str) -> None:
