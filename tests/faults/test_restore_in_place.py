@@ -6,9 +6,11 @@ import os
 import re
 import subprocess
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
+from psycopg import sql
 
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.settings import ConsumerSettings
@@ -26,6 +28,11 @@ pytestmark = pytest.mark.long
 
 #: pg_restore drops the primary key of each partition separately, which PostgreSQL rejects.
 INHERITED_KEY = re.compile(r"^ALTER TABLE ONLY \S+ DROP CONSTRAINT \w+_(\d+|default)_pkey;$", re.MULTILINE)
+#: The errors that the manual calls harmless. Each leaves an object that is then dropped with its table.
+HARMLESS = re.compile(
+    r"ERROR:  cannot drop inherited constraint"
+    r"|ERROR:  deadlock detected\n(?:(?!Command was:).*\n)*Command was: (?:DROP TRIGGER|ALTER TABLE .* DROP CONSTRAINT)"
+)
 
 
 class Site:
@@ -39,6 +46,13 @@ class Site:
 
     def back_up(self):
         self.run("pg_dump", "--format=custom", "--file", self.dump, self.harness.database_url, check=True)
+
+    def restore(self, *options):
+        """Run ``pg_restore --clean``, require that it reports only harmless errors, and return its messages."""
+        messages = self.run("pg_restore", "--clean", *options, "--dbname", self.harness.database_url, self.dump).stderr
+        if "ERROR" in HARMLESS.sub("", messages):
+            pytest.fail(messages)  # pytest would shorten the message of an assertion
+        return messages
 
     def script(self):
         """Return the output of ``pg_restore --clean``, without the statements that always fail and psql commands."""
@@ -126,14 +140,52 @@ def test_processes_continue_after_pg_restore(site, tmp_path, mode):
     if mode == "--single-transaction":
         site.psql(site.script(), mode)
     else:
-        done = site.run("pg_restore", "--clean", mode, "--dbname", harness.database_url, site.dump)
-        errors = [line for line in done.stderr.splitlines() if "ERROR" in line]
-        assert [line for line in errors if "cannot drop inherited constraint" not in line] == []
+        site.restore(mode)
     kept += harness.write(4)
     eventually(lambda: any(process.poll() is not None for process in processes) or site.is_applied())
     assert [process.poll() for process in processes] == [None, None], log.read_text()
     assert harness.outbox() == kept
     assert "Traceback" not in log.read_text()
+
+
+@pytest.mark.parametrize("table", ["outbox", "processed_messages"])
+def test_jobs_of_a_parallel_restore_do_not_deadlock(site, running, table):
+    """One job locks a partition and stalls. It needs the parent for its first row, while the other job runs ahead."""
+    harness = site.harness
+    query = sql.SQL("SELECT min(tableoid::regclass::text), count(*) FROM {}").format(sql.Identifier(table))
+    partition, rows = harness.db.execute(query).fetchone()
+    site.back_up()
+    harness.db.execute(f"""
+        CREATE FUNCTION stall() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(2); RETURN NULL; END';
+        CREATE FUNCTION add_stall() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF EXISTS (SELECT FROM pg_event_trigger_ddl_commands() WHERE object_identity = 'public.{partition}') THEN
+                CREATE TRIGGER stall AFTER TRUNCATE ON public.{partition} EXECUTE FUNCTION public.stall();
+            END IF;
+        END $$;
+        CREATE EVENT TRIGGER add_stall ON ddl_command_end WHEN TAG IN ('CREATE TABLE') EXECUTE FUNCTION add_stall()
+    """)
+    site.restore("--jobs=2")
+    assert harness.db.execute(query).fetchone() == (partition, rows)
+
+
+def test_restore_is_complete_after_a_deadlock_with_a_reader(site, running):
+    """DROP TRIGGER locks the partitions before their parent, and every query does the opposite."""
+    harness, url = site.harness, site.harness.database_url
+    site.back_up()
+    before = site.script()
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    with psycopg.connect(url, autocommit=True) as reader, ThreadPoolExecutor() as pool, psycopg.connect(url) as gate:
+        reader.execute("SET deadlock_timeout = '1h'")  # so that PostgreSQL cancels the restore's statement
+        gate.execute("LOCK TABLE outbox_default IN ACCESS SHARE MODE")
+        restore = pool.submit(site.restore)
+        eventually(lambda: harness.one(waiting) == 1)
+        pool.submit(reader.execute, "SELECT FROM outbox")
+        eventually(lambda: harness.one(waiting) == 2)
+        gate.rollback()
+        assert "deadlock detected" in restore.result()
+    site.back_up()
+    assert site.script() == before
+    finish(site, *running)
 
 
 def test_nothing_is_written_at_any_stage_of_a_restore(site, running):
