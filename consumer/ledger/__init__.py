@@ -24,7 +24,7 @@
 from __future__ import annotations
 
 from consumer.ledger.admission import Admission
-from consumer.ledger.dead_letters import MAX_EVENT_BYTES, TRUNCATED_BYTES, DeadLetter, DeadLetters
+from consumer.ledger.dead_letters import MAX_EVENT_BYTES, DeadLetter, DeadLetters
 from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
 from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
@@ -40,26 +40,18 @@ from outbox.postgres.restores import RestoreGuard
 __all__ = [
     "KEY_BLOCKED",
     "MAX_EVENT_BYTES",
-    "TRUNCATED_BYTES",
     "Connection",
     "DeadLetter",
-    "DeadLetters",
     "Entity",
     "FailedMessage",
     "InsertResult",
     "LeasedRetry",
     "Ledger",
-    "LedgerPartitions",
     "Operations",
     "OrderingKey",
-    "ProcessedMessages",
-    "Retention",
     "RetentionHolder",
-    "Retries",
-    "RowCleanup",
     "ScheduledRetry",
     "Selection",
-    "Versions",
     "insert_key",
     "registered_queues",
     "size",

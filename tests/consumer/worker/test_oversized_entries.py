@@ -6,7 +6,7 @@ import pytest
 import sqlalchemy
 
 from consumer import Order
-from consumer.ledger import TRUNCATED_BYTES
+from consumer.ledger.dead_letters import TRUNCATED_BYTES
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox.transport import Delivery
