@@ -58,22 +58,17 @@ REASONS = (
 )
 
 
-def _complete_reason(incomplete: str) -> list[str]:
-    return [reason for reason in REASONS if reason.startswith(incomplete)]
-
-
 Reason = Annotated[
     str | None,
     typer.Option(
-        help="Only this reason, as shown by `consumer status`, e.g. attempts.",
-        autocompletion=_complete_reason,
+        help="Only this reason, as shown by `consumer status`, e.g. attempts.", autocompletion=lambda: REASONS
     ),
 ]
 WaitingReason = Annotated[
     str | None,
     typer.Option(
         help="Only this reason, as shown by `consumer status`, e.g. failed or no_handler.",
-        autocompletion=_complete_reason,
+        autocompletion=lambda: REASONS,
     ),
 ]
 Type = Annotated[str | None, typer.Option(help="Only events of this type.")]
