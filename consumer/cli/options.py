@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
@@ -17,6 +16,7 @@ from outbox.cli.commands import (
     WrongCommandLine,
     warn_of_unknown_variables,
 )
+from outbox.cli.options import consumer_schema_name
 from outbox.errors import SettingsError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
@@ -99,7 +99,7 @@ def open_operations(name: str | None, schema: str | None) -> Iterator[tuple[Conn
     if name is not None and not CONSUMER_NAME.fullmatch(name):
         hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
         raise SettingsError(f"consumer name: must match {CONSUMER_NAME.pattern}, got {name!r}{hint}")
-    schema = check_schema(schema or os.environ.get("CONSUMER_SCHEMA") or "public")
+    schema = check_schema(schema or consumer_schema_name())
     with connections.connect(database_url_from_environment(), "consumer dead", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", schema)
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import Annotated
 
@@ -19,6 +18,7 @@ from outbox.cli.commands import (
     run_migrate,
     warn_of_unknown_variables,
 )
+from outbox.cli.options import consumer_schema_name
 from outbox.postgres.roles import script
 from outbox.settings import RelaySettings
 
@@ -33,7 +33,7 @@ def migrate(
     Example: consumer migrate
     """
     warn_of_unknown_variables(ConsumerSettings, RelaySettings)
-    run_migrate("consumer", ROLES, schema or os.environ.get("CONSUMER_SCHEMA") or "public", sql, as_json)
+    run_migrate("consumer", ROLES, schema or consumer_schema_name(), sql, as_json)
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
@@ -43,13 +43,5 @@ def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = No
 
     Example: consumer roles | psql app
     """
-    sys.stdout.write(
-        script(
-            "consumer",
-            ROLES,
-            schema or os.environ.get("CONSUMER_SCHEMA") or "public",
-            prefix,
-            keep=keep or (),
-            revoke=revoke or (),
-        )
-    )
+    schema = schema or consumer_schema_name()
+    sys.stdout.write(script("consumer", ROLES, schema, prefix, keep=keep or (), revoke=revoke or ()))
