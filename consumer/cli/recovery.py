@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from consumer.cli.loading import load_or_report
-from consumer.cli.options import Schema, Target, load_settings
+from consumer.cli.options import Schema, Target, Yes, load_settings
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.lost_events import LostEvents
@@ -54,7 +54,6 @@ _Name = Annotated[
         metavar="NAME", help="The consumer's name, as shown by `consumer doctor`.", autocompletion=completion.consumers
     ),
 ]
-_Yes = Annotated[bool, typer.Option("--yes", help="Do not prompt for confirmation.")]
 
 
 def reconcile(
@@ -230,7 +229,7 @@ def _json(report: Report) -> Iterator[str]:
     yield "}"
 
 
-def adopt(name: _Name, schema: Schema = None, yes: _Yes = False, as_json: Json = False) -> None:
+def adopt(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json = False) -> None:
     """Allow a database that was refused as a copy to replace the one that a consumer used before.
 
     Its workers take over once those on the other database have stopped, and request the events that it lacks. A restore
@@ -254,7 +253,7 @@ def adopt(name: _Name, schema: Schema = None, yes: _Yes = False, as_json: Json =
     typer.echo(json.dumps({"consumer": name, "adopted": True}) if as_json else message)
 
 
-def forget(name: _Name, schema: Schema = None, yes: _Yes = False, as_json: Json = False) -> None:
+def forget(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json = False) -> None:
     """Deregister a decommissioned consumer so that it no longer blocks ledger cleanup.
 
     See ledger-keeps in `consumer doctor`. Its dead letters and waiting events remain, as do rows that other consumers
