@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from contextlib import closing
 from typing import Annotated, Any
 
 import typer
@@ -11,10 +10,10 @@ import typer
 from consumer.cli.options import Name, OptionalName, Schema, Yes, load_settings, open_operations
 from consumer.ledger.gaps import Gap, Gaps, list_gaps, pending_streams
 from consumer.ledger.operator.gap_reports import summarize_gap
+from consumer.operations.jobs import open_queues
 from outbox.cli.commands import Json, confirmed, reject_json_prompt
 from outbox.errors import SettingsError, TransportError
 from outbox.text.formatting import plain
-from outbox.transport import Router
 
 app = typer.Typer(name="gaps", help="List and dismiss ranges of events that a consumer may lack.", no_args_is_help=True)
 
@@ -91,10 +90,8 @@ def dismiss(
 def _report_pending(name: str, gaps: list[Gap]) -> None:
     """Tell the relay which gaps remain, because no worker may be running to do so."""
     try:
-        settings = load_settings(None)
-        url, timeout = settings.redis_url.get_secret_value(), settings.redis_timeout_seconds
-        with closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=timeout)) as transport:
-            transport.lists.reports.write_pending_gaps(name, pending_streams(gaps))
+        with open_queues(load_settings(None)) as queues:
+            queues.reports.write_pending_gaps(name, pending_streams(gaps))
     except (SettingsError, TransportError) as error:
         typer.echo(
             f"cannot notify the relay, so retention waits until a worker runs or you repeat this command: {error}",
