@@ -49,7 +49,7 @@ class WorkerPool:
         self._settings = settings
         self.heartbeats = heartbeats(slots)
         worker_settings, suspect_lock = with_unique_name(settings), threading.Lock()
-        self._workers = [
+        self.workers = [
             Worker(
                 consumer,
                 worker_settings,
@@ -61,18 +61,14 @@ class WorkerPool:
             for consumer, slot in zip(consumers, slots, strict=True)
         ]
 
-    @property
-    def workers(self) -> Sequence[Worker]:
-        return self._workers
-
     def run(self) -> None:
         """Consume until `stop` is called. An error in one worker stops the others.
 
         Raises:
             Exception: The first error from `Worker.run`, after the others had CONSUMER_DRAIN_SECONDS to stop.
         """
-        if len(self._workers) == 1:
-            self._workers[0].run()
+        if len(self.workers) == 1:
+            self.workers[0].run()
             return
         results: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
@@ -85,11 +81,11 @@ class WorkerPool:
                 _log.error("%s failed; stopping the other workers", name, extra={"action": "worker_failed"})
             results.put(error)
 
-        for name, worker in zip(self.heartbeats, self._workers, strict=True):
+        for name, worker in zip(self.heartbeats, self.workers, strict=True):
             context = thread_context(copy_context())
             threading.Thread(target=context.run, args=(work, name, worker), name=name, daemon=True).start()
         failure, deadline = None, float("inf")
-        for _ in self._workers:
+        for _ in self.workers:
             try:
                 error = results.get(timeout=None if failure is None else max(0.0, deadline - time.monotonic()))
             except queue.Empty:
@@ -102,5 +98,5 @@ class WorkerPool:
 
     def stop(self) -> None:
         """See `Worker.stop`."""
-        for worker in self._workers:
+        for worker in self.workers:
             worker.stop()

@@ -19,19 +19,15 @@ class SuspectLock:
 
     def __init__(self, shared: threading.Lock | None = None) -> None:
         self._lock = shared or threading.Lock()
-        self._held = False
-
-    @property
-    def is_held(self) -> bool:
-        return self._held
+        self.is_held = False
 
     def acquire(self) -> bool:
         """Return whether this worker may start a suspect."""
-        self._held = self._held or self._lock.acquire(timeout=_WAIT_SECONDS)
-        return self._held
+        self.is_held = self.is_held or self._lock.acquire(timeout=_WAIT_SECONDS)
+        return self.is_held
 
     def release(self) -> None:
         """Release the lock if this worker holds it."""
-        if self._held:
-            self._held = False
+        if self.is_held:
+            self.is_held = False
             self._lock.release()
