@@ -183,7 +183,7 @@ class LedgerPartitions:
 
     def __init__(self, schema: str) -> None:
         self.schema = schema
-        self._partitions = Partitions(schema, "processed_messages", "event_id", _timestamp_ms, _first_id)
+        self.table = Partitions(schema, "processed_messages", "event_id", _timestamp_ms, _first_id)
         self._held: dict[str, datetime] = {}  # old partitions, with a processed_at that prevents dropping them
         self._late: dict[str, str | None] = {}  # during `drop_expired`: each partition's unexpired rows, as JSON
 
@@ -196,22 +196,14 @@ class LedgerPartitions:
             connection: In autocommit mode.
         """
         now, width = _now_ms(connection), days * _DAY_MS
-        present = self._partitions.present(connection)
+        present = self.table.present(connection)
         low = max([now - now % width, *(found.high for found in present if found.low <= now)])
-        return self._partitions.create(connection, low, now + ahead * width, width, busy=now)
+        return self.table.create(connection, low, now + ahead * width, width, busy=now)
 
     def seconds_ahead(self, connection: Connection) -> float:
         """Return the seconds of contiguous partition coverage from now; 0 if the present is not covered."""
         now = _now_ms(connection)
-        return (covered_until(self._partitions.present(connection), now) - now) / 1000
-
-    def existing(self, connection: Connection) -> list[Partition]:
-        """Return every partition of the ledger."""
-        return self._partitions.present(connection)
-
-    def default(self, connection: Connection) -> sql.Identifier | None:
-        """Return the default partition, if it exists."""
-        return self._partitions.default(connection)
+        return (covered_until(self.table.present(connection), now) - now) / 1000
 
     def drop_expired(self, connection: Connection, before: datetime) -> str | None:
         """Drop the oldest expired managed partition, which holds rows of all consumers, and return its name.
@@ -227,7 +219,7 @@ class LedgerPartitions:
             connection: In autocommit mode.
         """
         try:
-            return self._partitions.drop_oldest(
+            return self.table.drop_oldest(
                 connection,
                 lambda found: self._is_expired(connection, found, before),
                 lambda found: self._reinsert_retained(connection, found, before),
@@ -287,7 +279,7 @@ class RowCleanup(ConsumerQueries):
 
     def __init__(self, consumer: str, partitions: LedgerPartitions) -> None:
         super().__init__(consumer, partitions.schema)
-        self._partitions = partitions
+        self._partitions = partitions.table
         self._page = 0  # the entity_versions page where cleanup resumes
 
     def delete_expired(self, connection: Connection, before: datetime, limit: int) -> int:
@@ -342,7 +334,7 @@ class RowCleanup(ConsumerQueries):
         parent, before_ms = sql.Identifier(self.schema, "processed_messages"), int(before.timestamp() * 1000)
         if_small = "SELECT found::oid FROM to_regclass(%s) AS found WHERE pg_relation_size(found) <= %s"
         scope = sql.SQL("tableoid = {} AND event_id >= {} AND event_id < {}")
-        for found in self._partitions.existing(connection):
+        for found in self._partitions.present(connection):
             if not found.ours or found.low >= before_ms:
                 continue
             name = sql.Identifier(found.schema, found.name).as_string(connection)

@@ -146,7 +146,7 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
         totals = Operations(ledger.consumer, ledger.schema).totals(connection)
         failures = summarize_failures(connection, ledger.schema, ledger.consumer)
         holder = ledger.retention.holder(connection, MARGIN_SECONDS)
-        present = ledger.partitions.existing(connection)
+        present = ledger.partitions.table.present(connection)
         pause = (pauses(connection, ledger.schema) or {}).get(ledger.consumer)
         gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
         recent = ledger.dead_letters.count_recent(

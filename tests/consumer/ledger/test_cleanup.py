@@ -84,7 +84,7 @@ def test_a_dead_letter_does_not_expire_before_its_ledger_row(harness: RelayHarne
 def test_partition_size_and_count_follow_the_settings(harness: RelayHarness) -> None:
     relay(harness)
     consume(harness, ledger_partition_days=2, ledger_partitions_ahead=3)
-    created = [found for found in Ledger("ledger").partitions.existing(harness.db) if not found.default]
+    created = [found for found in Ledger("ledger").partitions.table.present(harness.db) if not found.default]
     assert [found.high - found.low for found in created] == [2 * DAY * 1000] * 4
     assert 6 * DAY <= Ledger("ledger").partitions.seconds_ahead(harness.db) <= 8 * DAY
 
