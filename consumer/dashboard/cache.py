@@ -21,6 +21,8 @@ _log = logging.getLogger("consumer.dashboard.looks")
 
 #: Time that a page waits for a running query.
 WAIT_SECONDS: Final = 1.5
+#: Samples retained per series, and their interval. A sample that arrives sooner replaces the newest one.
+_SAMPLES, _SAMPLE_SECONDS = 120, 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,23 +99,17 @@ class CachedQuery(Generic[T]):
 
 
 class History:
-    """Recent samples for sparklines, kept in memory.
+    """Recent samples for sparklines, kept in memory."""
 
-    Args:
-        points: Samples retained per series.
-        interval_seconds: The sample interval. A sample that arrives sooner replaces the newest one.
-    """
-
-    def __init__(self, points: int = 120, interval_seconds: float = 5.0) -> None:
-        self._interval_seconds = interval_seconds
-        self._samples: deque[tuple[float, Mapping[str, float]]] = deque(maxlen=points)
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, Mapping[str, float]]] = deque(maxlen=_SAMPLES)
         self._lock = threading.Lock()
 
     def add(self, values: Mapping[str, float], at: float | None = None) -> None:
         """Record a value per series name. `at` is monotonic time in seconds."""
         now = time.monotonic() if at is None else at
         with self._lock:
-            if len(self._samples) > 1 and now - self._samples[-2][0] < self._interval_seconds:
+            if len(self._samples) > 1 and now - self._samples[-2][0] < _SAMPLE_SECONDS:
                 self._samples.pop()
             self._samples.append((now, values))
 
