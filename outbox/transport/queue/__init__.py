@@ -1,8 +1,7 @@
 """Job queues on Redis.
 
-* `transport`: the public interface, submission and acknowledgement.
+* `transport`: the public interface, submission, acknowledgement, job lookup and cancellation.
 * `claims`: renewal, release, takeover and expiry of claims.
-* `admin`: job lookup, cancellation and queue status.
 * `delays`: support for the relay's copies of long-delayed jobs.
 * `reader` and `listeners`: blocking reads and their notifications.
 * `registry`: queue discovery.

@@ -24,10 +24,11 @@ Reasons for the layout:
 
 from __future__ import annotations
 
+import heapq
 import logging
 import time
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import groupby
@@ -35,15 +36,16 @@ from typing import Final
 
 import redis
 
-from outbox.envelope import Event, wire
+from outbox.envelope import QUEUE_PREFIX, Event, wire
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.transport.capabilities import Capabilities
-from outbox.transport.naming import Namespace
-from outbox.transport.queue.admin import JobAdministration
+from outbox.transport.naming import Namespace, qualified
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
     encode_outcomes,
     job_row,
+    parse_job_state,
+    parse_queue_state,
     parse_stream_state,
     split_receipt,
 )
@@ -93,12 +95,12 @@ class ListTransport(RelayedTransport):
         self._claim_seconds, self._history_size = claim_seconds, kept
         claim_ms = round(claim_seconds * 1000)
         self._reclaim_due = 0.0
+        self._has_selected_outbox = False  # `namespace` is the same after selecting the unnamed outbox
         self._registry = QueueRegistry(self._servers, prefix)
         self.reports = ConsumerReports(self._servers, prefix)
         self._reader = QueueReader(self._servers, self._script, self._key, claim_ms, kept)
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
-        self._admin = JobAdministration(self._scripts, self._registry, self.outboxes, kept)
         self.delays = QueueDelays(self._scripts)
 
     @property
@@ -107,7 +109,7 @@ class ListTransport(RelayedTransport):
 
     def select_namespace(self, namespace: Namespace) -> None:
         super().select_namespace(namespace)
-        self._admin.namespace = namespace
+        self._has_selected_outbox = True
 
     def close(self) -> None:
         self._reader.close()
@@ -280,7 +282,10 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        return self._admin.job(queue, job_id)
+        for stream in self._streams(queue):
+            if found := self._scripts.on_queue(stream, INSPECT, "job", job_id):
+                return parse_job_state(self.namespace.qualify(stream), *found)
+        return None
 
     def jobs(self, queue: str, status: str, limit: int = 100, after: int = 0) -> list[JobState]:
         """List jobs by status: unstarted jobs in queue order, finished jobs newest first.
@@ -291,7 +296,8 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be read.
         """
-        return self._admin.jobs(queue, status, limit, after)
+        pages = [self._page(stream, status, limit, after) for stream in self._streams(queue)]
+        return list(heapq.merge(*pages, key=_listing_time, reverse=status not in ("delayed", "ready", "running")))
 
     def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
         """Cancel a job that has not started or awaits a retry. Running and finished jobs are unchanged.
@@ -301,7 +307,9 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be used.
         """
-        return self._admin.cancel(queue, job_id)
+        arguments = ("cancel", self._history_size, encode_outcomes([(str(job_id), "", Settled("cancelled"))]))
+        previous = (self._scripts.on_queue(stream, SETTLE, *arguments) for stream in self._streams(queue))
+        return next((status.decode() for status in previous if status), None)
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
         """Return each outbox's queues, sorted by name. Unreadable queues are logged and skipped.
@@ -313,4 +321,36 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue can be read.
         """
-        return self._admin.queues(also, ended)
+        registered = self._registry.streams()
+        if self._has_selected_outbox:
+            registered = list(filter(None, map(self.namespace.localize, registered)))
+        streams = sorted({*registered, *(QUEUE_PREFIX + name for name in also)})
+        return [
+            parse_queue_state(self.namespace.qualify(stream), state)
+            for stream, state in self._scripts.on_each(
+                streams, INSPECT, ("state", "ended" if ended else ""), logging.WARNING
+            )
+        ]
+
+    def _page(self, stream: str, status: str, limit: int, after: int) -> list[JobState]:
+        states = []
+        for each in self._scripts.on_queue(stream, INSPECT, "jobs", status, limit, after):
+            with suppress(ValueError):  # written externally
+                states.append(parse_job_state(self.namespace.qualify(stream), *each))
+        return states
+
+    def _streams(self, queue: str) -> Iterator[str]:
+        """Yield a queue's stream in each covered outbox. The registry is read only if the first does not suffice."""
+        yield (topic := QUEUE_PREFIX + queue)
+        if self._has_selected_outbox:
+            return
+        found = self.outboxes.read([topic])[topic]
+        if not isinstance(found, TransportError):
+            yield from (qualified(topic, name) for name in sorted(found) if name)
+        elif found.code != "NOPERM":  # an ACL that predates named outboxes also denies their queues
+            raise found
+
+
+def _listing_time(job: JobState) -> float:
+    instant = job.due_at if job.status == "delayed" else job.since
+    return instant.timestamp() if instant else 0.0

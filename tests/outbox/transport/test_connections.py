@@ -200,7 +200,7 @@ def test_generated_queue_permissions_suffice(name: str, own_valkey: Callable[...
     create_users([client], queue)
     with closing(Router.from_url(with_user(server.url, "consumer"), claim_seconds=0.05)) as router:
         lists, first = router.lists, Marker(1, 1, "t")
-        lists._history_size = lists._admin._history_size = 1
+        lists._history_size = 1
         kinds = (None, '{"lifo": "1"}', '{"runat": "2030-01-01T00:00:00Z"}')
         runs = [run for headers in kinds for run in several(headers)]
         router.leave([queue], 10, 5)
