@@ -29,6 +29,7 @@ from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
 from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stream, stream_of
+from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.replay")
 
@@ -285,9 +286,7 @@ class _ReplayPublisher:
             # Counting steps requires a marker, so create one first if no relay has published here.
             runs = wire(rows, marker.label if marker.seq else None) if dedicated or found else []
             part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
-            (reply,) = self._transport.publish([part])
-            if isinstance(reply, TransportError):
-                raise reply
+            reply = or_raise(self._transport.publish([part])[0])
             if reply == marker and runs:
                 self._seen[stream] = counter_id, steps + 1
                 length, read_at = self._lengths[stream]
@@ -311,9 +310,7 @@ class _ReplayPublisher:
         Raises:
             _EntriesLost: The counter was reset or has decreased since this replay's last step.
         """
-        found = check_marker_owners(self._transport, self._outbox, self._transport.markers([stream]))[stream]
-        if isinstance(found, TransportError):
-            raise found
+        found = or_raise(check_marker_owners(self._transport, self._outbox, self._transport.markers([stream]))[stream])
         count: tuple[str | int | None, int] = (None, 0)
         dedicated = self._is_replay_stream(stream)
         if found and dedicated:

@@ -30,6 +30,7 @@ from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
+from outbox.transport.types import or_raise
 
 T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
@@ -329,9 +330,7 @@ def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredS
     for stream, name in sorted(owners.items()):
         dead, waiting = stored.failure_counts(stream, name)
         try:
-            state = states.get(stream, _NOT_INSPECTED)
-            if isinstance(state, TransportError):
-                raise state
+            state = or_raise(states.get(stream, _NOT_INSPECTED))
             group = next((group for group in state.groups if group.name == name), None)
             read = 0 if group is None else group.delivered
             if transport is None or read is None:

@@ -27,6 +27,7 @@ from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
+from outbox.transport.types import or_raise
 
 __all__ = ["KeyTrace", "Newest", "QueryDatabases", "Trace", "newest_events", "trace", "trace_key"]
 
@@ -351,9 +352,7 @@ def _add_redis_state(transport: Router, found: Trace) -> Trace:
             if job := transport.lists.job(state.queue, found.id):
                 return replace(found, job=_without_payload(job))
         return found
-    marker = transport.markers([stream])[stream]
-    if isinstance(marker, TransportError):
-        raise marker
+    marker = or_raise(transport.markers([stream])[stream])
     found = replace(found, published_batch=marker.seq if isinstance(marker, Marker) else None)
     if is_queue(stream):
         job = transport.lists.job(queue_of(stream), found.id)

@@ -9,14 +9,23 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import chain, groupby
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeVar
 
 from outbox.envelope import Envelope, Run, decode, decode_uniform
-from outbox.errors import UndecodableEntry
+from outbox.errors import TransportError, UndecodableEntry
 from outbox.transport.naming import outbox_of, topic_of
 
 #: Bytes of field values after which a read or claim stops. The last page may exceed it.
 READ_BYTES: Final = 16 << 20
+
+T = TypeVar("T")
+
+
+def or_raise(result: T | TransportError) -> T:
+    """Raise a result that is an error, and return any other. Calls for several streams return their errors."""
+    if isinstance(result, TransportError):
+        raise result
+    return result
 
 
 @dataclass(frozen=True, slots=True)

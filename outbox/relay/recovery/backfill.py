@@ -23,6 +23,7 @@ from outbox.telemetry.repeats import Throttle
 from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
+from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.relay")
 
@@ -153,9 +154,7 @@ class BackfillServer:
         lanes = settings.lanes.get(topic_of(target), 1)
         part = Part(target, found, marker, wire(rows, marker.label), lanes, settings.retention_seconds)
         (reply,) = self._context.transport.publish([part])
-        if isinstance(reply, TransportError):
-            raise reply
-        if reply != marker:
+        if or_raise(reply) != marker:
             raise StreamUnusable(f"stream {target} lost data or has another writer", "BUSY")
         return marker
 

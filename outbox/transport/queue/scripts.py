@@ -9,6 +9,7 @@ from typing import Any
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script, ScriptRunner
+from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.transport.list")
 
@@ -42,9 +43,7 @@ class QueueScripts:
     def on_queue(self, stream: str, script: Script, *arguments: Any) -> Any:
         """Run a script on one queue. An error reply raises `TransportError`."""
         (reply,) = self.run(script, [(stream, arguments)])
-        if isinstance(reply, TransportError):
-            raise reply
-        return reply
+        return or_raise(reply)
 
     def on_each(
         self, streams: Sequence[str], script: Script, arguments: tuple[Any, ...], level: int

@@ -59,7 +59,7 @@ from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import packed
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import ConsumerReports
-from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait
+from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait, or_raise
 
 _log = logging.getLogger("outbox.transport.list")
 
@@ -270,9 +270,7 @@ class ListTransport(RelayedTransport):
         )
         added = [False] * len(jobs)
         for (_, numbers), reply in zip(streams, replies, strict=True):
-            if isinstance(reply, TransportError):
-                raise reply
-            for number, flag in zip(numbers, reply, strict=True):
+            for number, flag in zip(numbers, or_raise(reply), strict=True):
                 added[number] = flag == 1
         return added
 

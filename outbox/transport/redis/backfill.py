@@ -19,6 +19,7 @@ from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport.naming import CONSUMER_NAME, replay_stream_of, unqualified
 from outbox.transport.redis.servers import Servers, run_command
+from outbox.transport.types import or_raise
 
 T = TypeVar("T")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
@@ -127,10 +128,7 @@ class BackfillChannel:
         """Return the jobs among `ids` that are delayed, ready or running."""
         key = f"{self._key_of(queue)}:batches"
         scores = self._servers.run([(key, (b"ZSCORE", key, job_id)) for job_id in ids]) if ids else []
-        for score in scores:
-            if isinstance(score, TransportError):
-                raise score
-        return {job_id for job_id, score in zip(ids, scores, strict=True) if score is not None}
+        return {job_id for job_id, score in zip(ids, scores, strict=True) if or_raise(score) is not None}
 
     def _requests_key(self, stream: str) -> str:
         return f"{self._key_of(stream)}:backfill"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import astuple, dataclass
 
-from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script, ScriptRunner
+from outbox.transport.types import or_raise
 
 #: The holder must stay live while Redis is full.
 _LEASE = Script.of("redis/lease", flags="allow-oom")
@@ -53,10 +53,8 @@ class Leases:
         return found is not None and found.instance == lease.instance
 
     def _call(self, outbox: str, *arguments: object) -> tuple[int, Lease | None]:
-        reply = self._run(_LEASE, [(LEASE_PREFIX + outbox, arguments)])[0]
-        if isinstance(reply, TransportError):
-            raise reply
-        now, *fields = reply
+        (reply,) = self._run(_LEASE, [(LEASE_PREFIX + outbox, arguments)])
+        now, *fields = or_raise(reply)
         if not fields:
             return now, None
         instance, origin, name = (text.decode(errors="replace") for text in fields[:3])

@@ -24,6 +24,7 @@ from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportErro
 from outbox.scheduler import Timer
 from outbox.text.redaction import redact
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
+from outbox.transport.types import or_raise
 
 Command = tuple[Any, ...]
 Call = tuple[str, Command]
@@ -206,9 +207,7 @@ def _command_name(name: bytes | str) -> str:
 def run_command(server: Server | Servers, key: str, command: Command) -> Any:
     """Run one command and return its reply. An error reply raises `TransportError`."""
     (reply,) = server.run([(key, command)])
-    if isinstance(reply, TransportError):
-        raise reply
-    return reply
+    return or_raise(reply)
 
 
 #: Error codes that affect one stream, not the whole server.

@@ -9,11 +9,10 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import chain
 
-from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.redis.servers import Servers, run_command
 from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries
-from outbox.transport.types import Delivery, DeliveryState, batch_number
+from outbox.transport.types import Delivery, DeliveryState, batch_number, or_raise
 
 _FIND = Script.of("stream/find")
 #: Page size for scans that ignore payloads.
@@ -64,9 +63,7 @@ def find_entry(
     for start in (f"{max(0, round(since.timestamp() * 1000) - _CLOCK_SKEW_MS)}", "0"):
         while start:
             (reply,) = run_script(_FIND, [(stream, (event_id, start, batch, _FIND_PAGE))])
-            if isinstance(reply, TransportError):
-                raise reply
-            found, start = (part.decode() for part in reply)
+            found, start = (part.decode() for part in or_raise(reply))
             if found:
                 return found, True
             if time.monotonic() > deadline:
@@ -84,9 +81,7 @@ def delivery_states(servers: Servers, key: str, receipt: str) -> list[DeliverySt
     found = []
     for group, pending in zip(groups, replies, strict=True):
         name = decode_name(group[b"name"])
-        if isinstance(pending, TransportError):
-            raise pending
-        if pending:
+        if or_raise(pending):
             _, consumer, idle_ms, count = pending[0]
             found.append(DeliveryState(name, True, decode_name(consumer), idle_ms / 1000, count))
         else:

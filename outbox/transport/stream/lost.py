@@ -20,7 +20,7 @@ from outbox.errors import TransportError
 from outbox.transport.redis.servers import Command, Servers, run_command
 from outbox.transport.stream import lookup
 from outbox.transport.stream.replies import parse_deliveries
-from outbox.transport.types import Delivery
+from outbox.transport.types import Delivery, or_raise
 
 #: Entries per reply. Each may be a megabyte.
 _PAGE = 100
@@ -87,10 +87,7 @@ class LostEntries:
 
     def _run(self, commands: Sequence[tuple[str, Command]]) -> list[Any]:
         replies = self._servers.run(commands) if commands else []
-        for reply in replies:
-            if isinstance(reply, TransportError):
-                raise reply
-        return replies
+        return list(map(or_raise, replies))
 
 
 def _parse(copy: Delivery) -> LostEntry:

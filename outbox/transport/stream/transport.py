@@ -38,6 +38,7 @@ from outbox.transport.types import (
     ServerFacts,
     Settled,
     StreamState,
+    or_raise,
 )
 
 _INSPECT = Script.of("stream/marker", "stream/inspect")
@@ -72,9 +73,7 @@ class StreamTransport(RelayedTransport):
         keep = "" if keep_seconds is None else round(keep_seconds * 1000)
         arguments = (keep, "" if needed is None else needed, *groups)
         (reply,) = self._script(_INSPECT, [(stream, arguments)])
-        if isinstance(reply, TransportError):
-            raise reply
-        return parse_stream_state(*reply)
+        return parse_stream_state(*or_raise(reply))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
         """Inspect several streams in one round trip, without trimming."""
@@ -89,9 +88,7 @@ class StreamTransport(RelayedTransport):
 
     def forget_consumers(self, group: str, stream: str, idle_seconds: float, names: Sequence[str] = ()) -> list[str]:
         (reply,) = self._script(_FORGET, [(stream, (group, round(idle_seconds * 1000), *names))])
-        if isinstance(reply, TransportError):
-            raise reply
-        return [decode_name(name) for name in reply]
+        return [decode_name(name) for name in or_raise(reply)]
 
     def drop_group(self, group: str, stream: str) -> bool:
         (reply,) = self._pipeline([(stream, (b"XGROUP", b"DESTROY", self._key(stream), group))])
