@@ -16,7 +16,7 @@ import psycopg
 
 from outbox.errors import AlreadySealed
 from outbox.store import moves
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 from outbox.store.windows import Batch
 
 
@@ -39,11 +39,8 @@ class StreamHead:
     lanes: int
 
 
-class BatchQueries:
+class BatchQueries(Queries):
     """Queries on ``outbox_batch`` and ``outbox_stream``."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def seal(self, connection: Connection, batch: Batch, parts: Sequence[StreamPart]) -> Batch:
         """Durably seal a batch with its per-stream counts, and return it with its generated token.

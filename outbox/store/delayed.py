@@ -13,7 +13,7 @@ from datetime import datetime
 from psycopg.types.json import Jsonb
 
 from outbox.postgres.schema import is_readable
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 
 _RELEASE = """
     WITH released AS (
@@ -38,11 +38,8 @@ class DelayedCopy:
     due_at: datetime
 
 
-class DelayedQueries:
+class DelayedQueries(Queries):
     """Queries on ``outbox_delayed``. Statements that wait for row locks take them in ID order."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def topics(self, connection: Connection) -> set[str]:
         """Return the topics that have copies. Skip-scans outbox_delayed_pkey."""

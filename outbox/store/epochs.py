@@ -9,17 +9,14 @@ from typing import Final
 
 import psycopg
 
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 
 #: The server's timeline, in the first 8 hexadecimal digits of the name of a WAL file.
 _TIMELINE: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer"
 
 
-class EpochQueries:
+class EpochQueries(Queries):
     """Queries on ``outbox_epoch``."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def current(self, connection: Connection) -> int:
         """The current epoch."""

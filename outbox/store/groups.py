@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +30,8 @@ class GroupProgress:
     events: int
 
 
-class GroupQueries:
+class GroupQueries(Queries):
     """Queries on ``outbox_group``."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def all(self, connection: Connection) -> list[Group]:
         """Return all declared groups. Scans the whole table, which has a few rows per stream."""

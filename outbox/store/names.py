@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from outbox.errors import SettingsError
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 from outbox.transport.naming import Namespace
 
 
-class NameQueries:
+class NameQueries(Queries):
     """Queries on ``outbox_name``."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def namespace(self, connection: Connection, expected: str | None = None) -> Namespace:
         """Return the stored name, or the unnamed outbox's namespace if there is none.

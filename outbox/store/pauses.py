@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from outbox.store.statements import Connection, Statements
+from outbox.store.statements import Connection, Queries
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,11 +19,8 @@ class StoredPause:
     seconds: float
 
 
-class PauseQueries:
+class PauseQueries(Queries):
     """Queries on ``outbox_pause``."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def all(self, connection: Connection) -> dict[str, StoredPause]:
         """Return the stored pauses. Scans the whole table, which has one row per paused stream."""

@@ -86,6 +86,13 @@ class Statements:
         return composed
 
 
+class Queries:
+    """Base of the query classes, which compose their statements with `_sql`."""
+
+    def __init__(self, statements: Statements) -> None:
+        self._sql = statements
+
+
 def fetch_rows(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
     with connection.cursor(binary=True) as cursor:
         return cursor.execute(statement, parameters).fetchall()

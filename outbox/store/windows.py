@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Final
 
-from outbox.store.statements import POSITION, Connection, Row, Statements, fetch_rows
+from outbox.store.statements import POSITION, Connection, Queries, Row, fetch_rows
 
 #: Maximum events that `WindowQueries.poll` fetches in a single statement.
 _SMALL_WINDOW: Final = 20
@@ -61,11 +61,8 @@ class Batch:
         return Window(prev=self.prev, snap=self.snap, after=self.last, open=True)
 
 
-class WindowQueries:
+class WindowQueries(Queries):
     """The relay's reads of outbox rows."""
-
-    def __init__(self, statements: Statements) -> None:
-        self._sql = statements
 
     def force_generic_plans(self, connection: Connection) -> None:
         """Force generic plans, because planning over partitions takes three times as long as execution.
