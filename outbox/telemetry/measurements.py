@@ -7,13 +7,14 @@ once per minute. Measurements contain names and numbers, never payloads, event I
 from __future__ import annotations
 
 import logging
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import add
 from typing import Final, Self
+
+from outbox.telemetry.repeats import Throttle
 
 _log = logging.getLogger("outbox.telemetry")
 
@@ -211,15 +212,13 @@ def guarded(observer: Observer | None) -> Observer:
     """Wrap `observer` so that its exceptions are suppressed, and logged at most once per minute."""
     if observer is None:
         return lambda measurement: None
-    muted_until = 0.0
+    throttle = Throttle(60)
 
     def observe(measurement: Measurement) -> None:
-        nonlocal muted_until
         try:
             observer(measurement)
         except Exception:
-            if time.monotonic() >= muted_until:
-                muted_until = time.monotonic() + 60
+            if throttle.allows():
                 _log.exception(
                     "the observer raised an exception; processing continues", extra={"action": "observer_failed"}
                 )

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial, wraps
@@ -19,6 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from outbox.envelope import MAX_HEADER_BYTES, MAX_HEADERS, Envelope, Run
+from outbox.telemetry.repeats import Throttle
 from outbox.text.redaction import redact
 
 if TYPE_CHECKING:
@@ -32,20 +32,17 @@ TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"
 #: Maximum links per span, matching the SDK's default limit.
 MAX_LINKS: Final = 128
-_MUTED_SECONDS = 60.0
 
-_muted_until = 0.0
+_failure_log = Throttle(60)
 
 
 @contextmanager
 def _suppress_errors() -> Iterator[None]:
     """Suppress exceptions, logging at most one per minute."""
-    global _muted_until
     try:
         yield
     except Exception:
-        if time.monotonic() >= _muted_until:
-            _muted_until = time.monotonic() + _MUTED_SECONDS
+        if _failure_log.allows():
             _log.warning("tracing failed; processing continues", exc_info=True, extra={"action": "tracing_failed"})
 
 

@@ -29,6 +29,7 @@ from outbox import Event, Job, jobs, record, record_async
 from outbox.envelope import MAX_HEADERS
 from outbox.errors import TransportError
 from outbox.telemetry import tracing
+from outbox.telemetry.repeats import Throttle
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.stream_harness import StreamHarness
@@ -288,7 +289,7 @@ def test_tracing_failure_does_not_affect_processing(
 
     provider = TracerProvider()
     monkeypatch.setattr(trace, "_TRACER_PROVIDER", object() if component == "provider" else provider)
-    monkeypatch.setattr(tracing, "_muted_until", 0.0)
+    monkeypatch.setattr(tracing, "_failure_log", Throttle(60))
     shop, applied = Consumer("shop", topics=[TOPIC]), []
     shop.on("credited")(lambda event, session: applied.append(event.id))
     context = trace.SpanContext(1, 2, is_remote=True)
