@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import psycopg
 
@@ -44,8 +42,6 @@ from outbox.transport import Transport
 from outbox.transport.capabilities import warn_if_undeclared
 
 _log = logging.getLogger("outbox.relay")
-
-T = TypeVar("T")
 
 #: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
 #: to the time between events.
@@ -256,9 +252,9 @@ class Relay:
                 self._publisher.publish(sealed, counts)
             finally:
                 # The two threads share the connection, so always wait for the sealing thread before continuing.
-                following = [] if ahead is None else _result_or_error(ahead.result)
-            if isinstance(following, BaseException):
-                raise following
+                if ahead:
+                    wait([ahead])
+            following = ahead.result() if ahead else []
             for name in {part.stream for encoded in sealed for part, _ in encoded.parts}:
                 if not self._streams[name].paused:
                     self._backpressure.check_length(self._context.connect(), name)
@@ -285,13 +281,6 @@ class Relay:
         self._context.transport.confirm(list(self._streams))  # must precede trusting the markers and publishing
         self._context.marker_check.trigger()
         self._loaded = True
-
-
-def _result_or_error(result: Callable[[], T]) -> T | BaseException:
-    try:
-        return result()
-    except BaseException as error:  # the caller re-raises it
-        return error
 
 
 def _error_code(error: BaseException) -> str | None:
