@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import re
-from typing import Annotated, Any
+from collections.abc import Callable
+from typing import Annotated
 from urllib.parse import unquote
 
 from pydantic import AfterValidator, BeforeValidator, SecretStr
@@ -93,21 +94,16 @@ def check_callback(callback: PasswordCallback | str | None) -> PasswordCallback 
     return callback
 
 
-def _secret(check: Any) -> Any:
-    def validate(value: SecretStr) -> SecretStr:
-        try:
-            return SecretStr(check(value.get_secret_value()))
-        except SettingsError as error:
-            raise ValueError(str(error).partition(": ")[2]) from None
-
-    return AfterValidator(validate)
-
-
-def _schema(value: str) -> str:
+def _validated(check: Callable[[str], str], value: str) -> str:
+    """Apply `check` as a pydantic validator. The error omits the variable's name, which `Settings` adds."""
     try:
-        return check_schema(value)
+        return check(value)
     except SettingsError as error:
         raise ValueError(str(error).partition(": ")[2]) from None
+
+
+def _secret(check: Callable[[str], str]) -> AfterValidator:
+    return AfterValidator(lambda value: SecretStr(_validated(check, value.get_secret_value())))
 
 
 def _outbox_name(value: str | None) -> str | None:
@@ -153,7 +149,7 @@ def _consumer_databases(value: object) -> object:
 DatabaseUrl = Annotated[SecretStr, _secret(database_address)]
 RedisUrl = Annotated[SecretStr, _secret(redis_address)]
 Callback = Annotated[PasswordCallback | str | None, AfterValidator(check_callback)]
-SchemaName = Annotated[str, AfterValidator(_schema)]
+SchemaName = Annotated[str, AfterValidator(lambda value: _validated(check_schema, value))]
 ConsumerDatabaseUrls = Annotated[
     tuple[tuple[DatabaseUrl, SchemaName | None], ...], NoDecode, BeforeValidator(_consumer_databases)
 ]
