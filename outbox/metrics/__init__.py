@@ -6,6 +6,6 @@
 """
 
 from outbox.metrics.collector import Metrics
-from outbox.metrics.definitions import METRICS, Metric
+from outbox.metrics.definitions import METRICS
 
-__all__ = ["METRICS", "Metric", "Metrics"]
+__all__ = ["METRICS", "Metrics"]

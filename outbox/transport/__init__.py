@@ -8,7 +8,7 @@
 * `memory`: an in-process implementation for tests.
 """
 
-from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.envelope import is_queue
 from outbox.transport.memory import MemoryTransport
 from outbox.transport.naming import CONSUMER_NAME, queue_of, replay_stream, stream_of, streams_of, topic_of
 from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
@@ -36,7 +36,6 @@ from outbox.transport.types import (
 
 __all__ = [
     "CONSUMER_NAME",
-    "QUEUE_PREFIX",
     "Claim",
     "Delivery",
     "DeliveryState",
