@@ -18,6 +18,12 @@ ASSIGN_TRANSACTION_IDS = (
     "ROLLBACK TO SAVEPOINT consumer_ids",
     "RELEASE SAVEPOINT consumer_ids",
 )
+#: PostgreSQL lets only volatile functions write, and a query cannot call a trigger function.
+_FROM_WRITING_FUNCTIONS = """
+    FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = prolang
+    WHERE provolatile = 'v' AND lanname NOT IN ('c', 'internal') AND pronamespace <> 'pg_catalog'::regnamespace
+        AND prorettype NOT IN ('pg_catalog.trigger'::regtype, 'pg_catalog.event_trigger'::regtype)
+"""
 #: Runs each pending check once. Afterwards every deferrable constraint is deferred.
 _CHECK_AND_DEFER = ("SET CONSTRAINTS ALL IMMEDIATE", "SET CONSTRAINTS ALL DEFERRED")
 #: Keeps each constraint's mode, but leaves the checks pending, so that every later check repeats them.
@@ -45,25 +51,29 @@ class Catalog:
 
 def read_catalog(connection: Connection) -> Catalog:
     """Scan pg_constraint and pg_proc."""
-    statement = """
-        SELECT (SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable), ARRAY(
-            SELECT DISTINCT lower(proname)::text
-            FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_language l ON l.oid = prolang
-            WHERE provolatile = 'v' AND lanname NOT IN ('c', 'internal') AND pronamespace <> 'pg_catalog'::regnamespace)
-    """
+    statement = f"""
+        SELECT (SELECT bool_and(condeferred) FROM pg_catalog.pg_constraint WHERE condeferrable),
+            ARRAY(SELECT DISTINCT lower(proname)::text {_FROM_WRITING_FUNCTIONS})
+    """  # noqa: S608 - a constant
     [(all_deferred, functions)] = execute(connection, statement)
     check = () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
     return Catalog(check, frozenset(functions))
 
 
-def count_write_locks(schema: str) -> str:
-    """Return a query for this transaction's locks that allow a write to a table outside the ledger in `schema`."""
-    query = """
-        SELECT count(*) FROM pg_catalog.pg_locks
-        WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation'
-            AND mode NOT IN ('AccessShareLock', 'RowShareLock') AND NOT EXISTS (
-                SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
-                WHERE c.oid = coalesce(pg_catalog.pg_partition_root(relation), relation)
-                    AND (relkind IN ('i', 'I', 't', 'S') OR nspname = %s AND relname = ANY (%s::name[])))
+def write_evidence(schema: str) -> str:
+    """Return a query for two conditions, both of which hold if a query of this transaction has written to a table.
+
+    The transaction holds a write lock outside the ledger in `schema`, and the application has a function that can
+    write. The query reads pg_locks and scans pg_proc.
     """
+    query = f"""
+        SELECT EXISTS (
+            SELECT FROM pg_catalog.pg_locks
+            WHERE pid = pg_catalog.pg_backend_pid() AND locktype = 'relation'
+                AND mode NOT IN ('AccessShareLock', 'RowShareLock') AND NOT EXISTS (
+                    SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+                    WHERE c.oid = coalesce(pg_catalog.pg_partition_root(relation), relation)
+                        AND (relkind IN ('i', 'I', 't', 'S') OR nspname = %s AND relname = ANY (%s::name[])))
+        ), EXISTS (SELECT {_FROM_WRITING_FUNCTIONS} AND proname <> 'outbox_record')
+    """  # noqa: S608 - a constant
     return with_literals(query, [schema, list(TABLES)])

@@ -3,10 +3,10 @@
 A handler cannot tell how many events were read with its own: each call has its own transaction and Session::
 
     for each delivery, in stream order:                      planning, runner
-        BEGIN; insert the ledger row; advance the version    transactions, bookkeeping
-        call the handler with a new Session                  own or joined
-        COMMIT, usually without waiting for the disk         transactions
-    barrier: wait for the disk and check the ledger rows     transactions
+        BEGIN; insert the ledger row; advance the version    the engine, bookkeeping
+        call the handler with a new Session                  the engine
+        COMMIT, usually without waiting for the disk         the engine
+    barrier: wait for the disk and check the ledger rows     the engine
 
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
 

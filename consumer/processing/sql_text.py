@@ -65,7 +65,7 @@ class Effect(enum.IntEnum):
 
     NONE = 0
     STATE = 1  # locks, cursors, or settings other than `ParsedSql.local_settings`
-    ROW_LOCK = 2  # the server has confirmed that no table was written
+    ROW_LOCK = 2  # no table of the application was written; the catalogs may have been
     POSSIBLE_WRITE = 3  # the server was not asked, or cannot tell a write from a row lock
     WRITE = 4
 

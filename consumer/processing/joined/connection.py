@@ -83,8 +83,9 @@ class LentConnection(Proxy):
         return self.loan.unfinished.get(self)
 
     def has_written(self) -> bool:
+        """Whether the open transaction has written or locked rows."""
         with self.loan.driver.lock:
-            return bool(self.loan.first_write(self.work))
+            return self._has_written_or_locked()
 
     def begin_work(self) -> Work:
         """Return the work that the next statement belongs to."""
@@ -159,6 +160,7 @@ class LentConnection(Proxy):
 
     def wait(self, *arguments: Any, **options: Any) -> Any:
         """All I/O of a psycopg cursor that was built directly on this view. Its SQL is unknown."""
+        self.loan.has_unknown_sql = True
         with self.executing(ParsedSql("a cursor's statement", Effect.STATE)), self.loan.driver.handler_watch:
             return self._real.wait(*arguments, **options)
 
@@ -224,8 +226,8 @@ class LentConnection(Proxy):
                 f"a task's statement ({statement.summary}) timed out waiting for another task's transaction to end. "
                 "A handler's tasks write one transaction at a time: commit before waiting for another task"
             )
-        if self._must_not_write():  # only the server can tell whether COPY, CALL or a function has written
-            effect = min(effect, Effect.STATE)
+        if effect is Effect.WRITE and self._must_not_write():
+            effect, loan.has_unknown_sql = Effect.STATE, True  # only the server can tell whether COPY or CALL wrote
         with loan.driver.lock:
             loan.check()
             work = loan.unfinished[self] = self.work or Work()

@@ -8,7 +8,7 @@ from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar
 
-from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, count_write_locks
+from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, write_evidence
 from consumer.ledger.statements import with_literals
 from consumer.processing import errors
 from consumer.processing.aio.event_loop import is_on_loop
@@ -52,17 +52,18 @@ class Loan:
         unfinished: The innermost work of each view that is in a transaction.
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
+        has_unknown_sql: A statement that may write by itself has counted as a query.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
         self.driver, self.catalog, self._depth, self._schema = driver, catalog, depth, schema
         self.settings = LocalSettings(self._setting, self._send)
-        self.savepoints = Savepoints(self._send, self._has_written, self._holds_write_lock, self.settings)
+        self.savepoints = Savepoints(self._send, self._has_written, self._has_only_locked, self.settings)
         self.turns = Turns(driver, self._switch_to)
         self.unfinished: dict[object, Work] = {}
         self.hooks: list[Hook] = []
         self.failure: Exception | None = None
-        self.is_closing = self.has_ended = self.is_copying = False
+        self.is_closing = self.has_ended = self.is_copying = self.has_unknown_sql = False
         self._isolation: str | None = None
 
     def check(self) -> None:
@@ -93,7 +94,7 @@ class Loan:
 
     def first_write(self, work: Work | None) -> str:
         """Return `Work.first_write`, after asking the server if necessary."""
-        if work and not work.first_write and self.failure is None:
+        if work and not work.first_write:
             self.savepoints.verify()
         return work.first_write if work else ""
 
@@ -109,7 +110,8 @@ class Loan:
             self.fail(
                 f"rolling back one session's work ({work.summary or 'a failed statement'}) would also undo a later "
                 f"session's ({other.summary}), because both are in the event's transaction and have written or locked "
-                f"rows. Commit or roll back the first before using the second. {_SEPARATE}"
+                "rows. End the first before using the second or, if it has only locked rows, end it with commit(). "
+                + _SEPARATE
             )
 
     def commit(self, transaction: Work) -> None:
@@ -198,7 +200,7 @@ class Loan:
                 if write := self.first_write(work):
                     self.fail_uncommitted(write)
                 for level in work.levels:
-                    if level.effect is Effect.POSSIBLE_WRITE:
+                    if level.effect in (Effect.ROW_LOCK, Effect.POSSIBLE_WRITE):
                         self.undo(level)
 
     def _switch_to(self, view: object) -> None:
@@ -206,15 +208,16 @@ class Loan:
         self.savepoints.switch_to(self.unfinished.get(view))
 
     def _has_written(self, savepoints: int) -> bool:
-        if not self.driver.is_postgresql:
-            return False  # a query of SQLite cannot write
+        if self.failure or not self.driver.is_postgresql:
+            return False  # after a failure nothing is kept, and a query of SQLite cannot write
         [(count,)] = self._call(self.driver.query, COUNT_TRANSACTION_IDS)
         if has_written := bool(count >= self._depth + savepoints):
             self.turns.confirm()
         return has_written
 
-    def _holds_write_lock(self) -> bool:
-        return bool(self._call(self.driver.query, count_write_locks(self._schema))[0][0])
+    def _has_only_locked(self) -> bool:
+        [(has_write_lock, has_function)] = self._call(self.driver.query, write_evidence(self._schema))
+        return not (has_write_lock and (has_function or self.has_unknown_sql))
 
     def _setting(self, name: str) -> str | None:
         with self.driver.watch:

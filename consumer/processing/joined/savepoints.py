@@ -86,7 +86,7 @@ class _Savepoint:
     def conflict_with(self, work: Work) -> Work | None:
         """Return work of another transaction that a rollback must not undo."""
         for other, effect in self.covers.items():
-            is_needed = effect >= Effect.POSSIBLE_WRITE or (effect >= Effect.STATE and other.root.is_open)
+            is_needed = effect >= Effect.ROW_LOCK or (effect is Effect.STATE and other.root.is_open)
             if other.root is not work.root and is_needed and not other.is_undone:
                 return other
         return None
@@ -98,7 +98,7 @@ class Savepoints:
     Args:
         send: Executes statements in one round trip.
         has_written: Asks the server whether the innermost of this many savepoints has written or locked a row.
-        holds_write_lock: Asks whether the whole transaction may have written to a table of the application.
+        has_only_locked: Asks whether no query of the event can have written to a table of the application.
 
     Attributes:
         is_bypassed: Statements may arrive unobserved, so a write that the server reports has no known author.
@@ -108,11 +108,11 @@ class Savepoints:
         self,
         send: Callable[..., None],
         has_written: Callable[[int], bool],
-        holds_write_lock: Callable[[], bool],
+        has_only_locked: Callable[[], bool],
         settings: LocalSettings,
     ) -> None:
         self._send, self._settings = send, settings
-        self._has_written, self._holds_write_lock = has_written, holds_write_lock
+        self._has_written, self._has_only_locked = has_written, has_only_locked
         self._stack = [_Savepoint("consumer_0", settings.applied)]
         self._unverified: Work | None = None  # it may have written since the last savepoint, and nobody else has
         self.is_bypassed = False
@@ -130,7 +130,7 @@ class Savepoints:
         if work.effect in (Effect.NONE, Effect.WRITE):
             self.record(work, Effect.WRITE, "a query")
         else:
-            self.record(work, Effect.POSSIBLE_WRITE if self._holds_write_lock() else Effect.ROW_LOCK, "a query")
+            self.record(work, Effect.ROW_LOCK if self._has_only_locked() else Effect.POSSIBLE_WRITE, "a query")
         self._unverified = None
 
     def switch_to(self, work: Work | None) -> None:

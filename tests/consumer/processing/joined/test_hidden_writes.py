@@ -5,7 +5,7 @@ import asyncio
 import psycopg
 import pytest
 from sqlalchemy import text
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer
 from consumer.processing.joined import loan
@@ -16,6 +16,7 @@ from tests.support.bank import ADD_NOTE
 
 HIDDEN, READ = text("SELECT * FROM audited"), text("SELECT * FROM wallets")
 INSERT = "INSERT INTO notes (body) VALUES (%s)"
+LOCK = text("SELECT * FROM wallets FOR UPDATE")
 
 
 @pytest.fixture(autouse=True)
@@ -240,7 +241,7 @@ def test_session_that_only_holds_a_row_lock_can_close_after_other_commits(app, b
 def test_row_lock_in_a_read_only_transaction(app, bank):
     def work(event):
         with app.engine.execution_options(postgresql_readonly=True).begin() as connection:
-            connection.execute(text("SELECT * FROM wallets FOR UPDATE"))
+            connection.execute(LOCK)
 
     assert app.run(work) == ["retry"]
     assert "read-only" in error(bank)
@@ -281,3 +282,57 @@ def test_psycopg2_set_session(bank, options, expected):
     run(bank, Application(bank, "psycopg2").consumer(), work, raw=True)
     assert bank.notes == ([] if expected else ["a"])
     assert not expected or expected in error(bank)
+
+
+def lock_after_a_write(app, then=lambda session: None):
+    app.add_note("before")
+    with app.Session() as guard:
+        guard.execute(LOCK)
+        then(guard)
+        app.add_note("declined")
+
+
+def test_row_lock_after_a_write_is_ambiguous_only_if_a_function_can_write(app, bank):
+    assert app.run(lambda event: lock_after_a_write(app)) == ["retry"]
+    assert "commit()" in error(bank)
+    bank.connection.execute("DROP FUNCTION audit CASCADE")
+    assert app.run(lambda event: lock_after_a_write(app)) == ["applied"]
+    assert bank.notes == ["before", "declined"]
+
+
+def test_write_of_a_directly_built_cursor_is_not_taken_for_a_row_lock(bank):
+    bank.connection.execute("DROP FUNCTION audit CASCADE")
+    app = Application(bank, "psycopg")
+
+    def insert(session):
+        psycopg.Cursor(session.connection().connection.dbapi_connection).execute(INSERT, ["undone"])
+
+    assert app.run(lambda event: lock_after_a_write(app, insert)) == ["retry"]
+
+
+def test_closing_a_locking_session_keeps_a_committed_write_to_the_catalogs(app, bank):
+    bank.connection.execute("CREATE VIEW creating AS SELECT lo_create(0)")
+
+    def work(event):
+        with app.Session() as guard:
+            guard.execute(LOCK)
+            with app.Session.begin() as session:
+                session.execute(LOCK), session.execute(text("TABLE creating"))
+
+    assert app.run(work) == ["applied"]
+    assert bank.column("SELECT count(*) FROM pg_largeobject_metadata") == [1]
+
+
+def test_job_of_a_session_that_has_only_locked_rolls_back_with_it(sync_app, bank):
+    session = scoped_session(sync_app.Session)
+
+    @Consumer("mail", queues=["mail"], database=session).task
+    def pay(): ...
+
+    def work(event):
+        session.execute(LOCK)
+        pay.delay()
+        session.rollback()
+
+    assert run(bank, sync_app.consumer(database=session), work) == ["applied"]
+    assert bank.column("SELECT count(*) FROM outbox") == [0]
