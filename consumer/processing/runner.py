@@ -279,16 +279,15 @@ class Runner:
             items[0].result = invocation.run(events, overdue, is_job=self._consumer.has_queues)
 
     def _commit(self, outcomes: dict[Item, Outcome], invocation: Invocation | None, call_seconds: float = 0.0) -> None:
-        has_hooks = (invocation is not None and invocation.has_after_commit_hooks) or _has_receivers(
-            next(iter(outcomes))
-        )
+        first = next(iter(outcomes))
+        has_hooks = (invocation is not None and invocation.has_after_commit_hooks) or _has_receivers(first)
         following = self._queue[0] if self._queue else None
         if following and (following[0].needs_direct_call or following[0].needs_admission):
             following = None
         self._needs_barrier |= self._transactions.always_needs_barrier
         durable = (
             call_seconds >= self._durable_seconds
-            or next(iter(outcomes)).stage is CALLED  # a lost commit would repeat the call
+            or first.stage is CALLED  # a lost commit would repeat the call
             or has_hooks  # hooks have external effects, so the commit must not be lost
             or not (following or self._needs_barrier)  # cheaper than a barrier
             or time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
@@ -303,8 +302,7 @@ class Runner:
             if not self._transactions.is_connected:
                 for item, outcome in outcomes.items():
                     item.in_doubt = item.in_doubt if outcome is DUPLICATE else outcome
-            handler = next(iter(outcomes)).handler
-            if invocation and handler and not handler.raw:  # Retry.reject_on may name SQLAlchemy's classes
+            if invocation and first.handler and not first.handler.raw:  # Retry.reject_on may name SQLAlchemy's classes
                 raise errors.as_sqlalchemy(error) from error
             raise
         if durable and invocation:

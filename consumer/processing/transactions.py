@@ -124,8 +124,9 @@ class Transactions(ABC):
         """Discard the connections."""
 
     def repeat(self, run_next: Callable[[], bool], has_work: Callable[[], bool]) -> None:
-        """Call `run_next`. An engine may call it again while both functions return True."""
-        run_next()
+        """Call `run_next`, and again while both functions return True. An engine may stop earlier."""
+        while run_next() and has_work():
+            pass
 
     def has_session_settings(self) -> bool:
         """Whether a handler has changed the role or settings of a connection that belongs to the consumer."""
