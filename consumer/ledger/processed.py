@@ -61,34 +61,26 @@ class ProcessedMessages(ConsumerQueries):
         Waits up to `lock_timeout_seconds` for each concurrent insert of the same row. Locks nothing else.
         Uses the primary key. Sets application_name for the transaction (see `session.transaction_tag`).
         """
-        statement = """
-            INSERT INTO {processed_messages} (consumer, outcome, event_id)
-            SELECT %s, %s, event_id
-            FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
-                unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
-            ORDER BY n
-            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
-        """
-        return self._insert_many(connection, statement, ids, lock_timeout_seconds, outcome)
+        return self._insert_many(connection, "DO NOTHING", ids, lock_timeout_seconds, outcome)
 
     def insert_waiting(
         self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
     ) -> set[uuid.UUID]:
         """Like `insert`, for events locked by `Retries.lock`. Return those whose row was waiting or missing."""
-        statement = """
-            INSERT INTO {processed_messages} AS p (consumer, outcome, event_id)
+        on_conflict = "DO UPDATE SET outcome = 'applied', processed_at = now() WHERE p.outcome = 'waiting'"
+        return self._insert_many(connection, on_conflict, ids, lock_timeout_seconds, "applied")
+
+    def _insert_many(
+        self, connection: Connection, on_conflict: str, ids: Iterable[uuid.UUID], lock_seconds: float, outcome: str
+    ) -> set[uuid.UUID]:
+        statement = f"""
+            INSERT INTO {{processed_messages}} AS p (consumer, outcome, event_id)
             SELECT %s, %s, event_id
             FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
                 unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
             ORDER BY n
-            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
-            WHERE p.outcome = 'waiting' RETURNING event_id
+            ON CONFLICT (consumer, event_id) {on_conflict} RETURNING event_id
         """
-        return self._insert_many(connection, statement, ids, lock_timeout_seconds, "applied")
-
-    def _insert_many(
-        self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_seconds: float, outcome: str
-    ) -> set[uuid.UUID]:
         # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
         columns = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
         wanted = set(ids)
@@ -97,7 +89,8 @@ class ProcessedMessages(ConsumerQueries):
         return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, inserted)))
 
     # Without CTEs, which would double the time to plan it. A duplicate yields no row, and runs no handler that would
-    # need lock_timeout restored.
+    # need lock_timeout restored. The conflict target costs a catalog scan per insert, but makes the statement fail
+    # while a restore has dropped the primary key.
     _INSERT_UNORDERED = """
         INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid
         WHERE concat(
@@ -216,13 +209,8 @@ class ProcessedMessages(ConsumerQueries):
         values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
         if entity is None:
             return qualify(self.schema, self._INSERT_UNORDERED), values
-        return qualify(self.schema, self._INSERT_ORDERED), [
-            *values,
-            entity.topic,
-            entity.type,
-            entity.key,
-            str(version),
-        ]
+        values += [entity.topic, entity.type, entity.key, str(version)]
+        return qualify(self.schema, self._INSERT_ORDERED), values
 
     def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
         """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.

@@ -51,10 +51,8 @@ def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1, o
     version = None
     raw_version = texts.pop("version", None)
     if raw_version is not None:
-        if not (raw_version.isascii() and raw_version.isdigit()) or len(raw_version) > 19:
-            raise UndecodableEntry("version", "is not an integer from 0 to 2**63-1")
-        version = int(raw_version)
-        if version > MAX_VERSION:
+        is_number = raw_version.isascii() and raw_version.isdigit() and len(raw_version) <= 19
+        if not is_number or (version := int(raw_version)) > MAX_VERSION:
             raise UndecodableEntry("version", "is not an integer from 0 to 2**63-1")
     content_type = texts.pop("datacontenttype", None) or JSON
     payload: Any = data
