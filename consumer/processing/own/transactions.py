@@ -83,7 +83,7 @@ class OwnTransactions(Transactions):
     def begin(self, unit: Unit) -> InsertResult | None:
         if self._begun and self._begun[0] is not unit:
             self.rollback()
-        self.is_reused = _USED in self._connect().info
+        self._connect()
         begun, self._begun, self._is_limited = self._begun, None, False
         if begun and self.raw.pgconn.transaction_status != TransactionStatus.IDLE:
             reply = begun[1]
@@ -105,7 +105,7 @@ class OwnTransactions(Transactions):
     def invocation(self, handler: Registered) -> OwnInvocation:
         connection = self._connection
         assert connection is not None
-        connection.info[_USED] = True
+        self._info[_USED] = True
         if self._settings.local:
             set_local(self.raw, **self._settings.local)
         if self._settings.local or not self._is_limited:
@@ -154,7 +154,7 @@ class OwnTransactions(Transactions):
 
     def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
         self.rollback()
-        self.is_reused = _USED in self._connect().info
+        self._connect()
         check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
         results, error = self._pipeline.execute([_BEGIN_READ_COMMITTED, check, _COMMIT])
         if error:
@@ -209,14 +209,14 @@ class OwnTransactions(Transactions):
             elif legacy:
                 legacy.cancel()
 
-    def _connect(self) -> sqlalchemy.Connection:
+    def _connect(self) -> None:
         if self._connection is not None and (self.raw.closed or not self._is_unmodified(self._connection)):
             self.close()
         if self._connection is None:
             self._connection = self._check_out()
         if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
             raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
-        return self._connection
+        self.is_reused = _USED in self._info
 
     def _check_out(self) -> sqlalchemy.Connection:
         self.is_reused = False
@@ -232,7 +232,8 @@ class OwnTransactions(Transactions):
             connection.invalidate()
             connection.close()
             raise unavailable(error) from error
-        self._pipeline: Pipeline = connection.info.setdefault(_PIPELINE, Pipeline(raw, watchdog.watch(raw)))
+        self._info = connection.info
+        self._pipeline: Pipeline = self._info.setdefault(_PIPELINE, Pipeline(raw, watchdog.watch(raw)))
         self._options = connection.get_execution_options()
         level = f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}" if raw.isolation_level else ""
         self._begin = Statement(f"BEGIN{level}{' READ ONLY' if raw.read_only else ''}".encode())
