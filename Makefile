@@ -12,7 +12,7 @@ DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
 DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -35,9 +35,12 @@ failures: $(DEMO_READY)  ## compare a naive implementation with this one in clas
 	@$(BIN)/python -m examples.failures $(ARGS)
 
 # Without cached bytecode, every worker and subprocess compiles its imports again.
-test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
+core test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
 
-test: $(READY)  ## run the quick tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
+core: $(READY)  ## run the tests that guard the guarantees (about 2 minutes)
+	@$(BIN)/python -m pytest -m 'core and not extended' $(WORKERS) $(ARGS)
+
+test: $(READY)  ## run the quick and the core tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
 test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants (about 13 minutes)
@@ -106,7 +109,7 @@ fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
 crash-points: $(READY)  ## crash each process at every server round trip (minutes); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
-sabotage: $(READY)  ## break the code on purpose and check that soak, crash points and models fail
+sabotage: $(READY)  ## break the code on purpose and check that the core tests and the proofs fail: make sabotage ARGS="--by core"
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
 
 matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (up to an hour)

@@ -63,6 +63,7 @@ async def first(doing: Doing, key: Any = "evt_1", scope: Any = SCOPE, **options:
     return first_time(doing.handle, scope, key, **options)
 
 
+@pytest.mark.core
 @on_every_kind
 async def test_a_key_is_new_until_a_transaction_with_it_commits(doing: Doing, url: str) -> None:
     assert await first(doing)

@@ -228,6 +228,7 @@ def test_directly_enqueued_job_runs_once(pipeline: JobPipeline) -> None:
         jobs.enqueue(pipeline.lists, [once])  # type: ignore[arg-type]
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_job_does_not_start_a_fraction_of_a_millisecond_early(pipeline: JobPipeline) -> None:
     pipeline.lists.open("ledger", [STREAM])

@@ -176,6 +176,7 @@ OUTAGES = [killed, paused, memory_full, read_only, snapshot_failed, without_repl
 CI_OUTAGES = [killed, memory_full, read_only, failed_over]
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     "outage", [pytest.param(each, marks=() if each in CI_OUTAGES else pytest.mark.extended) for each in OUTAGES]
 )

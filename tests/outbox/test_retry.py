@@ -52,6 +52,7 @@ def test_relay_retries_transient_errors(error: Exception, again: bool) -> None:
     assert is_retryable(error) is again
 
 
+@pytest.mark.core
 def test_default_delays_bound_recovery_at_five_seconds() -> None:
     """tests/faults/test_recovery.py tests the recovery itself, with shorter delays."""
     delays = ("redis_timeout_seconds", "backoff_max_seconds", "block_seconds")

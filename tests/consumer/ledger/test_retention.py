@@ -28,6 +28,7 @@ from tests.support.ledger_retention import (
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_rows_are_retained_while_the_outbox_serves_a_lagging_group(harness: RelayHarness) -> None:
     """A group is inactive for longer than the ledger retention; then Redis loses its data."""

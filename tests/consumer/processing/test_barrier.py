@@ -164,8 +164,9 @@ def before(monkeypatch: pytest.MonkeyPatch) -> Before:
     return patch
 
 
+@pytest.mark.core
 @pytest.mark.long
-@direct_and_pooled_with(extended="direct")
+@direct_and_pooled
 def test_acknowledged_events_survive_a_crash(system: System) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
@@ -173,6 +174,7 @@ def test_acknowledged_events_survive_a_crash(system: System) -> None:
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.core
 @pytest.mark.long
 @direct_and_pooled_with(extended="pooled")
 def test_commits_lost_before_the_barrier_run_again(system: System, before: Before) -> None:
@@ -196,6 +198,7 @@ def test_the_barrier_detects_a_crash_that_leaves_the_connection_open(system: Sys
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.core
 def test_nothing_is_acknowledged_while_the_barrier_cannot_run(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
@@ -283,6 +286,7 @@ def test_a_duplicate_of_another_workers_unflushed_commit(system: System, before:
     assert system.effects() == ([1] if crashes_first else [1, 2])
 
 
+@pytest.mark.core
 @direct_and_pooled_with(extended="pooled")
 @pytest.mark.parametrize(
     ("request_text", "when", "calls"),
@@ -373,6 +377,7 @@ def test_a_short_job_is_reported_only_once_it_is_durable(system, before, monkeyp
     assert (system.lost, system.effects()) == ([4, 0], [0, 1, 2, 3, 4])
 
 
+@pytest.mark.core
 def test_an_after_commit_hook_runs_after_a_durable_commit(system: System) -> None:
     @system.consumer.on("hooked")
     def hooked(event: Envelope, session: Session) -> None:

@@ -198,6 +198,7 @@ def dump_and_reset(bank: Bank):
     return dump
 
 
+@pytest.mark.core
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 12))])
 def test_consumer_matches_a_plain_loop(bank, seed):

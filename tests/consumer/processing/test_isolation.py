@@ -25,6 +25,7 @@ def test_orm_sees_an_earlier_events_sql(bank):
     assert bank.column("SELECT balance FROM wallets WHERE id = 1") == [170]
 
 
+@pytest.mark.core
 def test_set_local_does_not_reach_the_next_event(bank):
     def for_tenant(event, session):
         session.execute(text("SET LOCAL search_path = tenant"))
@@ -34,6 +35,7 @@ def test_set_local_does_not_reach_the_next_event(bank):
     assert (bank.notes, bank.column("SELECT body FROM tenant.notes")) == (["public"], ["tenant"])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("returned", [False, True])
 def test_backlog_holds_no_locks_of_earlier_events(bank, returned):
     unlocked = []

@@ -159,6 +159,7 @@ def test_generator_is_not_a_valid_result(
     assert queue.last(job).status == "failed"
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("before", "status"),
     [("applied", "completed"), ("dead", "failed"), ("cancelled", "cancelled"), ("waiting", "waiting")],

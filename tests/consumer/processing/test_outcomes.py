@@ -122,6 +122,7 @@ def test_stopping_leaves_retries_scheduled(database: Database, engine: sqlalchem
     assert database.one("SELECT count(*) FROM public.message_failures") == 0
 
 
+@pytest.mark.core
 def test_event_is_applied_once_per_consumer_name(database: Database, engine: sqlalchemy.Engine) -> None:
     batch = deliveries(entry(), entry())
     assert Processor(wallet(), engine).process(batch) == [APPLIED, APPLIED]
@@ -158,6 +159,7 @@ class AckRecordingTransport(MemoryTransport):
         super().ack(group, deliveries)
 
 
+@pytest.mark.core
 def test_nothing_is_acknowledged_before_the_commit(database: Database, start: Callable[..., Worker]) -> None:
     transport = AckRecordingTransport(database)
     worker = start(wallet(), transport, batch_size=2)
@@ -167,6 +169,7 @@ def test_nothing_is_acknowledged_before_the_commit(database: Database, start: Ca
     assert transport.seen == [(2, 2, 2), (2, 4, 4), (1, 5, 5)]
 
 
+@pytest.mark.core
 def test_o_21_an_event_whose_handler_fails_is_kept(database: Database, start: Callable[..., Worker]) -> None:
     failed: set[uuid.UUID] = set()
     counts: dict[uuid.UUID, int] = {}
@@ -227,6 +230,7 @@ def test_large_deliveries_are_read_in_small_batches(database: Database, start: C
     assert transport.asked[-1] == 7
 
 
+@pytest.mark.core
 def test_o_63_undecodable_message_is_dead_lettered_verbatim(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     bad = [entry() | {b"id": b"not-a-uuid"}, entry(data=b"{"), entry()]
@@ -289,6 +293,7 @@ def test_o_93_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.En
     assert not marker.exists()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("batch_size", [1, 2, 500])
 def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
     batch_size: int, database: Database, start: Callable[..., Worker]
@@ -372,6 +377,7 @@ def test_latest_does_not_record_a_failed_version(database: Database, engine: sql
     assert database.one("SELECT name FROM public.accounts") == "I"
 
 
+@pytest.mark.core
 def test_one_key_keeps_the_order_of_the_stream(database: Database, engine: sqlalchemy.Engine) -> None:
     ran: list[tuple[str | None, int]] = []
     consumer = Consumer("ledger", topics=[TOPIC])

@@ -118,6 +118,7 @@ COMMITS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("target", COMMITS)
 def test_commit_in_a_handler_is_deferred_until_it_returns(
     target: str, database: Database, engine: sqlalchemy.Engine
@@ -221,6 +222,7 @@ def test_flush_error_is_attributed_to_its_event(
     assert database.all("SELECT name FROM public.names ORDER BY name") == ["a", "b", "c"]
 
 
+@pytest.mark.core
 def test_o_94_message_content_is_never_executed_as_sql(database: Database, engine: sqlalchemy.Engine) -> None:
     """SQL in the type, key, field name or payload is inert in applied, dead-lettered and parked events."""
     injection = "x'); SELECT pg_sleep(3600)--\"; DROP TABLE accounts; --%s %(a)s {x} :y"

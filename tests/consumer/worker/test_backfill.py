@@ -339,6 +339,7 @@ def test_finished_jobs_reach_the_on_dead_callback(site: BackfillHarness) -> None
     assert (sorted(seen), site.applied()) == ([(job_id, "restored") for job_id in sorted(lost)], [])
 
 
+@pytest.mark.core
 @pytest.mark.long
 @pytest.mark.parametrize("redis_lost", [False, True])
 def test_start_earliest_backfills_a_new_consumer_in_order(

@@ -32,6 +32,7 @@ def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
     assert (scene.production.gaps(), actions(caplog)) == ([], set())
 
 
+@pytest.mark.core
 @pytest.mark.long
 @pytest.mark.parametrize("consumer", [ledger, clerk], ids=["events", "jobs"])
 def test_copy_is_refused_while_production_is_active(scenes, consumer, caplog):
@@ -64,13 +65,16 @@ def test_refused_copy_does_not_take_over_while_production_restarts(scene):
     refusal(staging)
 
 
+@pytest.mark.core
 def test_restored_database_does_not_wait_for_a_worker_that_has_stopped(scene, caplog):
     first = scene.worker()
     backup = back_up_then_apply(scene, first)
     first.close()
     scene.production.restore(backup)
-    check(scene.worker())
+    check(second := scene.worker())
+    assert "restored" in scene.production.gaps(), "the missing events are requested"
     assert "database_restored" in actions(caplog)
+    scene.apply(second, 0)
 
 
 @pytest.mark.long

@@ -72,6 +72,7 @@ def test_finished_delivery_cannot_run_again(scene):
         scene.owned.put_back([scene.a])
 
 
+@pytest.mark.core
 def test_released_delivery_neither_starts_nor_is_acknowledged(scene):
     scene.owned.start([scene.a])
     scene.owned.release(*UNSTARTED)
@@ -83,6 +84,15 @@ def test_released_delivery_neither_starts_nor_is_acknowledged(scene):
     assert scene.transport.pending("group", "t") == 2
 
 
+@pytest.mark.core
+def test_only_finished_deliveries_are_acknowledged(scene):
+    scene.owned.start([scene.a, scene.b])
+    scene.owned.finish([Item(scene.a, outcome=APPLIED)])
+    scene.owned.acknowledge()
+    assert scene.transport.pending("group", "t") == 2, "the running and the fetched delivery stay pending"
+
+
+@pytest.mark.core
 def test_nothing_is_acknowledged_without_a_checkpoint(scene):
     scene.owned.finish([Item(scene.a, outcome=APPLIED), Item(scene.b, outcome=LOCKED)])
     scene.refusal = StaleConsumer("group", is_copy=True, is_permanent=False)

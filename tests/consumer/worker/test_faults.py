@@ -101,6 +101,7 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
         assert len(acked) == 20
 
 
+@pytest.mark.core
 def test_o_18_producer_retry_records_each_event_once(site: ConsumerHarness) -> None:
     """The caller's retry is guarded by its own row's primary key, in the transaction of the event.
 
@@ -292,6 +293,7 @@ def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHar
         assert site.statuses() == {"completed": 6}
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_poison_message_does_not_block_other_events(site: ConsumerHarness) -> None:
     site.add(20)

@@ -39,6 +39,7 @@ def test_restored_database_is_refilled_once_the_previous_workers_are_inactive(sc
     assert len(scene.writers()) == 1
 
 
+@pytest.mark.core
 @pytest.mark.long
 @pytest.mark.parametrize("idle", [True, False], ids=["found by the check", "found before an acknowledgement"])
 def test_running_worker_takes_over_immediately_when_its_database_reverts(scene, idle):

@@ -65,6 +65,7 @@ def test_catch_up_updates_the_heartbeat(harness: RelayHarness, monkeypatch: pyte
     assert steps == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.core
 def test_sealed_but_unpublished_batch_is_recovered(harness: RelayHarness) -> None:
     """Simulates a crash between sealing and publishing."""
 
@@ -81,6 +82,7 @@ def test_sealed_but_unpublished_batch_is_recovered(harness: RelayHarness) -> Non
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("lose", [delete_marker, delete_stream, delete_both, remake_stream, break_marker])
 @pytest.mark.parametrize("fresh", [False, True], ids=["same relay", "new relay"])
 def test_lost_stream_or_marker_is_republished(
@@ -100,6 +102,7 @@ def test_lost_stream_or_marker_is_republished(
     assert relay.run_once() == Counts()
 
 
+@pytest.mark.core
 def test_publish_detects_a_lost_stream(harness: RelayHarness) -> None:
     relay = harness.relay(check_seconds=60)
     harness.write(5)

@@ -32,6 +32,7 @@ from tests.support.waiting import eventually
 OTHER = "others"  # a topic that is first used while the standby lags
 
 
+@pytest.mark.core
 @pytest.mark.long
 @every_version
 def test_a_standby_that_was_behind_is_promoted(failover: FailoverSetup, caplog: pytest.LogCaptureFixture) -> None:

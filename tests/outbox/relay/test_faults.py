@@ -70,6 +70,7 @@ class BlockingTransport(StreamTransport):
         return super().publish(parts)
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> None:
     """Another relay publishes the batch, and the late publish adds no duplicates."""
@@ -102,6 +103,7 @@ def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> 
     assert harness.dead() == 0
 
 
+@pytest.mark.core
 def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -> None:
     for _ in range(3):
         harness.write()

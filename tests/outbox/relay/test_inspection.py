@@ -60,6 +60,7 @@ def test_inspection_stops_when_redis_is_unavailable(harness: RelayHarness, monke
     assert len(inspected) == 1
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("how", ["XDEL", "XTRIM"])
 def test_externally_deleted_entries_are_republished(harness: RelayHarness, how: str) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)

@@ -71,6 +71,7 @@ def conflict_after(seconds: int, harness: RelayHarness, copy: RelayHarness) -> N
             step(relay)
 
 
+@pytest.mark.core
 def test_copy_writes_nothing_and_idle_production_continues(
     harness: RelayHarness, copy: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:

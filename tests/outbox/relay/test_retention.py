@@ -146,6 +146,7 @@ def test_unpublished_events_are_retained(harness: RelayHarness) -> None:
     assert harness.one("SELECT min(position) FROM public.outbox") == 2000
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_a_transaction_that_wrote_early_and_commits_late_loses_nothing(harness: RelayHarness) -> None:
     with harness.connect() as late:

@@ -114,6 +114,7 @@ def test_o_02_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
     assert_all_applied(harness)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("with_event", [False, True], ids=["unrelated", "with its own event"])
 def test_o_03_open_transaction_does_not_delay_other_events(harness: RelayHarness, with_event: bool) -> None:
     relay, forgotten = harness.relay(), harness.connect()
@@ -129,6 +130,7 @@ def test_o_03_open_transaction_does_not_delay_other_events(harness: RelayHarness
     assert harness.ids()[5:] == held
 
 
+@pytest.mark.core
 def test_o_08_order_after_a_heap_shuffle(harness: RelayHarness) -> None:
     harness.fill(500, keys=1)
     harness.db.execute("UPDATE public.outbox SET source = 'x' WHERE position % 2 = 0 AND position <= 250")

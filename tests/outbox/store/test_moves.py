@@ -130,6 +130,7 @@ class Move:
         self.new.db.execute("SELECT setval(pg_get_serial_sequence('outbox', 'position'), max(position)) FROM outbox")
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("new_counter", "connection"),
     [

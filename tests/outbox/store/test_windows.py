@@ -194,6 +194,7 @@ def test_one_huge_event_is_a_page_by_itself(harness: RelayHarness) -> None:
     assert [len(page) for page in Reader(harness, size_bytes=1024).pages()] == [1, 3, 1]
 
 
+@pytest.mark.core
 def test_late_and_early_transactions_come_in_order_of_their_positions(harness: RelayHarness) -> None:
     """The index finds one transaction's rows after the other's."""
     reader, first, second = Reader(harness), harness.connect(), harness.connect()

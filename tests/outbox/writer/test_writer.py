@@ -48,6 +48,7 @@ async def test_absent_fields_are_null(doing: Doing, url: str) -> None:
     assert rows(url, columns) == [(None,) * 6, ("A", None, "a/b", None, None, None)]
 
 
+@pytest.mark.core
 @on_every_kind
 async def test_an_event_is_rolled_back_with_the_business_data(doing: Doing, url: str) -> None:
     await doing.execute(CREDIT.format(50))
@@ -56,6 +57,7 @@ async def test_an_event_is_rolled_back_with_the_business_data(doing: Doing, url:
     assert (rows(url), balance(url)) == ([], 0)
 
 
+@pytest.mark.core
 @on_every_kind
 async def test_o_76_a_savepoint_that_is_rolled_back_publishes_nothing(doing: Doing, url: str) -> None:
     await doing.execute(CREDIT.format(50))

@@ -111,6 +111,7 @@ def before(monkeypatch: pytest.MonkeyPatch) -> Before:
     return patch
 
 
+@pytest.mark.core
 @setups(*DRIVERS)
 @pytest.mark.parametrize(
     ("commit", "when", "calls"),
@@ -160,6 +161,7 @@ def test_a_lost_commit_message_repeats_no_hook(system: JoinedSystem, when: When,
     system.assert_settled(1, 2)
 
 
+@pytest.mark.core
 @setups("psycopg", "asyncpg")
 def test_acknowledged_events_survive_a_crash(system: JoinedSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = system.worker()
@@ -169,6 +171,7 @@ def test_acknowledged_events_survive_a_crash(system: JoinedSystem, monkeypatch: 
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.core
 @setups("psycopg2", "psycopg-pooled", "asyncpg-pooled", "django")
 def test_commits_lost_before_the_barrier_run_again(system: JoinedSystem, before: Before) -> None:
     worker = system.worker()
@@ -206,6 +209,7 @@ def test_events_after_a_failure_do_not_overtake_lost_commits(system: JoinedSyste
     system.assert_durable(1, 3)
 
 
+@pytest.mark.core
 @setups("psycopg")
 def test_a_hook_runs_after_a_durable_commit(system: JoinedSystem, before: Before) -> None:
     worker = system.worker()
@@ -278,6 +282,7 @@ def other_server(own_postgres: Callable[..., PostgresServer]) -> PostgresServer:
     return made
 
 
+@pytest.mark.core
 @setups("psycopg2", pooled=False)
 @pytest.mark.parametrize("kind", ["one event", "several events", "failure", "undecodable entry"])
 def test_nothing_is_acknowledged_while_the_application_reaches_another_server(
@@ -294,6 +299,7 @@ def test_nothing_is_acknowledged_while_the_application_reaches_another_server(
     for _ in range(3):
         with pytest.raises(DatabaseUnavailable):
             worker.run_once()
+            assert system.pending() == len(numbers)  # reports a loss in preference to the missing error
     assert (system.pending(), system.effects()) == (len(numbers), [])
     system.proxy.redirect(port_of(system.url))
     outcome = {"failure": RETRY, "undecodable entry": DEAD}.get(kind, APPLIED)

@@ -26,6 +26,7 @@ from tests.support.waiting import eventually
 AWKWARD = "it's 100% \\ $1 %s {x} :name; COMMIT -- é"
 
 
+@pytest.mark.core
 def test_own_sessions_take_effect_once_after_a_failure(app, bank):
     calls, consumer = [], app.consumer()
 
@@ -47,6 +48,7 @@ def test_own_sessions_take_effect_once_after_a_failure(app, bank):
     assert (bank.notes, bank.column("SELECT sum(balance) FROM wallets"), bank.failures) == (["a"], [5], [])
 
 
+@pytest.mark.core
 def test_failure_in_a_group_undoes_only_its_event(app, bank):
     def fail(event):
         app.add_note("lost")

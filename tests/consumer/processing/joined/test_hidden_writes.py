@@ -28,6 +28,7 @@ def audited(bank):
     """)
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("end", "notes"), [("commit", ["audit"]), ("rollback", [])])
 def test_write_behind_a_view(app, bank, end, notes):
     def work(event):
@@ -68,6 +69,7 @@ def test_rehearsal_inside_a_tests_savepoints(bank, query, outcome):
     assert result.outcomes == {outcome: 1}
 
 
+@pytest.mark.core
 def test_hidden_write_that_is_left_open_fails_by_name(app, bank):
     assert app.run(lambda event: app.Session().execute(HIDDEN) and None) == ["retry"]
     assert "uncommitted" in error(bank)

@@ -51,6 +51,17 @@ def test_retrying_event_holds_up_its_key_across_types(keys, error):
     assert keys.reasons() == keys.column("SELECT 1 FROM consumer_key_backlog") == []
 
 
+@pytest.mark.core
+def test_later_fetch_does_not_overtake_a_blocked_key(keys):
+    worker = keys.worker()
+    keys.errors["a", 1] = Reject("invalid")
+    keys.add("a", 1)
+    keys.run_until(lambda: keys.column("SELECT 1 FROM dead_letters"), worker)
+    keys.add("a", 2)
+    keys.add("b", 1)
+    keys.expect({"b": [1]}, worker)
+
+
 @pytest.mark.parametrize(
     ("action", "history"), [(dead_letters.requeue, [1, 2, 3, 4, 5]), (dead_letters.discard, [1, 3, 4, 5])]
 )

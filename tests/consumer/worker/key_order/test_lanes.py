@@ -61,6 +61,7 @@ def test_lanes_are_spread_and_move_when_a_worker_stops(keys):
     assert keys.column(OWNED) == [4]
 
 
+@pytest.mark.core
 def test_standby_reads_nothing_until_the_lease_expires(keys):
     owner, standby = keys.worker(), keys.worker()
     owner.run_once()
@@ -81,6 +82,7 @@ def test_lease_is_renewed_during_a_slow_handler(keys):
     assert keys.calls == [("a", 1)]
 
 
+@pytest.mark.core
 def test_entries_of_a_lost_reply_run_before_later_ones(keys):
     def lose_reply():
         raise TransportUnavailable("timeout", "TIMEOUT")
@@ -93,9 +95,11 @@ def test_entries_of_a_lost_reply_run_before_later_ones(keys):
     with pytest.raises(TransportUnavailable):
         keys.run_until(lambda: False, worker)
     keys.add("a", 3)
-    keys.expect({"a": [1, 2, 3]}, worker)
+    keys.run_until(lambda: 3 in keys.histories().get("a", []), worker)
+    assert keys.histories() == {"a": [1, 2, 3]}
 
 
+@pytest.mark.core
 def test_frozen_owner_resumes_after_its_lane_has_moved(keys):
     def freeze():
         keys.expire_leases()
