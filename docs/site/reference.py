@@ -276,9 +276,15 @@ def evidence() -> Iterator[str]:
 
 def sabotages() -> Iterator[str]:
     """Render each removed safeguard with the checks that detected it, omitting their durations."""
-    yield "| safeguard removed | detected by |\n|---|---|"
-    for row in EVIDENCE["sabotage"]["rows"]:
-        yield f"| {row['safeguard removed']} | {re.sub(r' after [0-9]+ s', '', row['detected by'])} |"
+    core, slow = (
+        {row["safeguard removed"]: row["detected by"] for row in EVIDENCE[name]["rows"]}
+        for name in ("sabotage ARGS='--by core'", "sabotage")
+    )
+    yield "| safeguard removed | core test that fails | also detected by |\n|---|---|---|"
+    for safeguard in core | slow:
+        if safeguard != "none":  # the control run
+            test = f"`{core[safeguard]}`" if safeguard in core else "not applicable"
+            yield f"| {safeguard} | {test} | {re.sub(r' after [0-9]+ s', '', slow.get(safeguard, 'not run'))} |"
 
 
 def configurations() -> Iterator[str]:

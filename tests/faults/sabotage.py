@@ -22,10 +22,16 @@ from consumer import Envelope
 from consumer.ledger import Entity
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
+from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.savepoints import Savepoints, Work
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.runner import Runner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries, claimed
+from consumer.worker.key_order.lanes import LaneOwnership
+from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.restores.takeover import Comparison
 from outbox.relay import Relay, loop, sealer
@@ -165,6 +171,83 @@ def reads_then_writes() -> None:
     _patch(handlers, "ledger", handlers.consumer("ledger", credit))
 
 
+def commits_for_real() -> None:
+    """Let a handler's commit end the event's transaction. The savepoints are recreated, so that nothing notices."""
+    commit = Loan.commit
+
+    def commit_on_server(self: Loan, transaction: Work) -> None:
+        commit(self, transaction)
+        self.driver.send("COMMIT AND CHAIN", *(f"SAVEPOINT {each.name}" for each in self.savepoints._stack))
+
+    _patch(Loan, "commit", commit_on_server)
+
+
+def keeps_rolled_back_work() -> None:
+    """Treat a handler's rollback as done without sending it."""
+    roll_back = Savepoints._roll_back_to
+
+    def forget(self: Savepoints, *arguments: Any) -> None:
+        with mock.patch.object(self, "_send"):
+            roll_back(self, *arguments)
+
+    _patch(Savepoints, "_roll_back_to", forget)
+
+
+def trusts_query_text() -> None:
+    """Assume that a handler's query has not written, instead of asking the server."""
+    _patch(Loan, "_has_written", lambda *_: False)
+
+
+def skips_server_check() -> None:
+    """Assume that the application's connections reach the consumer's own server."""
+    _patch(JoinedTransactions, "check_same_server", lambda _: None)
+
+
+def acknowledges_unfinished() -> None:
+    """Acknowledge the fetched and running deliveries together with the finished ones."""
+    acknowledge = Deliveries.acknowledge
+
+    def acknowledge_all(self: Deliveries) -> None:
+        acknowledge(self)
+        if unfinished := claimed(self.of(FETCHED, RUNNING)):
+            self._transport.ack(self._group, unfinished)
+
+    _patch(Deliveries, "acknowledge", acknowledge_all)
+
+
+def acknowledges_released() -> None:
+    """Acknowledge deliveries instead of returning them to the other workers."""
+
+    def acknowledge(self: Deliveries, deliveries: Any) -> None:
+        if pending := claimed(deliveries):
+            self._transport.ack(self._group, pending)
+
+    _patch(Deliveries, "release_unowned", acknowledge)
+
+
+def acknowledges_locked() -> None:
+    """Count a delivery as finished although a locked row kept it from running."""
+    _patch(sys.modules[Deliveries.__module__], "LOCKED", object())
+
+
+def ignores_key_backlog() -> None:
+    """Run an `Order.KEY` event although earlier events of its key have failed or are parked."""
+    statement = ProcessedMessages._INSERT_KEYED.replace("WHEN EXISTS", "WHEN false AND EXISTS")
+    assert statement != ProcessedMessages._INSERT_KEYED
+    _patch(ProcessedMessages, "_INSERT_KEYED", statement)
+
+
+def ignores_pending_entries() -> None:
+    """Run an `Order.KEY` entry although the worker does not own the earlier pending entries."""
+    _patch(Sequencer, "admit", lambda _, found: found)
+
+
+def ignores_lane_owners() -> None:
+    """Read every lane, whichever worker has its lease."""
+    set_lanes = LaneOwnership._set_lanes
+    _patch(LaneOwnership, "_set_lanes", lambda self, _: set_lanes(self, set(self._subscription.published)))
+
+
 def polls_by_last_position() -> None:
     """Read visible rows above the last position, which skips transactions that commit late."""
 
@@ -258,6 +341,16 @@ CONSUMERS = {
     "forgets-versions": forgets_versions,
     "applies-versions-again": applies_versions_again,
     "reads-then-writes": reads_then_writes,
+    "commits-for-real": commits_for_real,
+    "keeps-rolled-back-work": keeps_rolled_back_work,
+    "trusts-query-text": trusts_query_text,
+    "skips-server-check": skips_server_check,
+    "acknowledges-unfinished": acknowledges_unfinished,
+    "acknowledges-released": acknowledges_released,
+    "acknowledges-locked": acknowledges_locked,
+    "ignores-key-backlog": ignores_key_backlog,
+    "ignores-pending-entries": ignores_pending_entries,
+    "ignores-lane-owners": ignores_lane_owners,
 }
 #: Name of the control run, which changes nothing.
 CONTROL = "none"

@@ -1,8 +1,8 @@
 """Remove one safeguard at a time and measure which proofs detect it, and how quickly.
 
-The soak test runs sabotaged processes (tests/faults/sabotage.py) under the faults that expose the defect, and must
-report the expected violation. The other proofs run unchanged on the sabotaged code. The control run removes nothing and
-must pass.
+The core suite must fail at the assertion that tests/proof/core.py names. The soak test runs sabotaged processes
+(tests/faults/sabotage.py) under the faults that expose the defect, and must report the expected violation. The other
+proofs run unchanged on the sabotaged code. The control run removes nothing and must pass.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from tests.faults.sabotage import CONTROL
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.restores import RELAY_ON_COPY, RESTORED_STOPPED
 from tests.faults.soak.run import BEFORE_BARRIER
+from tests.proof.core import GUARDS, by_core
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
 #: A proof that reports nothing within this time has missed the sabotage.
 TIMEOUT_SECONDS = 60
-#: Progress of an interrupted run. Use --afresh after changing the code.
+#: Progress of an interrupted run of the slow proofs. Use --afresh after changing the code.
 PROGRESS = ROOT / "build/sabotage.json"
 
 
@@ -34,15 +35,16 @@ class Sabotage(NamedTuple):
     """A removed safeguard and how the soak test detects it.
 
     Attributes:
+        soak: None if only the core suite tests this safeguard.
         faults: Faults that expose the defect.
         violation: Pattern that the reported violation must match.
-        soak_only: Skip the other proofs, because the sabotage exists to test one of the soak's checks.
+        soak_only: Skip the other slow proofs, because the sabotage exists to test one of the soak's checks.
     """
 
     safeguard: str
-    soak: type[Sabotaged]
-    faults: Sequence[str]
-    violation: str
+    soak: type[Sabotaged] | None = None
+    faults: Sequence[str] = ()
+    violation: str = ""
     soak_only: bool = False
 
 
@@ -80,6 +82,16 @@ SABOTAGES = {
     "ignores-deletions": Sabotage(
         "republishing deleted entries", BrokenRelay, ["entries deleted unread"], "undelivered: ", soak_only=True
     ),
+    "commits-for-real": Sabotage("deferring a handler's commit"),
+    "keeps-rolled-back-work": Sabotage("undoing a handler's rolled-back work"),
+    "trusts-query-text": Sabotage("asking the server whether a query wrote"),
+    "skips-server-check": Sabotage("the check that the application reaches the same server"),
+    "acknowledges-unfinished": Sabotage("keeping unfinished deliveries pending"),
+    "acknowledges-released": Sabotage("keeping released deliveries pending"),
+    "acknowledges-locked": Sabotage("keeping locked deliveries pending"),
+    "ignores-key-backlog": Sabotage("the key backlog check"),
+    "ignores-pending-entries": Sabotage("taking over earlier pending entries first"),
+    "ignores-lane-owners": Sabotage("lane ownership"),
 }
 
 
@@ -123,7 +135,7 @@ def by(*program: str) -> Callable[[str], str]:
     return prove
 
 
-PROOFS = {
+SLOW_PROOFS = {
     "soak": by_soak,
     "crash points": by("tests.proof.crash_points", "handle", "publish", "barrier", "backfill", "--afresh", "--quick"),
     "models": by("tests.proof.models", "--as-found"),
@@ -131,22 +143,56 @@ PROOFS = {
 
 
 def main() -> int:
+    proofs = ["core", *SLOW_PROOFS]
     parser = argparse.ArgumentParser(prog="python -m tests.proof.sabotage", description=__doc__)
     parser.add_argument("--only", choices=SABOTAGES, action="append", help="default: all")
-    parser.add_argument("--by", choices=PROOFS, action="append", help="default: all")
+    parser.add_argument("--by", choices=proofs, action="append", help="default: all")
     parser.add_argument("--afresh", action="store_true", help="ignore saved progress (build/sabotage.json)")
     parser.add_argument("--verbose", action="store_true", help="print each proof's report")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     given = parser.parse_args()
+    chosen = given.by or proofs
+    if given.record and given.only and "core" in chosen:
+        parser.error("the core suite is recorded only with every sabotage: omit --only, or name other proofs with --by")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes
+    wrong = _run_core(given) if "core" in chosen else 0
+    if slow := [proof for proof in chosen if proof in SLOW_PROOFS]:
+        wrong += _run_slow_proofs(given, slow)
+    return int(bool(wrong))
+
+
+def _run_core(given: argparse.Namespace) -> int:
+    """Return the number of undetected sabotages. Progress is not saved, so every result is of the current code."""
+    rows = []
+    for name in given.only or SABOTAGES:
+        if name == CONTROL:
+            by_core(name)  # raises if a test fails
+            print(f"{name}: the core suite passes", flush=True)
+        elif name in GUARDS:
+            failure = by_core(name)
+            test = GUARDS[name].test if failure else "none"
+            rows.append({"safeguard removed": SABOTAGES[name].safeguard, "detected by": test})
+            print(f"{name}: {failure if given.verbose and failure else test}", flush=True)
+        else:
+            print(f"{name}: not applicable to the core suite", flush=True)
+    undetected = sum(row["detected by"] == "none" for row in rows)
+    if given.record:
+        record("sabotage ARGS='--by core'", {"sabotages": len(rows), "undetected": undetected, "rows": rows})
+    return undetected
+
+
+def _run_slow_proofs(given: argparse.Namespace, proofs: Sequence[str]) -> int:
+    """Return the number of wrong results: undetected sabotages, and a control run that failed."""
     found: dict[str, dict[str, float | None]] = (
         json.loads(PROGRESS.read_text()) if PROGRESS.exists() and not given.afresh else {}
     )
     for name in given.only or SABOTAGES:
-        for proof in given.by or (["soak"] if SABOTAGES[name].soak_only else PROOFS):
+        if SABOTAGES[name].soak is None:
+            continue
+        for proof in ["soak"] if SABOTAGES[name].soak_only and not given.by else proofs:
             if proof not in found.setdefault(name, {}):
                 started_at = time.monotonic()
-                output = PROOFS[proof](name)
+                output = SLOW_PROOFS[proof](name)
                 found[name][proof] = round(time.monotonic() - started_at) if output else None
                 PROGRESS.parent.mkdir(exist_ok=True)
                 PROGRESS.write_text(json.dumps(found))
@@ -163,7 +209,7 @@ def main() -> int:
         record("sabotage", {"sabotages": len(rows) - 1, "undetected": len(wrong), "rows": rows})
     if not (given.only or given.by):  # the run is complete
         PROGRESS.unlink()
-    return int(bool(wrong))
+    return len(wrong)
 
 
 def _detections(by: Mapping[str, float | None]) -> str:
