@@ -194,14 +194,17 @@ def test_lost_stream_is_republished_from_the_slowest_group(harness: RelayHarness
 
 
 def test_fully_acknowledged_stream_is_not_republished(harness: RelayHarness) -> None:
-    relay, group = eager_relay(harness), ManualGroup(harness)
+    seen: list[Measurement] = []
+    relay, group = eager_relay(harness, observer=seen.append), ManualGroup(harness)
     harness.write(5)
     relay()
     group.take()
     relay()
+    seen.clear()
     harness.redis.delete(harness.key(), f"{harness.key()}:relay")
     assert relay() == Counts()
     assert harness.length() == 0
+    assert not [m for m in seen if isinstance(m, StreamBehind)]
     (new,) = harness.write(1)
     assert relay().published == 1
     assert harness.ids() == [new]
@@ -231,19 +234,6 @@ def test_externally_replaced_stream_is_republished(harness: RelayHarness) -> Non
     relay()
     group = ManualGroup(harness, "another")
     assert group.take()[-3:] == ids
-
-
-def test_lost_but_acknowledged_stream_is_not_behind(harness: RelayHarness) -> None:
-    seen: list[Measurement] = []
-    relay, group = eager_relay(harness, observer=seen.append), ManualGroup(harness)
-    harness.write(5)
-    relay()
-    group.take()
-    relay()
-    seen.clear()
-    harness.redis.delete(harness.key(), f"{harness.key()}:relay")
-    assert relay() == Counts()
-    assert not [m for m in seen if isinstance(m, StreamBehind)]
 
 
 @pytest.mark.parametrize("recreated", [False, True])
