@@ -12,6 +12,11 @@ Unit = list[Item]
 _BatchId = tuple[int, str]
 
 
+def has_handler(unit: Unit) -> bool:
+    """Whether the unit may call the application's code."""
+    return any(item.is_runnable or item.on_dead for item in unit)
+
+
 def plan(items: Sequence[Item]) -> list[Unit]:
     """Return the units in execution order.
 

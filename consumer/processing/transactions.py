@@ -63,7 +63,7 @@ class Transactions(ABC):
     Attributes:
         raw: Executes ledger statements in the open transaction.
         always_needs_barrier: Even a fetch whose commits were all durable must end with a barrier.
-        is_reused: A handler ran on the connection before this transaction, and may have left session settings.
+        is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """
 
     raw: Connection

@@ -35,7 +35,7 @@ from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
 from consumer.processing.own.transactions import OwnTransactions
-from consumer.processing.planning import Unit
+from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
@@ -84,7 +84,7 @@ class JoinedTransactions(Transactions):
         return self._is_chained
 
     def begin(self, unit: Unit) -> InsertResult | None:
-        self._can_chain = _has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
+        self._can_chain = has_handler(unit)  # the others run at READ COMMITTED, which a chain would pass on
         if not self._can_chain or (self._begun and self._begun[0] is not unit):
             self.rollback()
         if any(item.event is None for item in unit):  # it gets no ledger row that the barrier could look for
@@ -139,11 +139,11 @@ class JoinedTransactions(Transactions):
         return self._invocation
 
     def repeat(self, run_next: Callable[[], bool], has_work: Callable[[], bool]) -> None:
-        """Run one unit or, to save an async driver the switches between threads, several on the event loop."""
+        """With an async driver, run the units on the event loop, which saves the switches between threads."""
         if self._database().is_async:
             repeat_on_loop(lambda: run_next() and has_work())
         else:
-            run_next()
+            super().repeat(run_next, has_work)
 
     def commit(self, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
         driver, invocation, self._invocation = self._driver, self._invocation, None
@@ -153,7 +153,7 @@ class JoinedTransactions(Transactions):
         statements = invocation.loan.savepoints.closing if invocation else []
         statements += [sql for each in journal for sql in self._scripts.statement(each)]
         statements += [] if durable else ["SET LOCAL synchronous_commit = off"]
-        chains = self._can_chain and following is not None and _has_handler(following)
+        chains = self._can_chain and following is not None and has_handler(following)
         # If these fail, this unit runs again as a duplicate, which must not fail in the same way.
         opening = self._opening(following) if chains and following and invocation else []
         if not all(map(str.isascii, opening)):  # an encoding error would reject the whole script, with this commit
@@ -268,7 +268,3 @@ class JoinedTransactions(Transactions):
             raise
         except Exception as error:
             raise errors.as_psycopg(error, is_connected=not driver.is_closed) from error
-
-
-def _has_handler(unit: Unit) -> bool:
-    return any(item.is_runnable or item.on_dead for item in unit)

@@ -28,7 +28,7 @@ from consumer.processing.own.django_orm import Aliases, AliasFinder
 from consumer.processing.own.engine_settings import EngineSettings, read_engine_settings
 from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.pipeline import Pipeline, Statement
-from consumer.processing.planning import Unit
+from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import watchdog
@@ -90,7 +90,7 @@ class OwnTransactions(Transactions):
         elif opening := self._opening(unit):
             results, error = self._pipeline.execute(opening)
             reply = error or results[1]
-        elif not any(item.is_runnable or item.on_dead for item in unit):  # only handlers need their own isolation level
+        elif not has_handler(unit):  # only handlers need their own isolation level
             _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
             if error:
                 raise error
