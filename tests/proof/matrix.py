@@ -51,6 +51,8 @@ TESTS = {
 }
 #: The rest of the product's SQL and Lua, slow tests included. They run with the oldest versions; CI covers the newest.
 FEATURE_TESTS = (
+    "--numprocesses=3",
+    "--dist=loadgroup",
     "tests/consumer/cli",
     "tests/consumer/ledger",
     "tests/consumer/operations",
@@ -230,6 +232,7 @@ def python(version: str) -> Path:
         "pytest-xdist",
         "hypothesis",
         "greenlet",
+        "uvloop",
         "falkordb-bin; python_version < '3.14'",
     ]
     options = ("--quiet", "--disable-pip-version-check")
