@@ -14,6 +14,7 @@ JUSTIFIED = {
     "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
     "PostgreSQL|database|frozen|paused": "renewal_suspended",
     "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
+    "Redis .*killed|lagging replica": "backfill_failed registration_failed",  # its connection is closed
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",
     # Redis loses data.
