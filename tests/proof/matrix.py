@@ -51,7 +51,7 @@ TESTS = {
 }
 #: The rest of the product's SQL and Lua, slow tests included. They run with the oldest versions; CI covers the newest.
 FEATURE_TESTS = (
-    "--numprocesses=3",
+    "--numprocesses=4",
     "--dist=loadgroup",
     "tests/consumer/cli",
     "tests/consumer/ledger",

@@ -102,10 +102,9 @@ async def credit(event: Envelope, session: AsyncSession) -> None:
 
 def idle_in_transaction(engine: sqlalchemy.Engine) -> int:
     with engine.connect() as connection:
-        found = connection.execute(
-            text("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'kinds' AND state LIKE 'idle in%'")
-        )
-        return int(found.scalar_one())
+        query = """SELECT count(*) FROM pg_stat_activity
+            WHERE datname = current_database() AND application_name = 'kinds' AND state LIKE 'idle in%'"""
+        return int(connection.scalar(text(query)))
 
 
 class Failures:

@@ -14,7 +14,8 @@ from tests.support.job_commands import JobCommands, mailer
 
 
 @pytest.fixture
-def cli(database_url: str) -> Iterator[DeadLetterCommands]:
+def cli(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[DeadLetterCommands]:
+    monkeypatch.delenv("REDIS_URL", raising=False)  # the commands would add what that server reports
     created = DeadLetterCommands(database_url)
     yield created
     created.db.close()

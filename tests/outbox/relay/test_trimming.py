@@ -119,9 +119,9 @@ def test_inspection_reads_few_large_entries(harness: RelayHarness) -> None:
         group.transport.read(group.name, "one", [TOPIC], 2, 0.01)
     with harness.redis.monitor() as monitor:
         harness.transport().inspect(TOPIC)
-        harness.redis.echo("the end")
-        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO the end"))
-    read = [int(command.split()[-1]) for command in commands if command.startswith("XRANGE")]
+        harness.redis.echo(harness.key())
+        commands = list(iter(lambda: monitor.next_command()["command"], f"ECHO {harness.key()}"))
+    read = [int(command.split()[-1]) for command in commands if command.startswith(f"XRANGE {harness.key()} ")]
     assert 0 < sum(read) <= 6
 
 
