@@ -64,9 +64,6 @@ class EngineDatabase(Database):
         started = time.time()  # the pool's clock
         connection = self.test_connection or self.engine.connect()
         pooled: Any = connection.connection
-        options = (self.maker.kw.get("execution_options") if self.maker else None) or {}
-        if "isolation_level" in options and connection is not self.test_connection:
-            connection.execution_options(isolation_level=options["isolation_level"])
 
         def release(discard: bool) -> None:
             del self._checked_out[driver]
@@ -84,7 +81,10 @@ class EngineDatabase(Database):
             pooled,
             is_autocommit and "isolation_level" not in connection.get_execution_options(),
         )
-        if is_autocommit:
+        options = (self.maker.kw.get("execution_options") if self.maker else None) or {}
+        if options.get("isolation_level") not in (None, "AUTOCOMMIT") and not driver.is_in_test:
+            connection.execution_options(isolation_level=options["isolation_level"])
+        elif is_autocommit:
             connection.execution_options(isolation_level=connection.default_isolation_level or "READ COMMITTED")
         if driver.is_in_test and not connection.in_transaction():
             connection.begin()  # otherwise a Session would commit it
