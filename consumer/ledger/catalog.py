@@ -64,7 +64,8 @@ def write_evidence(schema: str) -> str:
     """Return a query for two conditions, both of which hold if a query of this transaction has written to a table.
 
     The transaction holds a write lock outside the ledger in `schema`, and the application has a function that can
-    write. The query reads pg_locks and scans pg_proc.
+    write. Every outbox has ``outbox_record``, so it counts only if a view or another object depends on it. The query
+    reads pg_locks and scans pg_proc.
     """
     query = f"""
         SELECT EXISTS (
@@ -74,6 +75,8 @@ def write_evidence(schema: str) -> str:
                     SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
                     WHERE c.oid = coalesce(pg_catalog.pg_partition_root(relation), relation)
                         AND (relkind IN ('i', 'I', 't', 'S') OR nspname = %s AND relname = ANY (%s::name[])))
-        ), EXISTS (SELECT {_FROM_WRITING_FUNCTIONS} AND proname <> 'outbox_record')
+        ), EXISTS (
+            SELECT {_FROM_WRITING_FUNCTIONS} AND (proname <> 'outbox_record' OR EXISTS (
+                SELECT FROM pg_catalog.pg_depend WHERE refclassid = p.tableoid AND refobjid = p.oid)))
     """  # noqa: S608 - a constant
     return with_literals(query, [schema, list(TABLES)])
