@@ -8,7 +8,7 @@ For each unit, the runner calls::
     Invocation.close
 
 A commit that is not durable is lost, together with its ledger row, if PostgreSQL crashes before the next flush.
-`barrier` forces that flush. ``tests/consumer/processing/test_contract.py`` runs against every engine.
+`barrier` forces that flush. ``tests/consumer/processing/test_contract.py`` runs against both engines.
 """
 
 from __future__ import annotations

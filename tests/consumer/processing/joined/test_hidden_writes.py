@@ -338,3 +338,40 @@ def test_job_of_a_session_that_has_only_locked_rolls_back_with_it(sync_app, bank
 
     assert run(bank, sync_app.consumer(database=session), work) == ["applied"]
     assert bank.column("SELECT count(*) FROM outbox") == [0]
+
+
+def test_autocommit_engine_keeps_its_mode_beside_a_stricter_sessionmaker(sync_app, bank):
+    if not hasattr(Session(), "execution_options"):
+        pytest.skip("sessions have execution options since SQLAlchemy 2.1")
+    app = Application(bank, sync_app.driver, isolation_level="AUTOCOMMIT")
+    strict = sessionmaker(app.engine, execution_options={"isolation_level": "SERIALIZABLE"})
+
+    def work(event):
+        with app.engine.connect() as connection:
+            connection.execute(ADD_NOTE, {"body": "a"})
+
+    assert run(bank, app.consumer(database=strict), work) == ["applied"]
+    assert bank.notes == ["a"]
+
+
+def test_event_that_a_view_records_is_not_taken_for_a_row_lock(sync_app, bank):
+    bank.connection.execute("DROP FUNCTION audit CASCADE")
+    bank.connection.execute("CREATE VIEW recording AS SELECT outbox_record('t', 'e', '{}')")
+
+    def work(event):
+        lock_after_a_write(sync_app, lambda session: session.execute(text("TABLE recording")))
+
+    assert sync_app.run(work) == ["retry"]
+    assert bank.failures == [("HandlerMisuse", 1)]
+
+
+def test_write_of_a_read_only_transaction_is_not_taken_for_a_row_lock(sync_app, bank):
+    bank.connection.execute("DROP FUNCTION audit CASCADE")
+
+    def work(event):
+        with sync_app.engine.execution_options(postgresql_readonly=True).connect() as connection:
+            connection.execute(ADD_NOTE, {"body": "undone"})
+            sync_app.add_note("a")
+
+    assert sync_app.run(work) == ["retry"]
+    assert bank.failures == [("HandlerMisuse", 1)]
