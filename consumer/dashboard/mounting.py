@@ -23,7 +23,7 @@ _ACCESS: Final = "outbox.dashboard.access"
 
 
 class _CsrfCookie(SecureCookieSessionInterface):
-    """A session that holds only the CSRF secret. The prefix and scheme are unknown until a request arrives."""
+    """A session for the CSRF secret and messages. The prefix and scheme are unknown until a request arrives."""
 
     def get_cookie_path(self, app: Flask) -> str:
         return request.script_root or "/"
