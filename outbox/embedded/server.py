@@ -10,7 +10,7 @@ import signal
 import subprocess
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Self
@@ -23,6 +23,7 @@ from outbox.embedded.system import (
     child_pids,
     is_port_free,
     random_free_port,
+    reserve_port,
     temporary_dir,
 )
 
@@ -62,6 +63,7 @@ class EmbeddedServer(ABC):
         self._dir = None if data_dir is None else Path(data_dir).resolve()
         self._process: subprocess.Popen[bytes] | None = None
         self._guard: subprocess.Popen[bytes] | None = None
+        self._release_port: Callable[[], object] = lambda: None
 
     @abstractmethod
     def _prepare(self, data: Path, log: IO[bytes]) -> None:
@@ -120,6 +122,8 @@ class EmbeddedServer(ABC):
                     if self.port or is_port_free(port) or not attempts_left:
                         raise  # otherwise another process took the port after the check: retry
             self.port = port
+            self._release_port()
+            self._release_port = reserve_port(port, self)  # so that no other server takes it before a restart
             (self._dir / "port").write_text(str(port))
         except BaseException:
             self.close()
@@ -160,6 +164,7 @@ class EmbeddedServer(ABC):
     def close(self) -> None:
         """Stop the server and remove its data directory if it is temporary."""
         self.stop()
+        self._release_port()
         if self._dir is not None and self._temporary:
             shutil.rmtree(self._dir, ignore_errors=True)
             self._dir = None

@@ -8,6 +8,8 @@ import secrets
 import socket
 import subprocess
 import tempfile
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -59,11 +61,24 @@ def child_pids(pid: int) -> list[int]:
 
 
 def is_port_free(port: int) -> bool:
-    with socket.socket() as probe, suppress(OSError):
+    """Return whether nothing listens on the port, and no process has called `reserve_port` for it."""
+    with socket.socket() as probe, socket.socket(type=socket.SOCK_DGRAM) as marker, suppress(OSError):
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((HOST, port))
+        marker.bind((HOST, port))
         return True
     return False
+
+
+def reserve_port(port: int, owner: object) -> Callable[[], object]:
+    """Keep `is_port_free` false in all processes until the result is called or `owner` is collected.
+
+    The reservation is the UDP port with the same number, so a server can still listen, and clients are still refused.
+    """
+    marker = socket.socket(type=socket.SOCK_DGRAM)
+    with suppress(OSError):  # whoever has the UDP port keeps it reserved
+        marker.bind((HOST, port))
+    return weakref.finalize(owner, marker.close)
 
 
 def free_port(preferred: int, data_dir: Path | None = None) -> int:

@@ -14,7 +14,7 @@ import redis
 from redis.crc import key_slot
 
 from outbox.embedded import ValkeyServer
-from outbox.embedded.system import is_port_free
+from outbox.embedded.system import is_port_free, reserve_port
 from tests.support.waiting import eventually
 
 SLOTS = 16_384
@@ -52,6 +52,7 @@ class Cluster:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             for node in self.nodes:
+                stack.callback(reserve_port(int(node.settings["cluster-port"]), node))
                 stack.enter_context(node)
             self.clients: list[Any] = [
                 stack.enter_context(redis.Redis.from_url(node.url, protocol=2, decode_responses=True, socket_timeout=5))

@@ -263,6 +263,16 @@ def test_every_server_has_a_port_of_its_own(own_server: OwnServer) -> None:
     assert own_server().port != own_server().port
 
 
+def test_a_stopped_server_keeps_its_port_until_it_is_closed(own_server: OwnServer) -> None:
+    server = own_server()
+    for stop in (server.kill, server.stop):
+        stop()
+        assert embedded.free_port(server.port) != server.port
+        assert can_connect(server.start())
+    server.close()
+    assert embedded.free_port(server.port) == server.port
+
+
 @pytest.mark.long
 def test_start_retries_if_the_port_is_taken(own_server: OwnServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as taken:
