@@ -1,4 +1,4 @@
-"""The dashboard's pages with ``--events`` dead letters and 100 times as many ledger rows.
+"""The dashboard's pages with ``--events`` dead letters, as many queued jobs, and 100 times as many ledger rows.
 
 Each request goes to a new application, so no page is served from the dashboard's cache. A page counts as complete when
 it has stopped loading, which for a consumer's page includes the charts.
@@ -10,23 +10,28 @@ from __future__ import annotations
 
 import statistics
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
 import psycopg
+import redis
 
 from benchmarks.deployment import wait_until
 from benchmarks.measure import Bench, value
 from consumer import Consumer, Order, Retry
 from consumer.dashboard.app import create_app
+from consumer.operations.jobs import open_job_admin
+from consumer.operations.jobs.by_task import JobFilter, cancel_selected, select
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import Event, record
+from outbox import Event, Job, jobs, record
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings, RelaySettings
 
 _REQUESTS = 5
+_TASKS = 10
 _BLOCKED_KEYS, _EVENTS_PER_KEY = 50, 4
 _TOKEN = "the-token-of-the-benchmark"
 _PAGES = {
@@ -42,6 +47,9 @@ _PAGES = {
     "confirmation of a requeue": "/dead/wallet/requeue",
     "one key": "/event?id=wallet-1",
     "jobs": "/jobs/",
+    "one queue, by task": "/jobs/mail/",
+    "a late page of one task": "/jobs/mail/?type=task_1&status=ready&after=9000",
+    "confirmation of a cancellation": "/jobs/mail/cancel?type=task_1",
     "doctor": "/doctor",
 }
 #: The rows of both tables are spread over the last day, so that the charts have to count them all.
@@ -72,11 +80,39 @@ def run(bench: Bench) -> None:
         _block_keys(db, servers)
         db.execute(_FILL_DEAD_LETTERS, {"rows": bench.events})
         db.execute("VACUUM ANALYZE")
+    _enqueue(bench)
     for label, path in _PAGES.items():
-        with bench.measure(label) as measurement:
+        with bench.measure(label) as measurement, _slowest_redis_call(bench.valkey, measurement.details):
             seconds = [_load(DashboardSettings(**servers), path) for _ in range(_REQUESTS)]
             measurement.events, measurement.seconds = _REQUESTS, sum(seconds)
             measurement.details |= {"p50_ms": 1000 * statistics.median(seconds), "slowest_ms": 1000 * max(seconds)}
+    with (
+        bench.measure("cancellation of one task, in jobs") as measurement,
+        _slowest_redis_call(bench.valkey, measurement.details),
+        open_job_admin(DashboardSettings(**servers), "public") as admin,
+    ):
+        started = time.perf_counter()
+        batches = cancel_selected(admin, select(admin, "mail", JobFilter(type="task_1")))
+        measurement.events = sum(batch["cancelled"] for batch in batches)
+        measurement.seconds = time.perf_counter() - started
+
+
+def _enqueue(bench: Bench) -> None:
+    """Fill a queue with the jobs of `_TASKS` tasks in turn."""
+    for first in range(0, bench.events, 1000):
+        numbers = range(first, min(first + 1000, bench.events))
+        jobs.enqueue(bench.valkey, *(Job(queue="mail", type=f"task_{n % _TASKS}", payload="x" * 200) for n in numbers))
+
+
+@contextmanager
+def _slowest_redis_call(url: str, details: dict[str, Any]) -> Iterator[None]:
+    """Add the duration of the block's slowest command to `details`, from the server's slow log."""
+    with redis.Redis.from_url(url) as client:
+        client.config_set("slowlog-log-slower-than", "100")  # microseconds
+        client.config_set("slowlog-max-len", "100000")
+        client.slowlog_reset()
+        yield
+        details["slowest_redis_ms"] = max((each["duration"] for each in client.slowlog_get(-1)), default=0) / 1000
 
 
 def _block_keys(db: psycopg.Connection[Any], servers: dict[str, Any]) -> None:

@@ -2,24 +2,44 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import Annotated
 
 import typer
 
-from consumer.cli.options import DryRun, Schema, load_settings
+from consumer.cli.options import DryRun, Schema, Yes, load_settings
 from consumer.cli.output import DEFAULT_LIMIT, print_list, run_steps
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import SelectedDeadLetters, choose
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, open_job_admin, predict_cancellation, status_of
 from consumer.operations.jobs import cancel as cancel_job
-from consumer.operations.views import describe_cancellation, job_line, job_lines, job_record, job_summary
+from consumer.operations.jobs.by_task import (
+    CANCELLABLE,
+    JobFilter,
+    QueueContents,
+    SelectedJobs,
+    cancel_selected,
+    select,
+)
+from consumer.operations.views import (
+    describe_cancellation,
+    describe_cancellations,
+    job_line,
+    job_lines,
+    job_record,
+    job_summary,
+)
 from outbox.cli import completion
-from outbox.cli.commands import Json, WrongCommandLine
+from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, with_progress
+from outbox.errors import SettingsError
 from outbox.retry import Stop
+from outbox.text.counts import format_count
+from outbox.text.formatting import plain
 
 app = typer.Typer(
     name="jobs",
@@ -42,6 +62,7 @@ Name = Annotated[
         metavar="CONSUMER", help="The consumer's name (not MODULE:NAME).", autocompletion=completion.consumers
     ),
 ]
+Task = Annotated[str | None, typer.Option("--type", help="Only jobs of this type, which for a task is its name.")]
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Full job IDs.")]
 
 
@@ -59,26 +80,30 @@ def list_jobs(
     ] = None,
     as_json: Json = False,
     schema: Schema = None,
+    type: Task = None,
+    counts: Annotated[bool, typer.Option("--counts", help="Print counts by status and task instead.")] = False,
 ) -> None:
     """List a queue's jobs without payloads: queued jobs in run order, finished jobs newest first. Changes nothing.
 
-    Waiting jobs (retries) and failed jobs (dead letters) come from the consumer's tables. Redis retains the last 1,000
-    completed and cancelled jobs.
+    Waiting jobs (retries) and failed jobs come from the consumer's tables. Redis retains the last 1,000 completed and
+    cancelled jobs.
 
     Example: running jobs and their processes: consumer jobs list mail --status running
     """
-    for name in status or ():
-        if name not in OPEN + FINISHED:
-            raise WrongCommandLine(f"--status: must be one of {', '.join(OPEN + FINISHED)}, got {name!r}")
-    chosen = list(dict.fromkeys(status or OPEN))
+    chosen = _statuses(status, OPEN + FINISHED) or OPEN
     with _open_admin(schema) as admin:
         admin.check_queue(queue)
+        if counts:
+            contents = QueueContents(admin, queue)
+            rows = [(name, *row) for name in chosen for row in contents.counts(name).most_common()]
+            _print_counts(queue, [row for row in rows if type in (None, row[1])], as_json)
+            return
         if as_json:
-            print_list(job_summary(job) for name in chosen for job in islice(admin.jobs(queue, name), limit))
+            print_list(job_summary(job) for name in chosen for job in islice(admin.jobs(queue, name, type), limit))
             return
         number = 0
         for name in chosen:
-            for position, job in enumerate(admin.jobs(queue, name), 1):
+            for position, job in enumerate(admin.jobs(queue, name, type), 1):
                 if position > (limit or DEFAULT_LIMIT):
                     typer.echo(
                         f"showing the first {limit or DEFAULT_LIMIT:,} {name} jobs; raise --limit to see more", err=True
@@ -87,9 +112,8 @@ def list_jobs(
                 typer.echo(job_line(job))
                 number += 1
         if not number:
-            typer.echo(
-                f"queue {queue} has no {', '.join(chosen[:-1])}{' or ' * (len(chosen) > 1)}{chosen[-1]} jobs", err=True
-            )
+            names = f"{', '.join(chosen[:-1])}{' or ' * (len(chosen) > 1)}{chosen[-1]}"
+            typer.echo(f"queue {queue} has no {names} jobs" + (f" of type {type!r}" if type else ""), err=True)
 
 
 @app.command()
@@ -100,7 +124,7 @@ def show(
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Show job details from Redis and PostgreSQL: status, ledger outcome, next retry and dead letter.
+    """Show job details from Redis and PostgreSQL: status, ledger outcome, attempts and last error.
 
     Field values and the result require --payload. For completed or cancelled jobs, Redis retains the result but not the
     payload. Changes nothing. Also works while Redis is unavailable.
@@ -120,25 +144,41 @@ def show(
 
 @app.command()
 def cancel(
-    consumer: Name, id: Ids,
+    consumer: Name,
+    id: Annotated[list[str] | None, typer.Argument(metavar="[ID]", help="Full job IDs, instead of filters.")] = None,
     unseen: Annotated[
         bool, typer.Option("--unseen", help="Accept unknown IDs, to cancel jobs that are not published yet.")
     ] = False,
-    dry_run: DryRun = False, as_json: Json = False, schema: Schema = None,
+    dry_run: DryRun = False, as_json: Json = False, schema: Schema = None, type: Task = None,
+    queue: Annotated[str | None, typer.Option(help="Only jobs of this queue.")] = None,
+    status: Annotated[
+        list[str] | None, typer.Option(help=f"Only {', '.join(CANCELLABLE)} jobs (may be repeated); default: all.")
+    ] = None,
+    yes: Yes = False,
 ) -> None:  # fmt: skip
-    """Cancel jobs that have not started. Cannot be undone.
+    """Cancel jobs that have not started, by ID or by filter. Cannot be undone.
 
     The cancellation is stored in the consumer's ledger, so it survives Redis data loss and republishing. Running jobs
-    continue. There is no confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt and repeat.
+    continue. A filter asks for confirmation. An unknown name or ID changes nothing. Safe to interrupt and repeat.
 
     If the queue has no consumer (`-` in `outbox queues`), pass the queue's name as CONSUMER.
 
     Exit code 0: cancelled; 1: failed or incomplete; 3: some jobs are running or already finished.
 
-    Example: consumer jobs cancel mailer 0197c9a4-5b1e-7d1c-9f0a-3c1f2f0e8a11 --dry-run
+    Example: consumer jobs cancel mailer --type send_survey --dry-run
     """
+    if bool(id) == any(option is not None for option in (type, queue, status)):
+        raise WrongCommandLine("specify either job IDs or a filter (--type, --queue, --status)")
+    wanted = JobFilter(_statuses(status, CANCELLABLE) or CANCELLABLE, type)
     with _open_admin(schema) as admin:
         consumer, queues = admin.cancellation_target(consumer)
+        if not id:
+            if queue not in (None, *queues):
+                raise SettingsError(f"--queue: must be one of {', '.join(queues)}, got {queue!r}")
+            reject_json_prompt(as_json and not yes and not dry_run)
+            selections = [select(admin, name, wanted) for name in queues if queue in (None, name)]
+            _cancel_selections(admin, selections, dry_run=dry_run, yes=yes, as_json=as_json)
+            return
         found = admin.find_jobs(id, [consumer], queues, unseen=unseen)
         operations, incomplete, results = Operations(consumer, admin.schema), False, []
         for job in found:
@@ -159,7 +199,7 @@ def cancel(
 
 @app.command()
 def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = False, schema: Schema = None) -> None:
-    """Retry dead-lettered jobs immediately, with their original IDs and attempts reset.
+    """Retry failed jobs immediately, with their original IDs and attempts reset.
 
     Equivalent to `consumer dead requeue CONSUMER --id ID`, which can also filter by reason, type or time. There is no
     confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt, repeat or run concurrently.
@@ -173,7 +213,7 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
         found = admin.find_jobs(id, [consumer], admin.queues_of(consumer))
         others = [job for job in found if not job.dead]
         for job in others:
-            typer.echo(f"{job.id}  {status_of(job)}: not a dead letter", err=True)
+            typer.echo(f"{job.id}  {status_of(job)}: not a failed job", err=True)
         operations, stopping = Operations(consumer, admin.schema), Stop()
         selection = Selection(events=tuple(job.id for job in found if job.dead))
         if selection.events or as_json:
@@ -181,6 +221,43 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
             steps = requeue_chosen(admin.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
             run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
     if others:
+        raise typer.Exit(3)
+
+
+def _statuses(names: list[str] | None, allowed: Sequence[str]) -> list[str]:
+    for name in names or ():
+        if name not in allowed:
+            raise WrongCommandLine(f"--status: must be one of {', '.join(allowed)}, got {name!r}")
+    return list(dict.fromkeys(names or ()))
+
+
+def _print_counts(queue: str, rows: Sequence[tuple[str, str, int]], as_json: bool) -> None:
+    if as_json:
+        print_list({"queue": queue, "status": status, "type": type, "count": count} for status, type, count in rows)
+        return
+    for status, type, count in rows:
+        typer.echo(f"{count:>8,}  {status:9}  {queue}  {plain(type)}")
+
+
+def _cancel_selections(
+    admin: JobAdmin, selections: Sequence[SelectedJobs], *, dry_run: bool, yes: bool, as_json: bool
+) -> None:
+    total, results = sum(map(len, selections)), Counter[str]()
+    for each in () if as_json else selections:
+        _print_counts(each.queue, [(status, type, n) for (type, status), n in each.counts.most_common()], False)
+    if total and not dry_run:
+        if not yes and not confirmed(f"Cancel {format_count(total, 'job')}?"):
+            raise typer.Exit(1)
+        batches = (batch for each in selections for batch in cancel_selected(admin, each))
+        for batch in with_progress(batches, "cancelled", total, lambda _: results.total()):
+            results.update(batch)
+    if as_json:
+        typer.echo(json.dumps({"selected": total, "cancelled": 0, **results}, indent=2))
+    elif not total:
+        typer.echo("no job matches the filter; see: consumer jobs list QUEUE --counts", err=True)
+    else:
+        typer.echo(f"{format_count(total, 'job')} would be cancelled" if dry_run else describe_cancellations(results))
+    if results["cancelled"] < results.total():
         raise typer.Exit(3)
 
 

@@ -1,72 +1,39 @@
-"""Pages for browsing queues and for viewing and cancelling jobs, built on `consumer.jobs`."""
+"""Pages for browsing queues by task, and for viewing and cancelling jobs."""
 
 from __future__ import annotations
 
+import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import islice
-from typing import Final
+from dataclasses import replace
+from typing import Any, Final
 
-from flask import Blueprint, abort, render_template, request
+from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.cache import CachedResult
 from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
-from consumer.operations.jobs import (
-    FINISHED,
-    OPEN,
-    JobAdmin,
-    JobDetails,
-    cancel,
-    open_job_admin,
-    predict_cancellation,
-    status_of,
-)
-from consumer.operations.views import describe_cancellation, field_pairs, field_records, job_summary
+from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, open_job_admin, status_of
+from consumer.operations.jobs.by_task import CANCELLABLE, JobFilter, QueueContents, cancel_selected, select
+from consumer.operations.jobs.lookup import STORED
+from consumer.operations.views import describe_cancellations, field_records, job_fields, job_summary
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError
 from outbox.operations import QueueStatus
 
-#: Jobs per page.
-_PAGE_SIZE: Final = 100
+#: Jobs per page, and tasks in a queue's table of counts.
+_PAGE_SIZE, _TASKS = 50, 15
+#: Time limit for a cancellation, after which the remaining jobs need another confirmation.
+_ACTION_SECONDS: Final = 10.0
 
 
 def create_blueprint(databases: ConsumerDatabases, queues: Callable[[], CachedResult[list[QueueStatus]]]) -> Blueprint:
     """Create the blueprint for ``/jobs``."""
     blueprint = Blueprint("jobs", __name__, url_prefix="/jobs")
-
-    @contextmanager
-    def open_queue(queue: str, *, needs_consumer: bool) -> Iterator[JobAdmin]:
-        """Open the database of a queue's consumer, or else the outbox's.
-
-        Args:
-            needs_consumer: Refuse a queue whose consumer is in another database. Redis alone lacks its retries and
-                dead letters, and only its own ledger can record a cancellation.
-        """
-        try:
-            database, elsewhere = databases.locate(QUEUE_PREFIX + queue), False
-        except ConsumerElsewhere:
-            if databases.default.names.cached is None:
-                raise
-            database, elsewhere = databases.default, True
-        with open_job_admin(database.settings, database.schema) as admin:
-            if queue not in admin.owners:
-                abort(404)
-            if needs_consumer and elsewhere and admin.owners[queue]:
-                raise ConsumerElsewhere(min(admin.owners[queue]))
-            yield admin
-
-    def find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> tuple[JobDetails, str | None]:
-        """Return the job and the consumer whose ledger would record its cancellation."""
-        owners = sorted(admin.owners[queue])
-        try:
-            (job,) = admin.find_jobs([str(id)], owners, [queue])
-        except SettingsError:
-            abort(404)
-        return job, next(iter(job.outcomes), owners[0] if owners else None)
 
     @blueprint.get("/")
     def overview() -> ResponseReturnValue:
@@ -74,61 +41,158 @@ def create_blueprint(databases: ConsumerDatabases, queues: Callable[[], CachedRe
 
     @blueprint.get("/<queue>/")
     def list_jobs(queue: str) -> ResponseReturnValue:
-        status = request.args.get("status", OPEN[0])
-        if status not in OPEN + FINISHED:
+        status, task = request.args.get("status"), request.args.get("type") or None
+        if status not in (None, *OPEN, *FINISHED):
             abort(404)
-        with open_queue(queue, needs_consumer=status in ("waiting", "failed")) as admin:
-            jobs = list(islice(admin.jobs(queue, status), _PAGE_SIZE + 1))
+        with _open_queue(databases, queue, needs_consumer=status in STORED) as (admin, has_ledger):
+            contents = QueueContents(admin, queue)
+            known = [each for each in OPEN + FINISHED if (has_ledger if each in STORED else not admin.redis_error)]
+            counts = {each: contents.counts(each) for each in known}
+            totals = {each: by_task[task] if task else by_task.total() for each, by_task in counts.items()}
+            status = status or _default_status(totals)
+            jobs, after = contents.page(status, task, _number("after") or 0, _PAGE_SIZE)
         return render_template(
             "jobs.html",
             queue=queue,
             status=status,
+            task=task,
             statuses=OPEN + FINISHED,
-            jobs=list(map(job_summary, jobs[:_PAGE_SIZE])),
-            has_more=len(jobs) > _PAGE_SIZE,
+            counts=counts,
+            totals=totals,
+            tasks=_largest_first(counts),
+            max_tasks=_TASKS,
+            cancellable=CANCELLABLE if has_ledger and not admin.redis_error else (),
+            jobs=list(map(job_summary, jobs)),
+            after=after,
+            redis_error=admin.redis_error,
         )
 
     @blueprint.get("/<queue>/<uuid:id>")
     def job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
         payload = "payload" in request.args
-        with open_queue(queue, needs_consumer=False) as admin:
-            details, consumer = find_job(admin, queue, id)
-            redis_error = admin.redis_error
-        raw = next((parts for _, _, parts in details.waiting + details.dead), None)
-        pairs = field_pairs(raw) if raw else details.state.fields.items() if details.state else ()
+        with _open_queue(databases, queue, needs_consumer=False) as (admin, has_ledger):
+            details = _find_job(admin, queue, id)
         return render_template(
             "job.html",
             queue=queue,
             job=details,
             status=status_of(details),
-            consumer=consumer,
-            redis_error=redis_error,
+            can_cancel=has_ledger and status_of(details) in CANCELLABLE,
+            consumer=next(iter(details.outcomes), min(admin.owners[queue], default=None)),
+            redis_error=admin.redis_error,
             payload=payload,
-            fields=field_records(pairs, payload),
+            fields=field_records(job_fields(details), payload),
         )
 
     @blueprint.get("/<queue>/<uuid:id>/cancel")
     def confirm(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        """Preview the cancellation."""
         require_write_access()
-        with open_queue(queue, needs_consumer=True) as admin:
-            details, consumer = find_job(admin, queue, id)
-        outcome = predict_cancellation(details, consumer) if consumer else None
-        message = (
-            describe_cancellation(outcome, details, consumer, True)
-            if outcome and consumer
-            else "has no consumer yet, so no ledger can record its cancellation"
-        )
-        return render_template("cancel.html", queue=queue, job=details, message=message, outcome=outcome)
+        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+            details = _find_job(admin, queue, id)
+        status = status_of(details)
+        counts = Counter([(details.type, status)] if status in CANCELLABLE else [])
+        return render_template("cancel.html", queue=queue, counts=counts, search={}, ids=())
 
     @blueprint.post("/<queue>/<uuid:id>/cancel")
     def cancel_job(queue: str, id: uuid.UUID) -> ResponseReturnValue:
-        with open_queue(queue, needs_consumer=True) as admin:
-            details, consumer = find_job(admin, queue, id)
-            if consumer is None:
-                abort(404)
-            outcome = cancel(admin.connection, Operations(consumer, admin.schema), admin.lists, queue, id)
-        message = describe_cancellation(outcome, details, consumer, False)
-        return render_template("cancel.html", queue=queue, job=details, message=message, outcome=outcome, done=True)
+        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+            details = _find_job(admin, queue, id)
+            consumer = next(iter(details.outcomes), admin.ledger_name(queue))
+            result = cancel(admin.connection, Operations(consumer, admin.schema), admin.lists, queue, id)
+        _report(Counter([result.status]))
+        return redirect(url_for(".list_jobs", queue=queue), 303)
+
+    @blueprint.get("/<queue>/cancel")
+    def confirm_many(queue: str) -> ResponseReturnValue:
+        """Count the selected jobs. The form excludes jobs that are added later."""
+        require_write_access()
+        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+            wanted = _filter()
+            wanted = replace(wanted, added_by_ms=wanted.added_by_ms or admin.lists.bulk.now_ms(queue))
+            selected = select(admin, queue, wanted)
+        search = _search() | {"added_by": wanted.added_by_ms, "through": selected.through}
+        return render_template("cancel.html", queue=queue, counts=selected.counts, search=search, ids=wanted.ids)
+
+    @blueprint.post("/<queue>/cancel")
+    def cancel_many(queue: str) -> ResponseReturnValue:
+        wanted, results = _filter(), Counter[str]()
+        if wanted.added_by_ms is None or wanted.through is None:
+            abort(400, "Nothing was changed. Open the queue's page and select the jobs again.")
+        with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
+            selected, deadline = select(admin, queue, wanted), time.monotonic() + _ACTION_SECONDS
+            for batch in cancel_selected(admin, selected):
+                results += batch
+                if time.monotonic() > deadline:
+                    break
+        _report(results)
+        if results.total() < len(selected):
+            flash("The time limit was reached. Confirm again to cancel the rest.", "warning")
+            rest = _search()
+            rest.update(added_by=wanted.added_by_ms, through=wanted.through, id=sorted(wanted.ids))
+            return redirect(url_for(".confirm_many", queue=queue, **rest), 303)
+        return redirect(url_for(".list_jobs", queue=queue, **_search()), 303)
 
     return blueprint
+
+
+@contextmanager
+def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: bool) -> Iterator[tuple[JobAdmin, bool]]:
+    """Open the database of a queue's consumer, or else the outbox's, and tell whether it has the queue's ledger.
+
+    Args:
+        needs_consumer: Refuse a queue whose consumer is in another database. Redis alone lacks its waiting and failed
+            jobs, and only its own ledger can record a cancellation.
+    """
+    try:
+        database, elsewhere = databases.locate(QUEUE_PREFIX + queue), False
+    except ConsumerElsewhere:
+        if databases.default.names.cached is None:
+            raise
+        database, elsewhere = databases.default, True
+    with open_job_admin(database.settings, database.schema) as admin:
+        if queue not in admin.owners:
+            abort(404)
+        has_ledger = not (elsewhere and admin.owners[queue])
+        if needs_consumer and not has_ledger:
+            raise ConsumerElsewhere(min(admin.owners[queue]))
+        yield admin, has_ledger
+
+
+def _find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> JobDetails:
+    (job,) = admin.find_jobs([str(id)], sorted(admin.owners[queue]), [queue], unseen=True)
+    return job or abort(404)
+
+
+def _default_status(totals: dict[str, int]) -> str:
+    """Return the first status that has jobs. A backlog comes first, because there are always few running jobs."""
+    statuses = [each for each in ("ready", "waiting", "failed", *OPEN, *FINISHED) if each in totals] or ["ready"]
+    return next((each for each in statuses if totals.get(each)), statuses[0])
+
+
+def _largest_first(counts: dict[str, Counter[str]]) -> list[str]:
+    """Return the tasks, those with the most unfinished jobs first."""
+    unfinished = sum((by_task for status, by_task in counts.items() if status in OPEN), Counter[str]())
+    return sorted(set().union(*counts.values()), key=lambda task: (-unfinished[task], task))
+
+
+def _search() -> dict[str, Any]:
+    """Return the request's non-empty list filters."""
+    return {name: value for name in ("status", "type") if (value := request.values.get(name))}
+
+
+def _number(field: str) -> int | None:
+    number = request.values.get(field, type=int)
+    return None if number is None else max(0, min(number, 2**53))
+
+
+def _filter() -> JobFilter:
+    """Select the checked jobs, whatever their status is by now, or else all that match the list's filters."""
+    search, ids = _search(), frozenset(request.values.getlist("id"))
+    if "selected" in request.values and not ids:
+        raise SettingsError("No job is selected. Go back, and select the jobs to cancel.")
+    statuses = [search["status"]] if "status" in search and not ids else CANCELLABLE
+    return JobFilter(statuses, search.get("type"), ids, _number("added_by"), _number("through"))
+
+
+def _report(results: Counter[str]) -> None:
+    flash(describe_cancellations(results) + ".", "ok" if results["cancelled"] == results.total() else "warning")

@@ -2,7 +2,7 @@
 
 * `dead_letters`: requeue and discard dead letters.
 * `waiting`: retry and give up waiting events.
-* `jobs`: look up and cancel jobs.
+* `jobs`: look up, count and cancel jobs.
 * `reconcile`: compare an outbox with a ledger. `lost_versions` repairs the versions that lost events have set.
 * `outboxes`: find the outboxes that publish a consumer's topics.
 * `pauses`: pause and resume a consumer.

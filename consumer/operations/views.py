@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -16,6 +17,7 @@ from typing import Any
 from consumer.ledger import KEY_BLOCKED, FailedMessage
 from consumer.operations.dead_letters import SkipReason
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
+from consumer.operations.jobs.lookup import ListedJob
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of
@@ -193,13 +195,20 @@ def describe_cancellation(result: Cancelled, item: JobDetails, consumer: str, dr
     if result.status == "running":
         return "is running and could not be cancelled; check its status later"
     if result.status == "failed":
-        return f"is already a dead letter; to delete it, run: consumer dead discard {consumer} --id {item.id}"
+        return f"has already failed; to delete it, run: consumer dead discard {consumer} --id {item.id}"
     if result.status == "completed" or item.outcomes.get(consumer) in ("cancelled", "stale"):
         return f"is already {result.status}"
     before = f", {'is' if dry_run else 'was'} {result.before}" if result.before else ", previous status unknown"
     if result.before == "running":
         before += " (claimed but not started)" if not dry_run else " (unless its handler has started by then)"
     return ("would be cancelled" if dry_run else "cancelled") + before
+
+
+def describe_cancellations(results: Counter[str]) -> str:
+    """Summarize the counts by `Cancelled.status`."""
+    reasons = {"running": "running", "completed": "already completed", "failed": "already failed"}
+    skipped = [f"{results[status]:,} skipped ({reason})" for status, reason in reasons.items() if results[status]]
+    return ", ".join([f"{format_count(results['cancelled'], 'job')} cancelled", *skipped])
 
 
 def _wire(state: JobState, name: str) -> str | None:
@@ -217,6 +226,8 @@ def _state_phrases(state: JobState) -> Iterator[str]:
     yield f"priority {state.priority}"
     if state.count:
         yield (f"started {state.count} times" if state.count > 1 else "started once") + " since it was last queued"
+    if state.attempts:
+        yield describe_attempts(state.attempts)
     if state.status == "delayed":
         yield f"due {_optional_time(state.due_at)}"
     if state.status == "running":
@@ -226,7 +237,7 @@ def _state_phrases(state: JobState) -> Iterator[str]:
         yield plain(state.error)
 
 
-def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
+def job_line(item: ListedJob) -> str:
     """Format an item from `JobAdmin.jobs` as one line."""
     if isinstance(item, JobState):
         columns = [
@@ -246,9 +257,7 @@ def job_line(item: JobState | tuple[str, str, FailedMessage]) -> str:
         plain(failure.reason),
         describe_attempts(failure.attempts),
         plain(failure.error_class),
-        f"dead letter {failure.number}"
-        if status == "failed"
-        else f"next attempt {_optional_time(failure.next_attempt_at)}",
+        *([] if status == "failed" else [f"next attempt {_optional_time(failure.next_attempt_at)}"]),
         *_outbox_column(outbox_of(failure.stream)),
     ]
     return f"{status:9}  {'  '.join(columns)}"
@@ -269,13 +278,14 @@ def _redis(state: JobState) -> dict[str, Any]:
         "key": _wire(state, "subject"),
         "priority": state.priority,
         "count": state.count,
+        "attempts": state.attempts,
         "by": state.by,
         "error": state.error,
         **instants,
     }
 
 
-def job_summary(item: JobState | tuple[str, str, FailedMessage]) -> dict[str, Any]:
+def job_summary(item: ListedJob) -> dict[str, Any]:
     """Return an item from `JobAdmin.jobs` for JSON, without fields or result."""
     if isinstance(item, JobState):
         return _redis(item)
@@ -289,7 +299,7 @@ def job_summary(item: JobState | tuple[str, str, FailedMessage]) -> dict[str, An
     }
 
 
-def _pairs(item: JobDetails) -> list[tuple[bytes, bytes]]:
+def job_fields(item: JobDetails) -> list[tuple[bytes, bytes]]:
     """Return the raw fields, preferring PostgreSQL: Redis drops the payload when a job leaves its queue."""
     for _, _, parts in item.waiting + item.dead:
         return list(field_pairs(parts))
@@ -313,7 +323,7 @@ def job_record(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> 
         "ledger": item.outcomes,
         "waiting": [{"consumer": name, **failure_record(row, traceback=True)} for name, row, _ in item.waiting],
         "dead": [{"consumer": name, **failure_record(row, traceback=True)} for name, row, _ in item.dead],
-        "fields": field_records(_pairs(item), payload),
+        "fields": field_records(job_fields(item), payload),
     }
 
 
@@ -346,12 +356,9 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         yield from _error_lines(failure)
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)
-        yield (
-            f"  dead      letter {failure.number}, {plain(failure.reason)}, "
-            f"{describe_attempts(failure.attempts)}, dead-lettered {failed_at}"
-        )
+        yield f"  failed    {plain(failure.reason)}, {describe_attempts(failure.attempts)}, at {failed_at}"
         yield from _error_lines(failure)
-    pairs = _pairs(item)
+    pairs = job_fields(item)
     yield from field_lines(pairs, payload)
     if payload and item.state and all(name != b"data" for name, _ in pairs):
         yield "  payload   removed from Redis when the job left its queue; it remains in the outbox until cleanup"

@@ -221,7 +221,7 @@ class Item:
         if self.outcome is DUPLICATE:
             stored = self.ledger_outcome
             return Settled("waiting" if stored == "waiting" else JOB_STATUS.get(stored, "completed"))
-        return Settled("completed", self.result.json, self.result.note)
+        return Settled("completed", self.result.json, self.result.note, self.event.attempt if self.event else 1)
 
     @property
     def pending_dead_letter(self) -> DeadLetter | None:

@@ -174,11 +174,13 @@ class Settled:
         status: ``completed``, ``failed``, ``cancelled``, or ``waiting`` (for a retry, in PostgreSQL).
         result: The handler's return value as JSON.
         error: The most recent error.
+        attempts: The number of the attempt that completed the job.
     """
 
     status: str
     result: bytes | None = None
     error: str | None = None
+    attempts: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +197,7 @@ class JobState:
         deadline: Time the claim expires unless renewed.
         fields: As in `Delivery`, without ``data`` once the job has finished.
         outbox: As in `Envelope`.
+        attempts: For a completed job, its last `Envelope.attempt`.
     """
 
     queue: str
@@ -211,6 +214,7 @@ class JobState:
     error: str | None
     fields: Mapping[bytes, bytes]
     outbox: str | None = None
+    attempts: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,8 +138,10 @@ class OperatorActions(ConsumerQueries):
         )
         self._run(connection, statement, (self.consumer, uuid_array(ids)))
 
-    def cancel(self, connection: Connection, event_id: uuid.UUID, *, leased: bool = True) -> tuple[str | None, bool]:
-        """Mark a job as cancelled in the ledger, and remove any scheduled retry.
+    def cancel(
+        self, connection: Connection, ids: Sequence[uuid.UUID], *, leased: bool = True
+    ) -> dict[uuid.UUID, tuple[str | None, bool]]:
+        """Mark jobs as cancelled in the ledger, and remove their scheduled retries.
 
         Finished jobs and running retries are not cancelled. Waits for a running first attempt. Uses the primary key and
         message_failures_event.
@@ -148,28 +150,33 @@ class OperatorActions(ConsumerQueries):
             leased: Also cancel a retry that a worker has leased and not locked.
 
         Returns:
-            The previous outcome (None if there was no row), and whether this call cancelled the job.
+            For each job, the previous outcome (None if there was no row), and whether this call cancelled it.
         """
         insert = """
-            INSERT INTO {processed_messages} (consumer, event_id, outcome) VALUES (%s, %s, 'cancelled')
-            ON CONFLICT (consumer, event_id) DO NOTHING
+            INSERT INTO {processed_messages} (consumer, event_id, outcome)
+            SELECT %(consumer)s, event_id, 'cancelled' FROM unnest(%(ids)s::uuid[]) AS event_id ORDER BY event_id
+            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id
         """
-        if self._run(connection, insert, (self.consumer, event_id)).rowcount:
-            return None, True
-        cancel_retry = """
+        cancel_retries = """
             WITH removed AS (
                 DELETE FROM {message_failures} WHERE id IN (
-                    SELECT id FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = %(id)s
+                    SELECT id FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
                         AND (%(leased)s OR lease IS NULL OR next_attempt_at <= clock_timestamp())
                     FOR UPDATE SKIP LOCKED)
                 RETURNING event_id
             )
             UPDATE {processed_messages} p SET outcome = 'cancelled', processed_at = now() FROM removed
             WHERE p.consumer = %(consumer)s AND p.event_id = removed.event_id AND p.outcome = 'waiting'
+            RETURNING p.event_id
         """
-        if self._run(connection, cancel_retry, {"consumer": self.consumer, "id": event_id, "leased": leased}).rowcount:
-            return "waiting", True
-        return self.outcomes(connection, [event_id], lock=False).get(event_id), False
+        results: dict[uuid.UUID, tuple[str | None, bool]] = {}
+        for statement, before in ((insert, None), (cancel_retries, "waiting")):
+            parameters = {"consumer": self.consumer, "ids": uuid_array(ids), "leased": leased}
+            results.update((event_id, (before, True)) for (event_id,) in self._run(connection, statement, parameters))
+            if not (ids := [event_id for event_id in ids if event_id not in results]):
+                return results
+        outcomes = self.outcomes(connection, ids, lock=False)
+        return results | {event_id: (outcomes.get(event_id), False) for event_id in ids}
 
     def inherit_cancellations(self, connection: Connection, topics: Iterable[str]) -> None:
         """Copy the cancellations that were made while these queues had no consumer. Uses the primary key."""

@@ -1,6 +1,7 @@
 """Job queues on Redis.
 
 * `transport`: the public interface, submission, acknowledgement, job lookup and cancellation.
+* `bulk`: listing by type and cancellation of many jobs.
 * `claims`: renewal, release, takeover and expiry of claims.
 * `delays`: support for the relay's copies of long-delayed jobs.
 * `reader` and `listeners`: blocking reads and their notifications.

@@ -26,9 +26,10 @@ def split_receipt(receipt: str) -> tuple[str, str]:
 
 def encode_outcomes(outcomes: Iterable[tuple[str, str, Settled]]) -> bytes:
     """Serialize job IDs, claim tokens and outcomes as one argument, because the client's cost is per argument."""
-    items: list[str | msgspec.Raw] = []
+    items: list[str | int | msgspec.Raw] = []
     for job_id, token, settled in outcomes:
-        items += job_id, token, settled.status, msgpack_string(settled.result or b""), settled.error or ""
+        result = msgpack_string(settled.result or b"")
+        items += job_id, token, settled.status, result, settled.error or "", settled.attempts
     return msgspec.msgpack.encode(items)
 
 
@@ -79,6 +80,7 @@ def parse_job_state(stream: str, job_id: bytes, deadline: bytes, fields: Sequenc
         None if error is None else decode_text(error),
         wire_fields,
         outbox_of(stream),
+        int(internal.get(b":attempts", 1)) if internal[b":status"] == b"completed" else None,
     )
 
 

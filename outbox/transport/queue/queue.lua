@@ -28,6 +28,7 @@
 --            :token   token of the latest claim; a worker with a stale token changes nothing
 --            :by      process of that claim
 --            :result, :error  the outcome
+--            :attempts  attempts of a job that completed after a retry
 -- Channels: :wake (notifies idle workers), :events (job outcomes, as status and ID)
 --
 -- Every outstanding job is in :batches and in exactly one of the ready lists, :delayed and :processing. No key has a

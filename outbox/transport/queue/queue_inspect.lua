@@ -1,7 +1,7 @@
 -- Inspect a queue. Read-only.
 --
 -- KEYS     see queue.lua, which is prepended
--- ARGV[1]  'state', 'after', 'job' or 'jobs'
+-- ARGV[1]  'state', 'after', 'job', 'jobs', 'summaries' or 'types'
 --
 -- 'state'  ARGV[2] 'ended' also counts finished jobs, which reads thousands of keys. Returns {outstanding, missing,
 --          marker, group, running, ID with the earliest claim expiry, lowest outstanding batch after `stored`,
@@ -11,12 +11,47 @@
 -- 'after'  ARGV[2] batch number, ARGV[3] limit. Returns the outstanding IDs of later batches, newest first.
 -- 'job'    ARGV[2] ID. Returns {id, deadline or '', flat field list}, or {} for an unknown job.
 -- 'jobs'   ARGV[2] status, ARGV[3] limit, ARGV[4] offset. Returns a list in the format of 'job'.
+-- 'summaries'  ARGV[2…] IDs. Like 'jobs', without the fields that may be large.
+-- 'types'  ARGV[2] status, ARGV[3] priority of ready jobs, ARGV[4] offset from the tail, ARGV[5] limit, ARGV[6] latest
+--          enqueue time ('' for any). The offset and limit apply only to ready and delayed jobs. Returns {1 if there
+--          may be more, IDs, their types}, as JSON arrays ({} if empty), which clients parse fastest.
 
 local n, time = sizes(), clock()
 
 local function describe(id) return {id, call('ZSCORE', claims, id) or '', call('HGETALL', job .. id)} end
 
-if ARGV[1] == 'after' then
+local function unqueued(status)  -- the IDs that may have a status other than ready and delayed
+  if status ~= 'running' then return call('ZREVRANGE', status == 'completed' and completed or failed, 0, -1) end
+  local ids = call('HKEYS', processing)
+  table.sort(ids)
+  return ids
+end
+
+if ARGV[1] == 'types' then
+  local status, last, limit, added_by = ARGV[2], -1 - ARGV[4], tonumber(ARGV[5]), tonumber(ARGV[6])
+  local chunk = status == 'ready' and call('LRANGE', list_of(ARGV[3]), last - limit + 1, last)
+    or status == 'delayed' and call('ZRANGE', delayed, last - limit + 1, last)
+  local ids, types, count, pcall = {}, {}, 0, redis.pcall
+  for _, id in ipairs(chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids function calls
+    local found = pcall('HMGET', job .. id, ':status', ':added', 'type')
+    if found[1] == status and (not added_by or (tonumber(found[2]) or 0) <= added_by) then
+      count = count + 1
+      ids[count], types[count] = id, found[3] or ''
+    end
+  end
+  return {chunk and #chunk == limit and 1 or 0, cjson.encode(ids), cjson.encode(types)}
+elseif ARGV[1] == 'summaries' then
+  local names = {':status', ':since', ':added', ':due', ':count', ':by', ':error', 'type', 'subject', 'priority'}
+  local found = {}
+  for at = 2, #ARGV do
+    local values, fields = job_fields(ARGV[at], unpack(names)), {}
+    for field, name in ipairs(names) do
+      if values[field] then fields[#fields + 1], fields[#fields + 2] = name, values[field] end
+    end
+    if values[1] then found[#found + 1] = {ARGV[at], '', fields} end
+  end
+  return found
+elseif ARGV[1] == 'after' then
   return call('ZREVRANGEBYSCORE', batches, '9007199254740992', '(' .. ARGV[2], 'LIMIT', 0, ARGV[3])
 elseif ARGV[1] == 'job' then
   return job_fields(ARGV[2], ':status')[1] and describe(ARGV[2]) or {}
@@ -32,10 +67,7 @@ elseif ARGV[1] == 'jobs' then
   elseif status == 'delayed' then
     ids = call('ZRANGE', delayed, skip, skip + max_count - 1)
   else
-    local all = status == 'running' and call('HKEYS', processing)
-      or call('ZREVRANGE', status == 'completed' and completed or failed, 0, -1)
-    if status == 'running' then table.sort(all) end
-    for _, id in ipairs(all) do
+    for _, id in ipairs(unqueued(status)) do
       if job_fields(id, ':status')[1] == status then
         if skip > 0 then skip = skip - 1 elseif #ids < max_count then ids[#ids + 1] = id end
       end

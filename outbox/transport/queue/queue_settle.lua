@@ -1,11 +1,13 @@
--- Acknowledge jobs, update the outcome of jobs that already left the queue, or cancel one. Works when memory is full.
+-- Acknowledge jobs, update the outcome of jobs that already left the queue, or cancel jobs. Works when memory is full.
 --
 -- KEYS     see queue.lua, which is prepended
 -- ARGV[1]  'ack' (requires the claim token), 'settle' (skips outstanding jobs) or 'cancel'
 -- ARGV[2]  size limit of :completed and of :failed
--- ARGV[3]  a flat MessagePack list with, per job, the ID, token, status, result and error ('' for none)
+-- ARGV[3]  a flat MessagePack list with, per job, the ID, token, status, result and error ('' for none), and
+--          the number of attempts
 --
--- 'ack' returns the IDs whose claims were lost. 'cancel' returns the previous status, '' for an unknown job.
+-- 'ack' returns the IDs whose claims were lost. 'cancel' returns a flat list of IDs and previous statuses ('' for an
+-- unknown job). It may omit jobs to limit its duration, but not the first.
 
 local n, now = sizes(), format_int(clock())
 local mode, max_count = ARGV[1], tonumber(ARGV[2])
@@ -16,7 +18,7 @@ local function notify(status, id)  -- best effort: channel permissions may be mi
   if can_notify then can_notify = type(redis.pcall('PUBLISH', base .. ':events', status .. ' ' .. id)) == 'number' end
 end
 
-local function finish(id, status, result, error, is_update)  -- is_update: the job had already left the queue
+local function finish(id, status, result, error, attempts, is_update)  -- is_update: the job had already left the queue
   local history = status == 'completed' and completed or failed
   if is_update then call('ZREM', history == failed and completed or failed, id) end
   local key = job .. id
@@ -24,18 +26,44 @@ local function finish(id, status, result, error, is_update)  -- is_update: the j
   call('HDEL', key, 'data', ':result', ':error')
   if result ~= '' then call('HSET', key, ':result', result) end
   if error ~= '' then call('HSET', key, ':error', error) end
+  if attempts > 1 then call('HSET', key, ':attempts', attempts) end
   finished[history][#finished[history] + 1], finished[history][#finished[history] + 2] = now, id
   notify(status, id)
 end
 
 local outcomes = cmsgpack.unpack(ARGV[3])
-for at = 1, #outcomes, 5 do
-  local id, token, status, result, error = unpack(outcomes, at, at + 4)
+
+-- Removal from a list takes linear time, so one search also removes the other given jobs among the next 1,000 entries.
+local unlisted, searched, given = {}, 0, nil
+local function unlist(id, list)
+  searched = searched + n.ready
+  if #outcomes == 6 or not (redis.acl_check_cmd('LPOS', list, id) and redis.acl_check_cmd('LSET', list, '0', '')) then
+    return call('LREM', list, 1, id) > 0  -- an ACL from an earlier release lacks those commands
+  end
+  if not given then
+    given = {}
+    for at = 1, #outcomes, 6 do given[outcomes[at]] = true end
+  end
+  local first, count = call('LPOS', list, id), 0
+  if not first then return false end
+  for offset, each in ipairs(call('LRANGE', list, first, first + 999)) do
+    if given[each] then
+      call('LSET', list, first + offset - 1, '')
+      unlisted[each], count = true, count + 1
+    end
+  end
+  call('LREM', list, count, '')
+  searched = searched + first + 10000  -- reading the entries into Lua costs about as much as searching 10,000
+  return true
+end
+
+for at = 1, #outcomes, 6 do
+  local id, token, status, result, error, attempts = unpack(outcomes, at, at + 5)
   local found = job_fields(id, ':status', ':token', 'priority')
   local previous = found[1] or ''
   if mode == 'ack' then
     if previous == 'running' and found[2] == token then
-      finish(id, status, result, error, false)
+      finish(id, status, result, error, attempts, false)
       dequeued[#dequeued + 1] = id
     elseif is_outstanding(previous) then
       reply[#reply + 1] = id
@@ -43,16 +71,18 @@ for at = 1, #outcomes, 5 do
   elseif mode == 'settle' then
     -- A worker's late retry report must not overwrite a cancellation or completion.
     local stale = status == 'waiting' and (previous == 'cancelled' or previous == 'completed')
-    if previous ~= '' and not is_outstanding(previous) and not stale then finish(id, status, result, error, true) end
-  else
-    local removed = (previous == 'ready' and call('LREM', list_of(found[3]), 1, id))
-      or (previous == 'delayed' and call('ZREM', delayed, id)) or 0
-    if removed > 0 or previous == 'waiting' then finish(id, 'cancelled', '', '', previous == 'waiting') end
-    if removed > 0 then dequeued[#dequeued + 1] = id end
-    if removed > 0 and previous == 'delayed' and call('HEXISTS', metadata, 'stored') == 1 then
+    if previous ~= '' and not is_outstanding(previous) and not stale then
+      finish(id, status, result, error, attempts, true)
+    end
+  elseif unlisted[id] or searched < 200000 then  -- list entries: about 5 ms
+    local removed = (previous == 'ready' and (unlisted[id] or unlist(id, list_of(found[3]))))
+      or (previous == 'delayed' and call('ZREM', delayed, id) > 0)
+    if removed or previous == 'waiting' then finish(id, 'cancelled', '', '', 0, previous == 'waiting') end
+    if removed then dequeued[#dequeued + 1] = id end
+    if removed and previous == 'delayed' and call('HEXISTS', metadata, 'stored') == 1 then
       redis.pcall('ZADD', cancelled, now, id)  -- best effort: the ledger also prevents the job from running
     end
-    reply = previous
+    reply[#reply + 1], reply[#reply + 2] = id, previous
   end
 end
 if #dequeued > 0 then

@@ -40,6 +40,7 @@ from outbox.envelope import QUEUE_PREFIX, Event, wire
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace, qualified
+from outbox.transport.queue.bulk import BulkJobs
 from outbox.transport.queue.claims import RECLAIM_LIMIT, QueueClaims
 from outbox.transport.queue.codec import (
     encode_outcomes,
@@ -102,6 +103,7 @@ class ListTransport(RelayedTransport):
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
         self.delays = QueueDelays(self._scripts)
+        self.bulk = BulkJobs(self._scripts, self._streams, lambda stream: self.namespace.qualify(stream), kept)
 
     @property
     def capabilities(self) -> Capabilities:
@@ -305,9 +307,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: The queue cannot be used.
         """
-        arguments = ("cancel", self._history_size, encode_outcomes([(str(job_id), "", Settled("cancelled"))]))
-        previous = (self._scripts.on_queue(stream, SETTLE, *arguments) for stream in self._streams(queue))
-        return next((status.decode() for status in previous if status), None)
+        return next(iter(self.bulk.cancel(queue, [job_id]).values()), None)
 
     def queues(self, also: Iterable[str] = (), *, ended: bool = True) -> list[QueueState]:
         """Return each outbox's queues, sorted by name. Unreadable queues are logged and skipped.

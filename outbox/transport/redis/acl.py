@@ -27,7 +27,7 @@ _INSPECT_QUEUES: Final = (
     "zrevrangebyscore"
 )
 _MODIFY_QUEUES: Final = (
-    f"{_INSPECT_QUEUES} sadd del hset hsetnx hdel hincrby lpush rpush lpop lrem zadd zrem zpopmin "
+    f"{_INSPECT_QUEUES} sadd del hset hsetnx hdel hincrby lpush rpush lpop lpos lset lrem zadd zrem zpopmin "
     "publish subscribe unsubscribe"
 )
 _QUEUES: Final = {"relay": _MODIFY_QUEUES, "consumer": _MODIFY_QUEUES, "monitor": _INSPECT_QUEUES}

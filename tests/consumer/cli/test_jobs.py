@@ -158,7 +158,7 @@ def test_postgresql_state_is_shown_while_redis_is_unavailable(jobs: JobCommands,
     result = jobs.run(consumer_app, "jobs", "show", "mail", dead, **unavailable)
     assert result.exit_code == 0, result.output
     assert "Redis     unavailable" in result.stdout
-    assert "dead      letter" in result.stdout
+    assert "failed    rejected" in result.stdout
     assert jobs.run(consumer_app, "jobs", "list", "mail", "--status", "failed", **unavailable).exit_code == 0
     assert "Redis is unavailable" in jobs.refused("show", "mail", str(uuid.uuid4()), **unavailable)
     assert "Redis is unavailable" in jobs.refused("list", "paper", **unavailable)
@@ -218,7 +218,7 @@ def test_repeating_an_interrupted_cancellation_removes_the_job_from_redis(jobs: 
 
 
 def test_a_running_job_is_not_cancelled(jobs: JobCommands, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("consumer.operations.jobs._LOCK_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("consumer.operations.jobs.cancellation._LOCK_TIMEOUT_SECONDS", 0.05)
     begun, go = threading.Event(), threading.Event()
     consumer = Consumer("mailer", queues=["mail"])
 
@@ -287,7 +287,7 @@ def test_dead_lettered_jobs_are_requeued(jobs: JobCommands, worker: Worker) -> N
     assert jobs.listed() == [("waiting", waits), ("waiting", dead), ("failed", other)]
     result = jobs.run(consumer_app, "jobs", "requeue", "mailer", dead, waits, other)
     assert (result.exit_code, result.stdout) == (3, "1 requeued\n")
-    assert result.stderr.splitlines() == [f"{job_id}  waiting: not a dead letter" for job_id in (dead, waits)]
+    assert result.stderr.splitlines() == [f"{job_id}  waiting: not a failed job" for job_id in (dead, waits)]
     eventually(lambda: worker.run_once() is not None and jobs.queues()["mail"]["dead"] == 2)
 
 
@@ -327,7 +327,7 @@ def test_a_cancelled_job_that_is_still_in_redis_is_not_listed_as_queued(
 ) -> None:
     """The relay republishes a cancelled job if Redis loses its data."""
     cancelled, kept = jobs.job(run_at=run_at), jobs.job(run_at=run_at)
-    monkeypatch.setattr(type(jobs.lists), "cancel", lambda *_: None)
+    monkeypatch.setattr(type(jobs.lists.bulk), "cancel", lambda *_: {})
     jobs.output("cancel", "mailer", cancelled)
     assert [(each["status"], each["redis"]["status"]) for each in jobs.json("show", "mail", cancelled)] == [
         ("cancelled", "delayed" if run_at else "ready")

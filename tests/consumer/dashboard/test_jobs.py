@@ -33,7 +33,7 @@ def test_jobs_are_listed_shown_and_cancelled(database_url: str, redis_url: str, 
     page = browser.get(f"/jobs/mail/{failed.id}").text
     assert "unknown recipient" in page
     assert ", in reject\n" in page  # the traceback
-    assert 'href="/dead/mailer/requeue?id=1"' in page
+    assert 'href="/dead/mailer/requeue?id=1&amp;topic=queue/mail"' in page
 
     path = f"/jobs/mail/{ready.id}"
     assert "secret" not in browser.get(path).text
@@ -41,5 +41,8 @@ def test_jobs_are_listed_shown_and_cancelled(database_url: str, redis_url: str, 
     confirmation = browser.get(f"{path}/cancel")
     assert 'class="danger"' in confirmation.text
     assert path in browser.get("/jobs/mail/?status=ready").text
-    assert browser.post(f"{path}/cancel", data=csrf_field(confirmation)).status_code == 200
+    assert browser.post(f"{path}/cancel", data=csrf_field(confirmation)).status_code == 303
+    assert "1 job cancelled." in browser.get("/jobs/mail/").text
     assert "<dd>cancelled</dd>" in browser.get(path).text
+    assert "Cancel…" not in browser.get(path).text + page
+    assert "No jobs to cancel" in browser.get(f"{path}/cancel").text

@@ -202,10 +202,12 @@ def test_cancel_affects_one_event_of_one_consumer(connect: Callable[[], Connecti
         schedule(ledger, connection, "failed", 60, job, other)
     done, unknown, operations = uuid7(), uuid7(), Operations("ours")
     OURS.processed.insert(connection, [done])
-    assert operations.actions.cancel(connection, job[1].id) == ("waiting", True)
-    assert operations.actions.cancel(connection, job[1].id) == ("cancelled", False)
-    assert operations.actions.cancel(connection, done) == ("applied", False)
-    assert operations.actions.cancel(connection, unknown) == (None, True)
+    assert operations.actions.cancel(connection, [job[1].id, done, unknown]) == {
+        job[1].id: ("waiting", True),
+        done: ("applied", False),
+        unknown: (None, True),
+    }
+    assert operations.actions.cancel(connection, [job[1].id]) == {job[1].id: ("cancelled", False)}
     ids = [job[1].id, other[1].id]
     assert [
         list(stored_outcomes(ledger, connection, [each]).values()) for ledger in (OURS, THEIRS) for each in ids

@@ -108,7 +108,7 @@ def test_running_job_cannot_be_cancelled_and_runs_once(
     waited: bool,
 ) -> None:
     """On the first attempt or a retry. Cancellation does not wait for the job to finish."""
-    monkeypatch.setattr("consumer.operations.jobs._LOCK_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("consumer.operations.jobs.cancellation._LOCK_TIMEOUT_SECONDS", 0.1)
     consumer, running, end = mailer(), threading.Event(), threading.Event()
     tries: list[int] = []
 

@@ -185,7 +185,7 @@ def test_stop_records_each_job_as_it_finishes(harness):
 @any_concurrency
 def test_job_that_was_cancelled_in_the_ledger_does_not_run(harness, concurrency):
     gate, jobs = harness.gate(is_open=True), harness.jobs(2)
-    Operations("mailer", "public").actions.cancel(harness.sql, jobs[0].id)
+    Operations("mailer", "public").actions.cancel(harness.sql, [jobs[0].id])
     harness.start(mailer(gate), concurrency=concurrency)
     eventually(lambda: harness.statuses(jobs) == {"cancelled": 1, "completed": 1})
     assert list(gate.calls) == [jobs[1].id]

@@ -1,118 +1,39 @@
-"""Look up and cancel jobs.
+"""Look up queues and jobs.
 
 Redis holds queued, running and recently finished jobs. PostgreSQL holds retries and dead letters, and is authoritative
 if the two differ.
-
-Cancellation first writes a ledger row, which prevents the job from running even if Redis loses data and the relay
-republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
-cancelling again also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that
-later opens the queue inherits it.
 """
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from itertools import islice
-from typing import Literal, Protocol
-
-import psycopg
 
 from consumer.ledger import Connection, FailedMessage, Operations, Selection, registered_queues
 from consumer.ledger.operator.actions import placeholder_consumer
-from consumer.ledger.session import read_committed, read_only_snapshot
+from consumer.ledger.session import read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError, TransportError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
-from outbox.transport import JobState, ListTransport, Settled, Transport, queue_of
-from outbox.transport.naming import outbox_of, qualified
+from outbox.transport import JobState, ListTransport, queue_of
+from outbox.transport.naming import outbox_of
 
-_log = logging.getLogger("consumer.jobs")
-
-#: Job statuses in listing order. Dead letters count as open.
+#: Job statuses in listing order. A failed job is stored as a dead letter, and counts as open.
 OPEN, FINISHED = ("running", "ready", "delayed", "waiting", "failed"), ("completed", "cancelled")
+#: The statuses of the jobs that PostgreSQL holds.
+STORED = ("waiting", "failed")
 #: Jobs per Redis request.
 _PAGE = 100
-#: Maximum wait for a worker that is running the job.
-_LOCK_TIMEOUT_SECONDS = 2.0
 
-
-class Queues(Transport, Protocol):
-    """A transport that has queues."""
-
-    def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
-        """Remove a job from its queue and return its previous status."""
-
-
-@dataclass(frozen=True, slots=True)
-class Cancelled:
-    """The result of a cancellation.
-
-    Attributes:
-        status: ``cancelled`` if the job will not run; ``running`` if a worker has started it; ``completed`` or
-            ``failed`` (a dead letter, which can be discarded) if it had already finished.
-        before: The previous queue status, or ``waiting`` for a scheduled retry. None if Redis is unavailable or lacks
-            the job, which may not be published yet.
-    """
-
-    status: Literal["cancelled", "running", "completed", "failed"]
-    before: str | None = None
-
-
-def cancel(
-    connection: Connection, operations: Operations, transport: Queues, queue: str, job_id: uuid.UUID
-) -> Cancelled:
-    """Cancel a job that has not started, even if it is already claimed.
-
-    A handler without a transaction locks nothing, so every claimed job of its consumer counts as running.
-
-    Args:
-        connection: In autocommit mode.
-        operations: For the consumer that owns the queue.
-
-    Raises:
-        psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
-    """
-    # A consumer that has just opened the queue does not see the placeholder's row.
-    transactional = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
-    if transactional and isinstance(transport, ListTransport):
-        with suppress(TransportError):  # the result then has no previous status
-            transactional = transport.reports.is_transactional(operations.consumer)
-            if not transactional and (state := transport.job(queue, job_id)) and state.status == "running":
-                return Cancelled("running")
-    try:
-        with read_committed(connection):
-            operations.actions.set_lock_timeout(connection, _LOCK_TIMEOUT_SECONDS)
-            before, done = operations.actions.cancel(connection, job_id, leased=transactional)
-    except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
-        return Cancelled("running")
-    if not done and before != "cancelled":  # an earlier cancellation may not have reached Redis
-        if before == "waiting":
-            return Cancelled("running")
-        return Cancelled(JOB_STATUS.get(before, "completed"))
-    try:
-        if before == "waiting":
-            state = transport.job(queue, job_id) if isinstance(transport, ListTransport) else None
-            stream = qualified(QUEUE_PREFIX + queue, state.outbox if state else None)
-            transport.settle(stream, {job_id: Settled("cancelled")})
-        else:
-            before = transport.cancel(queue, job_id)
-    except TransportError as error:
-        _log.warning(
-            "job %s is cancelled and will not run, but could not be removed from Redis (cancel it again to retry): %s",
-            job_id,
-            error,
-        )
-    if before == "running" and not transactional:  # claimed meanwhile; it may have passed the ledger check
-        return Cancelled("running")
-    return Cancelled("cancelled", before)
+#: A job from Redis, or the status, consumer and row of a job from PostgreSQL.
+ListedJob = JobState | tuple[str, str, FailedMessage]
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +60,12 @@ class JobDetails:
         stored = (outbox_of(failure.stream) for _, failure, _ in self.waiting + self.dead)
         return next(stored, self.state.outbox if self.state else None)
 
+    @property
+    def type(self) -> str | None:
+        """The name of its task. None if only the ledger knows the job."""
+        stored = (failure.type for _, failure, _ in self.waiting + self.dead)
+        return next(stored, type_of(self.state) if self.state else None)
+
     def __bool__(self) -> bool:
         return bool(self.state or self.outcomes or self.waiting or self.dead)
 
@@ -156,16 +83,24 @@ class JobAdmin:
         self.connection, self.schema, self.lists = connection, schema, lists
         self.owners: dict[str, set[str]] = {}
         self.redis_error: TransportError | None = None
+        self._current: dict[str, str] = {}
         for consumer, topic in registered_queues(connection, schema):
             self.owners.setdefault(queue_of(topic), set()).add(consumer)
         try:
-            for state in lists.queues():
-                self.owners.setdefault(state.queue, set()).update([state.group] if state.group else [])
+            for state in lists.queues(ended=False):
+                self.owners.setdefault(state.queue, set())
+                if state.group:
+                    self.owners[state.queue].add(state.group)
+                    self._current[state.queue] = state.group
         except TransportError as error:
             self.redis_error = error
 
     def queues_of(self, consumer: str) -> list[str]:
         return sorted(queue for queue, consumers in self.owners.items() if consumer in consumers)
+
+    def ledger_name(self, queue: str) -> str:
+        """Return the name under which the ledger records a cancellation of a queued job."""
+        return self._current.get(queue) or min(self.owners[queue], default=placeholder_consumer(QUEUE_PREFIX + queue))
 
     def cancellation_target(self, name: str) -> tuple[str, list[str]]:
         """Return the ledger name and queues of a consumer, or of a queue that has none.
@@ -198,35 +133,43 @@ class JobAdmin:
             )
         raise SettingsError(f"there is no {kind} {name!r}{hint}{_suggest(queue_of(name), names)}; see: outbox queues")
 
-    def jobs(self, queue: str, status: str) -> Iterator[JobState | tuple[str, str, FailedMessage]]:
-        """Yield the jobs with a status. Jobs from PostgreSQL are (status, consumer, row) tuples.
+    def jobs(self, queue: str, status: str, type: str | None = None) -> Iterator[ListedJob]:
+        """Yield the jobs with a status and, if given, a type.
 
         Raises:
             TransportError: Redis is required and unavailable.
         """
-        if status in ("waiting", "failed"):
-            for consumer in sorted(self.owners[queue]):
-                operations, selection = Operations(consumer, self.schema), Selection(topic=QUEUE_PREFIX + queue)
-                with self.connection.transaction():
-                    query = operations.waiting if status == "waiting" else operations.dead_letters
-                    yield from ((status, consumer, job) for job in query(self.connection, selection))
+        if status in STORED:
+            yield from self.stored_jobs(queue, status, Selection(type=type))
             return
         seen, after = set[uuid.UUID](), 0
         while page := self.lists.jobs(queue, status, _PAGE, after):
-            if status in ("ready", "delayed"):
-                seen |= self._cancelled(queue, [job.id for job in page])
-            yield from (job for job in page if job.id not in seen)  # concurrent inserts shift the pages
+            matching = [job for job in page if type is None or type_of(job) == type]
+            for job in self.without_cancelled(queue, status, matching):
+                if job.id not in seen:  # concurrent inserts shift the pages
+                    yield job
             seen.update(job.id for job in page)
             after += _PAGE
 
-    def _cancelled(self, queue: str, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Return the IDs that the ledger records as cancelled, superseded or expired. Redis may list them again."""
-        cancelled: set[uuid.UUID] = set()
+    def stored_jobs(self, queue: str, status: str, selection: Selection) -> Iterator[tuple[str, str, FailedMessage]]:
+        """Yield the selected jobs with a `STORED` status, by consumer and then by number."""
+        selection = replace(selection, topic=QUEUE_PREFIX + queue)
+        for consumer in sorted(self.owners[queue]):
+            operations = Operations(consumer, self.schema)
+            with self.connection.transaction():
+                query = operations.waiting if status == "waiting" else operations.dead_letters
+                yield from ((status, consumer, job) for job in query(self.connection, selection))
+
+    def without_cancelled(self, queue: str, status: str, jobs: list[JobState]) -> list[JobState]:
+        """Omit the queued jobs that the ledger records as cancelled, superseded or expired."""
+        if status not in ("ready", "delayed") or not jobs:
+            return jobs
+        ids, cancelled = [job.id for job in jobs], set[uuid.UUID]()
         for consumer in self.owners.get(queue, ()):
             with read_only_snapshot(self.connection):
                 outcomes = Operations(consumer, self.schema).actions.outcomes(self.connection, ids, lock=False)
             cancelled.update(job_id for job_id, outcome in outcomes.items() if JOB_STATUS.get(outcome) == "cancelled")
-        return cancelled
+        return [job for job in jobs if job.id not in cancelled]
 
     def find_jobs(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
@@ -323,6 +266,10 @@ def _suggest(name: str, names: Sequence[str]) -> str:
     return f" (similar: {', '.join(similar)})" if similar else ""
 
 
+def type_of(job: JobState) -> str:
+    return job.fields.get(b"type", b"").decode(errors="backslashreplace")
+
+
 def status_of(job: JobDetails) -> str:
     """Return a job's status. PostgreSQL takes precedence over Redis, once its commit is known to be durable."""
     if job.waiting or job.dead:
@@ -333,11 +280,3 @@ def status_of(job: JobDetails) -> str:
         (JOB_STATUS.get(outcome, "completed") for outcome in job.outcomes.values() if outcome != "waiting"), None
     )
     return final or (job.state.status if job.state else "unknown")
-
-
-def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:
-    """Return the result that `cancel` would have, assuming that no worker has started the job."""
-    outcome = job.outcomes.get(consumer)
-    if outcome not in (None, "waiting"):
-        return Cancelled(JOB_STATUS.get(outcome, "completed"))
-    return Cancelled("cancelled", outcome or (job.state.status if job.state else None))

@@ -1,0 +1,141 @@
+"""Cancel jobs.
+
+Cancellation first writes a ledger row, which prevents the job from running even if Redis loses data and the relay
+republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
+cancelling again also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that
+later opens the queue inherits it.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+import psycopg
+
+from consumer.ledger import Connection, Operations
+from consumer.ledger.operator.actions import placeholder_consumer
+from consumer.ledger.session import read_committed
+from consumer.operations.jobs.lookup import JobDetails
+from consumer.processing.outcomes import JOB_STATUS
+from outbox.envelope import QUEUE_PREFIX
+from outbox.errors import TransportError
+from outbox.transport import ListTransport, Settled, Transport
+
+_log = logging.getLogger("consumer.jobs")
+
+#: Maximum wait for a worker that is running the job.
+_LOCK_TIMEOUT_SECONDS = 2.0
+#: The same for several jobs. The worker may be waiting for another of them, so this is far below deadlock_timeout.
+_BATCH_LOCK_TIMEOUT_SECONDS = 0.1
+
+
+class Queues(Transport, Protocol):
+    """A transport that has queues."""
+
+    def cancel(self, queue: str, job_id: uuid.UUID) -> str | None:
+        """Remove a job from its queue and return its previous status."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cancelled:
+    """The result of a cancellation.
+
+    Attributes:
+        status: ``cancelled`` if the job will not run; ``running`` if a worker has started it; ``completed`` or
+            ``failed`` (a dead letter, which can be discarded) if it had already finished.
+        before: The previous queue status, or ``waiting`` for a scheduled retry. None if Redis is unavailable or lacks
+            the job, which may not be published yet.
+    """
+
+    status: Literal["cancelled", "running", "completed", "failed"]
+    before: str | None = None
+
+
+def cancel(
+    connection: Connection, operations: Operations, transport: Queues, queue: str, job_id: uuid.UUID
+) -> Cancelled:
+    """Cancel a job that has not started, even if it is already claimed.
+
+    A handler without a transaction locks nothing, so every claimed job of its consumer counts as running.
+
+    Args:
+        connection: In autocommit mode.
+        operations: For the consumer that owns the queue.
+
+    Raises:
+        psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
+    """
+    return cancel_batch(connection, operations, transport, queue, [job_id])[job_id]
+
+
+def cancel_batch(
+    connection: Connection, operations: Operations, transport: Queues, queue: str, ids: Sequence[uuid.UUID]
+) -> dict[uuid.UUID, Cancelled]:
+    """Like `cancel`, for up to 500 jobs. Among several, claimed jobs count as running, so as not to wait for each."""
+    # A consumer that has just opened the queue does not see the placeholder's row.
+    transactional = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
+    claimed: dict[str, str] = {}
+    if transactional and isinstance(transport, ListTransport):
+        with suppress(TransportError):  # the results then have no previous status
+            transactional = transport.reports.is_transactional(operations.consumer)
+            if not transactional or len(ids) > 1:
+                claimed = transport.bulk.types(queue, "running")
+    results = dict.fromkeys(ids, Cancelled("running"))
+    unclaimed = [job_id for job_id in ids if str(job_id) not in claimed]
+    lock_seconds = _LOCK_TIMEOUT_SECONDS if len(ids) == 1 else _BATCH_LOCK_TIMEOUT_SECONDS
+    cancelled: dict[uuid.UUID, str | None] = {}
+    for job_id, (before, done) in _record(connection, operations, unclaimed, transactional, lock_seconds).items():
+        if done or before == "cancelled":  # an earlier cancellation may not have reached Redis
+            cancelled[job_id] = before
+        elif before != "waiting":
+            results[job_id] = Cancelled(JOB_STATUS.get(before, "completed"))
+    for job_id, before in _remove(transport, queue, cancelled).items():
+        if before != "running" or transactional:  # otherwise claimed meanwhile; it may have passed the ledger check
+            results[job_id] = Cancelled("cancelled", before)
+    return results
+
+
+def _record(
+    connection: Connection, operations: Operations, ids: Sequence[uuid.UUID], leased: bool, lock_seconds: float
+) -> dict[uuid.UUID, tuple[str | None, bool]]:
+    """Commit `OperatorActions.cancel`. The result omits the jobs whose ledger rows a worker has locked."""
+    with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected), read_committed(connection):
+        operations.actions.set_lock_timeout(connection, lock_seconds)
+        return operations.actions.cancel(connection, ids, leased=leased)
+    results = {}
+    for job_id in ids if len(ids) > 1 else ():
+        results.update(_record(connection, operations, [job_id], leased, lock_seconds))
+    return results
+
+
+def _remove(transport: Queues, queue: str, outcomes: dict[uuid.UUID, str | None]) -> dict[uuid.UUID, str | None]:
+    """Tell Redis of cancelled jobs, given their previous ledger outcomes, and return their previous statuses."""
+    retries = {job_id: Settled("cancelled") for job_id, outcome in outcomes.items() if outcome == "waiting"}
+    queued = [job_id for job_id in outcomes if job_id not in retries]
+    bulk = transport.bulk if isinstance(transport, ListTransport) else None
+    try:
+        if retries:
+            for stream in bulk.streams(queue) if bulk else [QUEUE_PREFIX + queue]:
+                transport.settle(stream, retries)
+        previous = bulk.cancel(queue, queued) if bulk else {each: transport.cancel(queue, each) for each in queued}
+    except TransportError as error:
+        _log.warning(
+            "job %s is cancelled and will not run, but could not be removed from Redis (cancel it again to retry): %s",
+            f"{min(outcomes)} (with {len(outcomes) - 1} others)" if len(outcomes) > 1 else min(outcomes),
+            error,
+        )
+        return outcomes
+    return outcomes | {job_id: previous.get(job_id) for job_id in queued}
+
+
+def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:
+    """Return the result that `cancel` would have, assuming that no worker has started the job."""
+    outcome = job.outcomes.get(consumer)
+    if outcome not in (None, "waiting"):
+        return Cancelled(JOB_STATUS.get(outcome, "completed"))
+    return Cancelled("cancelled", outcome or (job.state.status if job.state else None))

@@ -1,0 +1,85 @@
+"""Counting, listing and cancelling jobs by task on the command line."""
+
+from __future__ import annotations
+
+import uuid
+from datetime import timedelta
+
+import psycopg
+import pytest
+
+from consumer.cli import app as consumer_app
+from outbox import Job
+from tests.support.job_commands import drain_queue, mailer
+
+
+def surveys(jobs, count, queue="mail", **options):
+    added = [Job(queue=queue, type="survey", payload={}, **options) for _ in range(count)]
+    jobs.lists.enqueue(added)
+    return [job.id for job in added]
+
+
+def counts(jobs, *arguments, queue="mail"):
+    return {(row["status"], row["type"]): row["count"] for row in jobs.json("list", queue, "--counts", *arguments)}
+
+
+def test_one_task_is_cancelled_in_every_unstarted_status(jobs, worker, monkeypatch):
+    monkeypatch.setattr("consumer.operations.jobs.by_task._BATCH_JOBS", 2)
+    jobs.job("fails"), jobs.job("rejected"), surveys(jobs, 3)  # the surveys wait for a handler
+    drain_queue(jobs, worker)
+    ready, kept = surveys(jobs, 5), jobs.job()
+    surveys(jobs, 2, run_at=timedelta(days=1))
+    others = {("ready", "send"): 1, ("waiting", "send"): 1, ("failed", "send"): 1}
+    before = others | {("ready", "survey"): 5, ("delayed", "survey"): 2, ("waiting", "survey"): 3}
+    assert counts(jobs) == before
+    assert jobs.listed("--type", "survey", "--status", "ready") == [("ready", str(each)) for each in ready]
+    assert jobs.output("list", "mail", "--counts", "--type", "survey", "--status", "ready").split() == [
+        *("5", "ready", "mail", "survey")
+    ]
+
+    assert "10 jobs would be cancelled" in jobs.output("cancel", "mailer", "--type", "survey", "--dry-run")
+    assert "add --yes" in jobs.output("cancel", "mailer", "--type", "survey", code=1)
+    assert counts(jobs) == before
+    assert "2 jobs cancelled" in jobs.output("cancel", "mailer", "--status", "delayed", "--yes")
+    assert jobs.json("cancel", "mailer", "--type", "survey", "--yes") == {"selected": 8, "cancelled": 8}
+    assert counts(jobs) == others
+    assert counts(jobs, "--status", "cancelled") == {("cancelled", "survey"): 10}
+    assert jobs.count("SELECT count(*) FROM processed_messages WHERE outcome = 'cancelled'") == 10
+    drain_queue(jobs, worker)
+    assert jobs.listed("--status", "completed") == [("completed", kept)]
+
+
+def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
+    """The first job's ledger row is locked, as by a worker that has claimed the job since it was selected."""
+    ids = surveys(jobs, 4)
+    with psycopg.connect(jobs.environment["DATABASE_URL"]) as running:
+        running.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('mailer', %s)", ids[:1])
+        output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
+    assert "3 jobs cancelled, 1 skipped (running)" in output
+    assert list(jobs.lists.bulk.types("mail", "ready")) == [str(ids[0])]
+
+
+def test_the_queue_filter_spares_the_other_queues(jobs):
+    jobs.worker(mailer(queues=["mail", "bulk"])).run_once()
+    surveys(jobs, 2), surveys(jobs, 3, "bulk")
+    assert "3 jobs cancelled" in jobs.output("cancel", "mailer", "--queue", "bulk", "--yes")
+    assert (counts(jobs), counts(jobs, queue="bulk")) == ({("ready", "survey"): 2}, {})
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ((), "either job IDs or a filter"),
+        ((str(uuid.UUID(int=1)), "--type", "survey"), "either job IDs or a filter"),
+        (("--status", "running", "--yes"), "must be one of delayed, ready, waiting"),
+        (("--queue", "male", "--yes"), "must be one of mail"),
+        (("--type", "survey", "--json"), "cannot prompt"),
+        (("--type", "surve", "--yes"), "no job matches"),
+        (("--type", "", "--yes"), "no job matches"),
+    ],
+)
+def test_a_wrong_filter_cancels_nothing(jobs, worker, arguments, message):
+    surveys(jobs, 2)
+    result = jobs.run(consumer_app, "jobs", "cancel", "mailer", *arguments)
+    assert message in result.output + str(result.exception)
+    assert counts(jobs) == {("ready", "survey"): 2}
