@@ -1,4 +1,4 @@
-"""Follow "A task keeps failing" in docs/operations/runbook.md against a running worker."""
+"""Follow the sections on tasks in docs/operations/runbook.md against a running worker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.terminal import run, terminal
 from tests.support.waiting import eventually
 
 PAGE = "docs/operations/runbook.md"
-#: Order 1 becomes a dead letter at once, and order 2 waits for a retry that is not due during the test.
+#: Order 1 fails at once, and order 2 waits for a retry that is not due during the test.
 _SHOP = """
 import os
 from consumer import Consumer, Retry
@@ -36,7 +36,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.extended  # starts a relay and a worker, and runs about ten commands
-@pytest.mark.parametrize("remedy", ["rerun-task", "drop-task"])
+@pytest.mark.parametrize("remedy", ["rerun-task", "drop-task", "cancel-task"])
 def test_failing_task_is_found_and_resolved(
     remedy: str, tmp_path: Path, outbox_engine: Engine, redis_url: str, prefix: str
 ) -> None:
@@ -47,7 +47,9 @@ def test_failing_task_is_found_and_resolved(
 
     def follow(name: str, job_id: str = "", options: str = "") -> str:
         commands = re.findall(r"^\$ (.*)", shown(PAGE, name).replace("JOB_ID", job_id), re.MULTILINE)
-        return run("\n".join([export, *(f"{command} {options}" for command in commands)]), tmp_path)
+        return run(
+            "\n".join([export, *(each if "--counts" in each else f"{each} {options}" for each in commands)]), tmp_path
+        )
 
     with ExitStack() as stack:
         stack.enter_context(terminal(f"{export}; exec outbox relay", tmp_path, tmp_path / "relay.log"))
@@ -59,7 +61,8 @@ def test_failing_task_is_found_and_resolved(
 
         (tmp_path / "fixed").touch()
         follow(remedy, options="--yes")
-        eventually(lambda: not {dead, waiting} & set(follow("find-task").split()))
+        remaining = {dead} if remedy == "cancel-task" else set()
+        eventually(lambda: {dead, waiting} & set(follow("find-task").split()) == remaining)
         if remedy == "rerun-task":
             eventually(lambda: "of queue mail: completed" in follow("show-task", dead))
     sent = sorted(re.findall(r"^sent (\d)", log.read_text(), re.MULTILINE))
