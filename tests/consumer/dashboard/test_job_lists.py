@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import os
 import re
 from contextlib import closing
 from datetime import timedelta
@@ -126,7 +127,10 @@ def test_pages_list_each_job_of_a_task_once(mailer, monkeypatch, status):
         url = link(page, "Next page")
     assert sorted(found) == sorted(expected)
     assert len(expected) >= 5
-    assert ("Cancel all" in page.text, "Requeue all" in page.text) == (status != "failed", status == "failed")
+    expected_actions = {"waiting": ["Cancel", "Retry"], "failed": ["Requeue", "Discard"]}.get(status, ["Cancel"])
+    assert re.findall(r">(\w+) all", page.text) == expected_actions
+    for action in expected_actions:
+        assert f"<h1>{action} {len(expected)} " in browser.get(link(page, f"{action} all")).text
 
 
 def test_jobs_added_after_the_confirmation_are_not_cancelled(mailer):
@@ -200,3 +204,16 @@ def test_waiting_jobs_are_listed_while_redis_is_unavailable(mailer):
     mailer.run_until(lambda: mailer.status(job_id) == "waiting")
     page = log_in(client(mailer.servers[0])).get("/jobs/mail/")
     assert (listed(page), "Redis is unavailable" in page.text, "Cancel all" in page.text) == ([job_id], True, False)
+
+
+if "DASHBOARD_SCREENSHOTS" in os.environ:  # takes a screenshot and asserts nothing
+
+    @pytest.mark.long
+    def test_screenshots(browser, mailer):
+        *_, last = mailer.enqueue(*["charge"] * 7, *["send_receipt"] * 240)
+        mailer.run_until(lambda: mailer.status(last) == "completed")
+        mailer.enqueue(*(["send_survey"] * 3 + ["send_receipt"] + ["send_survey"] * 16) * 100)
+        mailer.enqueue(*["send_survey"] * 35, run_at=timedelta(days=3))
+        with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url) as page:
+            page.goto(f"{url}/jobs/mail/")
+            page.screenshot(path=f"{os.environ['DASHBOARD_SCREENSHOTS']}/dashboard-jobs.png")
