@@ -143,9 +143,9 @@ def queues(
 
     The consumer is `-` until one opens the queue. Ready jobs are counted by priority (high/normal/low); INCOMPLETE
     means that the relay has yet to publish jobs that Redis lost or never received. Orphaned jobs are running jobs whose
-    claim has expired; another worker reclaims them on its next poll. Waiting jobs and dead letters come from the
-    consumer tables or the consumer's last report (? if neither is available). Completed, failed and cancelled cover the
-    recent history in Redis, including jobs since requeued or discarded; `dead` is authoritative.
+    claim has expired; another worker reclaims them on its next poll. Waiting and failed jobs come from the
+    consumer tables or the consumer's last report (? if neither is available). Completed and cancelled cover the recent
+    history in Redis.
 
     To list individual jobs: consumer jobs list QUEUE
 

@@ -150,16 +150,15 @@ QUEUE_COLUMNS = (
     "running",
     "orphaned",
     "waiting",
-    "dead",
-    "completed",
     "failed",
+    "completed",
     "cancelled",
 )
 
 
 def queue_cells(found: operations.QueueStatus) -> tuple[str, ...]:
     consumer = "-" if found.consumer is None else found.consumer
-    ended = (found.kept.get(status, 0) for status in ("completed", "failed", "cancelled"))
+    ended = (found.kept.get(status, 0) for status in ("completed", "cancelled"))
     ready = "/".join(f"{found.ready.get(priority, 0):,}" for priority in get_args(Priority))
     counts = (found.running, found.orphaned, found.waiting, found.dead, *ended)
     return (
