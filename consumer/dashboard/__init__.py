@@ -13,8 +13,9 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `sources`, `cache`: status queries, their cached results and their history.
 - `database`: the consumers' databases, for pages that query PostgreSQL directly.
 - `summary`: aggregation of status for display.
+- `problems`: the overview's problems and their links.
 - `charts`: the geometry of bar charts.
-- `formatting`: template filters and sparklines.
+- `formatting`: template filters, paging and sparklines.
 """
 
 from outbox.errors import SettingsError

@@ -53,16 +53,18 @@ class CachedQuery(Generic[T]):
         self._succeeded_at = self._finished_at = float("-inf")
         self._started_at: float | None = None
         self._error: str | None = None
+        self._is_expired = False
 
     def get(self, wait_seconds: float = WAIT_SECONDS) -> CachedResult[T]:
         """Return the latest result, waiting for a refresh until `wait_seconds` after it started."""
         with self._changed:
+            if self._is_expired:  # a running refresh may have read the data before it changed
+                self._wait(wait_seconds)
             now = time.monotonic()
-            if self._started_at is None and now - self._finished_at >= self._max_age_seconds:
-                self._started_at = now
+            if self._started_at is None and (self._is_expired or now - self._finished_at >= self._max_age_seconds):
+                self._started_at, self._is_expired = now, False
                 threading.Thread(target=self._refresh, name="dashboard-query", daemon=True).start()
-            if self._started_at is not None:
-                self._changed.wait_for(lambda: self._started_at is None, max(0, self._started_at + wait_seconds - now))
+            self._wait(wait_seconds)
             now = time.monotonic()
             error = self._error
             if self._started_at is not None and now - self._started_at >= WAIT_SECONDS:
@@ -70,15 +72,19 @@ class CachedQuery(Generic[T]):
             return CachedResult(self._value, now - self._succeeded_at, error)
 
     def expire(self) -> None:
-        """Make the next `get` start a refresh, unless one is running."""
+        """Make the next `get` start a new refresh, because the data has changed."""
         with self._changed:
-            self._finished_at = float("-inf")
+            self._is_expired = True
 
     @property
     def cached(self) -> T | None:
         """The cached result, without waiting or refreshing."""
         with self._changed:
             return self._value
+
+    def _wait(self, seconds: float) -> None:
+        if self._started_at is not None:
+            self._changed.wait_for(lambda: self._started_at is None, self._started_at + seconds - time.monotonic())
 
     def _refresh(self) -> None:
         value, error = None, None

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from flask import Blueprint, abort, render_template, request
+from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
@@ -20,11 +20,14 @@ from consumer.operations.filters import parse_selection
 from consumer.operations.jobs import open_queues
 from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
 from consumer.operations.waiting import give_up, retry, skip_gap, without_blocked
+from outbox.envelope import is_queue
 from outbox.postgres.connections import response_timeout
 from outbox.settings import Settings
+from outbox.text.counts import format_count
+from outbox.transport import queue_of
 
 #: Dead letters per page.
-_PAGE_SIZE: Final = 100
+_PAGE_SIZE: Final = 25
 #: Time limits for an action and for its preview, after which the page reports partial progress.
 _ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 0.2
 #: Search filters, as in `consumer dead list`.
@@ -34,17 +37,31 @@ _ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up', 'skip-ga
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """The display text of an action on dead letters or, if `waiting` is set, on waiting events."""
+    """The display text of an action on dead letters or, if `waiting` is set, on waiting events.
+
+    Attributes:
+        queue: The queue that the request selects, if any. Its rows are called jobs.
+    """
 
     name: str
     verb: str
     past_tense: str
     description: str
+    job_description: str = ""
     waiting: bool = False
+    queue: str | None = None
 
     @property
     def noun(self) -> str:
+        if self.queue:
+            return "waiting job" if self.waiting else "failed job"
         return "waiting event" if self.waiting else "dead letter"
+
+    def list_url(self, consumer: str) -> str:
+        """Return the URL of the list that shows the action's rows."""
+        if self.queue:
+            return url_for("jobs.list_jobs", queue=self.queue, status="waiting" if self.waiting else "failed")
+        return url_for("consumers.consumer" if self.waiting else "dead.list_dead_letters", name=consumer)
 
 
 _ACTIONS: Final = {
@@ -54,6 +71,7 @@ _ACTIONS: Final = {
         "requeued",
         "The handler runs again immediately, with the same event ID and a reset attempt count. "
         "Events that were already applied are skipped.",
+        "The job runs again immediately, with the same ID and a reset attempt count.",
     ),
     "discard": Action(
         "discard",
@@ -61,6 +79,7 @@ _ACTIONS: Final = {
         "discarded",
         "Discarding permanently deletes a dead letter and its payload. "
         "The event is never applied, even if it is delivered again.",
+        "Discarding permanently deletes a failed job and its arguments. The job never runs again.",
     ),
     "retry": Action(
         "retry",
@@ -74,6 +93,7 @@ _ACTIONS: Final = {
         "Give up",
         "given up",
         "The events become dead letters. In an ordered handler, each blocks its key until you requeue or discard it.",
+        "The jobs fail without further attempts. You can requeue them later.",
         waiting=True,
     ),
     "skip-gap": Action(
@@ -133,16 +153,18 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
     def confirm(name: str, action: str) -> ResponseReturnValue:
         """Preview the action and the number of rows affected."""
         require_write_access()
+        requested = _requested(action)
         with databases.open(name) as (connection, operations):
             with response_timeout(connection, QUERY_TIMEOUT_SECONDS):
-                selected = _choose(connection, operations, _ACTIONS[action])
+                selected = _choose(connection, operations, requested)
             preview = Progress()
             if action == "requeue":
                 preview = _run_steps(requeue(connection, operations, selected, dry_run=True), _PREVIEW_SECONDS)
         return render_template(
             "confirm.html",
             name=name,
-            action=_ACTIONS[action],
+            action=requested,
+            list_url=requested.list_url(name),
             selected=selected,
             preview=preview,
             skip_reasons=SKIP_EXPLANATIONS,
@@ -152,26 +174,38 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
 
     @blueprint.post(_ACTION_PATH)
     def apply(name: str, action: str) -> ResponseReturnValue:
-        """Run the action up to the time limit. The result page has a button to continue."""
+        """Run the action up to the time limit. Return to the list, or to the confirmation of the remaining rows."""
+        requested = _requested(action)
         with databases.open(name) as (connection, operations):
-            selected = _choose(connection, operations, _ACTIONS[action])
+            selected = _choose(connection, operations, requested)
             progress = _apply(connection, operations, selected, action, databases.default.settings)
             awaits_worker = action == "give-up" and operations.waiting_actions.may_have_callback(connection)
             is_paused = bool(list_pauses(connection, operations.schema, name))
-        return render_template(
-            "result.html",
-            name=name,
-            action=_ACTIONS[action],
-            selected=selected,
-            progress=progress,
-            awaits_worker=awaits_worker,
-            is_paused=is_paused,
-            skip_reasons=SKIP_EXPLANATIONS,
-            search=_filters() | _bounds(selected, progress.seen),
-            ids=request.form.getlist("id"),
-        )
+        flash(f"{format_count(progress.done, requested.noun)} {requested.past_tense}.")
+        if progress.done and awaits_worker:
+            flash(f"They leave this list when a worker has run the on_dead callback of {name}, if any.")
+        if progress.done and is_paused and action != "discard":
+            flash(f"{name} is paused, and runs nothing until you resume it.", "warning")
+        _flash_skipped(progress, requested)
+        if remaining := len(selected) - progress.seen:
+            flash(f"The time limit was reached with {remaining:,} remaining. Confirm to continue.", "warning")
+            rest: dict[str, Any] = _filters() | _bounds(selected, progress.seen)
+            return redirect(url_for(".confirm", name=name, action=action, id=request.form.getlist("id"), **rest), 303)
+        return redirect(requested.list_url(name), 303)
 
     return blueprint
+
+
+def _requested(action: str) -> Action:
+    topic = _filters().get("topic", "")
+    return replace(_ACTIONS[action], queue=queue_of(topic) if is_queue(topic) else None)
+
+
+def _flash_skipped(progress: Progress, action: Action) -> None:
+    for reason, count in progress.kept.items():
+        numbers = ", ".join(map(str, progress.examples[reason])) + (", …" * (count > len(progress.examples[reason])))
+        examples = "" if action.queue else f" ({numbers})"  # the job pages show no row numbers
+        flash(f"{count:,} skipped{examples}: {SKIP_EXPLANATIONS[reason]}.", "warning")
 
 
 def _totals(connection: Connection, schema: str) -> dict[str, Any]:

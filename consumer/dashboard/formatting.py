@@ -1,12 +1,15 @@
-"""Template filters and sparklines."""
+"""Template filters, paging and sparklines."""
 
 from __future__ import annotations
 
 import re
 import time
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
+from urllib.parse import urlencode
 
-from flask import Flask
+from flask import Flask, request
 from markupsafe import Markup, escape
 
 from consumer.operations.views import describe_attempts
@@ -23,6 +26,7 @@ def configure_templates(app: Flask) -> None:
         count=_count,
         duration=_duration,
         lines=_lines,
+        page=_page,
         precise_time=_precise_time,
         rate=_rate,
         short_count=_short_count,
@@ -84,6 +88,29 @@ def _time(instant: datetime | str | None) -> str:
         return "-"
     utc = (datetime.fromisoformat(instant) if isinstance(instant, str) else instant).astimezone(UTC)
     return Markup('<time datetime="{}">{}</time>').format(utc.isoformat(), utc.strftime("%Y-%m-%d %H:%M:%S UTC"))
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A part of a list. `first` counts from 1, and the URLs of the adjacent pages are None at the ends."""
+
+    rows: Sequence[object]
+    first: int
+    total: int
+    previous: str | None
+    next: str | None
+
+
+def _page(rows: Sequence[object], parameter: str, size: int) -> Page:
+    """Return the page whose number is in a query parameter, or the last one if the list has become shorter."""
+    last = max(1, -(-len(rows) // size))
+    number = max(1, min(request.args.get(parameter, 1, type=int), last))
+
+    def url(other: int) -> str | None:
+        return "?" + urlencode(request.args.to_dict() | {parameter: other}) if 1 <= other <= last else None
+
+    start = (number - 1) * size
+    return Page(rows[start : start + size], start + 1, len(rows), url(number - 1), url(number + 1))
 
 
 #: Sparkline size in SVG user units.

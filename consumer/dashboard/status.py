@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
-from flask import Flask, render_template, request
+from flask import Flask, Response, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard import summary
+from consumer.dashboard import problems, summary
 from consumer.dashboard.formatting import sparkline_points
+from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
+from outbox.envelope import is_queue
 
-#: Maximum topics on the overview and on the topics page.
-_OVERVIEW_TOPICS, _PAGE_SIZE = 20, 100
+#: Maximum topics on the overview.
+_OVERVIEW_TOPICS = 10
 
 
 def register_status_pages(app: Flask, cache: StatusCache) -> None:
     """Add the read-only pages to `app`."""
 
+    @app.after_request
+    def expire_after_action(response: Response) -> Response:
+        if request.method == "POST" and not is_read_only():
+            cache.snapshot.expire()
+            cache.queues.expire()
+        return response
+
     @app.get("/")
     def overview() -> ResponseReturnValue:
-        result = cache.snapshot.get()
-        topics = summary.topics(result.value.found.status) if result.value else []
-        problems = summary.merge_problems(result.value, cache.findings.get(0).value or [])
+        result, findings = cache.snapshot.get(), cache.findings.get(0)
+        status = result.value.found.status if result.value else None
+        topics = summary.topics(status) if status else []
         return render_template(
             "overview.html",
             result=result,
@@ -28,9 +37,12 @@ def register_status_pages(app: Flask, cache: StatusCache) -> None:
             topics=summary.most_delayed(topics, _OVERVIEW_TOPICS),
             omitted_topics=max(0, len(topics) - _OVERVIEW_TOPICS),
             states=summary.states(result.value),
-            queues=cache.queues.get(),
-            problems=problems,
-            pages=summary.DETAIL_PAGES,
+            queues=summary.queues(status) if status else [],
+            has_queues=status and any(is_queue(stream.stream) for stream in status.streams),
+            problems=problems.merge(result.value, findings.value or []),
+            findings=findings,
+            remedy=problems.remedy,
+            links=problems.links,
             sparkline=lambda name: sparkline_points(list(cache.history.series(name))),
         )
 
@@ -47,8 +59,7 @@ def register_status_pages(app: Flask, cache: StatusCache) -> None:
             states=summary.states(result.value),
             search=search,
             total=len(all_topics),
-            matches=len(matching),
-            topics=summary.most_delayed(matching, _PAGE_SIZE),
+            topics=matching,
         )
 
     @app.get("/doctor")

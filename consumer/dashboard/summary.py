@@ -1,4 +1,4 @@
-"""Aggregate status for display: lanes by topic, totals, and problems by severity."""
+"""Aggregate status for display: topics, queues and pipeline stages, all from one snapshot."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from outbox.doctor import Finding
-from outbox.envelope import is_queue
-from outbox.operations import GroupStatus, Overview, Status, StreamStatus
-from outbox.operations.problems import DEFAULT_THRESHOLDS, problems
-from outbox.operations.rates import StatusSnapshot, unsealed
-from outbox.operations.states import ConsumerState, backlogs, consumer_states
+from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
+from outbox.operations.problems import problems, unpublished_seconds
+from outbox.operations.rates import StatusSnapshot
+from outbox.operations.states import ConsumerState, backlogs, consumer_states, failure_totals
+from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 
@@ -68,6 +68,35 @@ def topics(status: Status) -> list[Topic]:
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
 
 
+def queues(status: Status) -> list[QueueStatus]:
+    """Return the queues sorted by name. A snapshot has no priorities, due times or finished jobs."""
+    dead, waiting = failure_totals(status, lambda _, stream: stream)
+    streams, known = {each.stream: each for each in status.streams}, {each.name for each in status.consumers}
+    rows = []
+    for queue in status.queues or ():
+        topic = QUEUE_PREFIX + queue.queue
+        stream = streams.get(topic)
+        consumer = queue.group or (stream.groups[0].name if stream and stream.groups else None)
+        is_counted = consumer is None or consumer in known
+        rows.append(
+            QueueStatus(
+                queue.queue,
+                consumer,
+                whole=stream is None or stream.published_batch is not None,
+                ready={"any": queue.counts["ready"]},
+                oldest_ready_seconds=queue.oldest_ready_seconds,
+                delayed=queue.counts["delayed"],
+                next_due=None,
+                running=queue.counts["running"],
+                orphaned=queue.orphaned,
+                waiting=waiting[topic] if is_counted else None,
+                dead=dead[topic] if is_counted else None,
+                kept={},
+            )
+        )
+    return rows
+
+
 def states(snapshot: StatusSnapshot | None) -> dict[str, ConsumerState]:
     """Return the consumers' states by name."""
     return {each.name: each for each in consumer_states(snapshot.found.status)} if snapshot else {}
@@ -116,105 +145,76 @@ class Stage:
     Attributes:
         name: The stage name, also its series name in the history.
         count: The stage's count, or None if unknown.
-        level: The stage's health.
         rate: Events per second, or None if not yet known or not measured.
+        level: The level of the stage's worst problem.
     """
 
-    name: Literal["outbox", "unpublished", "streams", "consumers", "failures"]
+    name: Literal["unpublished", "streams", "consumers", "failures"]
     count: int | None
-    level: Literal["ok", "warning", "error"]
     caption: str
     rate: float | None = None
+    level: Literal["ok", "warning", "error"] = "ok"
+
+
+#: The problems that color each stage.
+_STAGE_PROBLEMS: Final = {
+    "unpublished": ("stale-relay", "relay-missing", "backlog-old", "stream-paused"),
+    "streams": ("redis-unavailable", "stream-unusable"),
+    "consumers": ("consumer-absent", "consumer-stalled", "consumer-paused", "operator-pause", "group-behind"),
+    "failures": ("consumer-failing", "consumer-retrying", "dead-letters", "events-lost", "events-parked"),
+}
 
 
 def stages(snapshot: StatusSnapshot) -> list[Stage]:
     """Return the pipeline stages in order."""
-    overview, rates = snapshot.found, snapshot.rates
+    overview, rates, current = snapshot.found, snapshot.rates, problems(snapshot.found)
+
+    def with_level(stage: Stage) -> Stage:
+        levels = {each.level for each in current if each.code in _STAGE_PROBLEMS[stage.name]}
+        return replace(stage, level="error" if "error" in levels else "warning" if levels else "ok")
+
     return [
-        _outbox_stage(overview, rates.recorded if rates else None),
-        _unpublished_stage(overview.status),
-        _streams_stage(overview.status, rates.published if rates else None),
-        _consumers_stage(overview.status, sum(rates.applied.values()) if rates else None),
-        _failures_stage(overview),
+        with_level(_unpublished_stage(overview.status, rates.recorded if rates else None)),
+        with_level(_streams_stage(overview.status, rates.published if rates else None)),
+        with_level(_consumers_stage(overview.status, sum(rates.applied.values()) if rates else None)),
+        with_level(_failures_stage(overview)),
     ]
 
 
-def _outbox_stage(overview: Overview, rate: float | None) -> Stage:
-    count, age = unsealed(overview), oldest(age for _, age in overview.status.unsealed.values())
-    caption = f"awaiting a relay, oldest {format_duration(age or 0)}" if count else "no backlog"
-    return Stage("outbox", count, "error" if overview.status.relays == 0 and count else "ok", caption, rate)
-
-
-def _unpublished_stage(status: Status) -> Stage:
-    count = sum_known(stream.unpublished for stream in status.streams)
-    paused = any(stream.paused for stream in status.streams)
-    if count is None:
-        caption = "unknown: Redis is unavailable"
-    elif count:
-        caption = "awaiting Redis, paused" if paused else "awaiting Redis"
-    else:
-        caption = "none awaiting Redis"
-    return Stage("unpublished", count, "error" if status.redis_error or paused else "ok", caption)
+def _unpublished_stage(status: Status, rate: float | None) -> Stage:
+    caption = f"in the outbox, oldest {format_duration(unpublished_seconds(status))}"
+    if status.redis_error:
+        caption = "or more: Redis is unavailable"
+    elif any(stream.paused for stream in status.streams):
+        caption = "in the outbox, publishing is paused"
+    elif not status.unpublished:
+        caption = "no backlog"
+    return Stage("unpublished", status.unpublished, caption, rate)
 
 
 def _streams_stage(status: Status, rate: float | None) -> Stage:
     streams = [stream for stream in status.streams if not is_queue(stream.stream)]
-    caption = "entries in 1 stream" if len(streams) == 1 else f"entries in {len(streams)} streams"
-    if status.redis_error:
-        return Stage("streams", None, "error", caption, rate)
-    count = sum(stream.entries for stream in streams)
-    return Stage("streams", count, "warning" if any(stream.error for stream in streams) else "ok", caption, rate)
+    count = None if status.redis_error else sum(stream.entries for stream in streams)
+    return Stage("streams", count, f"entries in {format_count(len(streams), 'stream')}", rate)
 
 
 def _consumers_stage(status: Status, rate: float | None) -> Stage:
-    found = backlogs(status)
-    count, age = sum(each.count for each in found), oldest(each.seconds for each in found) or 0
-    caption = f"in backlog, oldest {format_duration(age)}" if count else "no backlog"
-    return Stage("consumers", count, "warning" if age > DEFAULT_THRESHOLDS.max_age_seconds else "ok", caption, rate)
+    # Only a queue's state in Redis tells due jobs from delayed ones.
+    found = [each for each in backlogs(status) if status.queues is not None or not is_queue(each.stream)]
+    count, jobs = sum(each.count for each in found), sum(each.count for each in found if is_queue(each.stream))
+    age = format_duration(oldest(each.seconds for each in found) or 0)
+    caption = f"{_list_counts({'event': count - jobs, 'job': jobs})} unprocessed, oldest {age}"
+    return Stage("consumers", count, caption if count else "no backlog", rate)
 
 
 def _failures_stage(overview: Overview) -> Stage:
     if overview.failures.dead is None and not overview.status.consumers:
-        return Stage("failures", None, "ok", "unknown: no access to the consumer tables")
-    consumers = consumer_states(overview.status)
-    waiting, dead = sum(each.waiting for each in consumers), sum(each.dead for each in consumers)
-    if not (waiting or dead):
-        return Stage("failures", 0, "ok", "no retries or dead letters")
-    return Stage("failures", waiting + dead, "warning", f"{waiting:,} waiting, {dead:,} dead")
+        return Stage("failures", None, "unknown: no access to the consumer tables")
+    dead, waiting = failure_totals(overview.status, lambda _, stream: "job" if is_queue(stream) else "event")
+    counts = {f"waiting {noun}": waiting[noun] for noun in ("event", "job")}
+    counts |= {"dead letter": dead["event"], "failed job": dead["job"]}
+    return Stage("failures", sum(counts.values()), _list_counts(counts) or "no failures")
 
 
-_CONSUMERS: Final = ("consumers.overview", "Consumers")
-#: The detail page per finding code. None if the overview has the details. Other findings link to the doctor page.
-DETAIL_PAGES: Final = {
-    "backlog-old": ("topics", "Topics"),
-    "stream-paused": ("topics", "Topics"),
-    "topic-unknown": None,
-    "topic-unread": None,
-    "group-behind": _CONSUMERS,
-    "consumer-absent": _CONSUMERS,
-    "consumer-outdated": None,
-    "outbox-absent": None,
-    "consumer-stalled": _CONSUMERS,
-    "consumer-failing": _CONSUMERS,
-    "consumer-retrying": _CONSUMERS,
-    "consumer-paused": _CONSUMERS,
-    "operator-pause": _CONSUMERS,
-    "events-parked": _CONSUMERS,
-    "dead-letters": ("dead.consumers", "Dead letters"),
-    "jobs-orphaned": ("jobs.overview", "Jobs"),
-}
-
-
-def merge_problems(snapshot: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
-    """Merge current problems with the doctor's findings, errors first.
-
-    A finding with the code of a current problem is omitted. The doctor's warnings are combined into one entry.
-    """
-    merged = problems(snapshot.found) if snapshot else []
-    reported = {finding.code for finding in merged}
-    additional = [finding for finding in findings if finding.code not in reported]
-    merged += [finding for finding in additional if finding.level == "error"]
-    if codes := [finding.code for finding in additional if finding.level == "warning"]:
-        message = "doctor reports 1 warning" if len(codes) == 1 else f"doctor reports {len(codes)} warnings"
-        merged.append(Finding("doctor", "warning", message, "Checks: " + ", ".join(dict.fromkeys(codes))))
-    return sorted(merged, key=lambda finding: finding.level != "error")
+def _list_counts(counts: dict[str, int]) -> str:
+    return ", ".join(format_count(count, noun) for noun, count in counts.items() if count)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from outbox.defaults import TRANSACTION_SECONDS as TRANSACTION_SECONDS
@@ -20,12 +21,19 @@ class Finding:
             the transport can lose events repeatedly.
         what: Description of the result.
         do: The remedy, or empty if none is needed.
+        consumer, topics: What a problem of `outbox status` concerns, if known. A queue's topic is ``queue/NAME``.
     """
 
     code: str
     level: Level
     what: str
     do: str = ""
+    consumer: str | None = None
+    topics: list[str] = field(default_factory=list, hash=False)
+
+    def about(self, consumer: str | None = None, topics: Iterable[str] = ()) -> Finding:
+        """Return a copy that names its subject."""
+        return replace(self, consumer=consumer, topics=sorted(set(topics)))
 
 
 @dataclass(frozen=True, slots=True)

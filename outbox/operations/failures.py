@@ -43,7 +43,7 @@ def describe_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> str | 
         return f"failing with {describe_retries(consumer)}"
     if are_dead_letters_failing(consumer, thresholds):
         dead = in_state(consumer, "dead")
-        return f"failing with {causes(dead)}: {describe(dead, 'dead letter')}"
+        return f"failing with {causes(dead)}: {describe(dead, dead_noun(consumer))}"
     return None
 
 
@@ -66,6 +66,10 @@ def in_state(consumer: ConsumerStatus, state: str) -> list[FailureSummary]:
 
 def failure_noun(consumer: ConsumerStatus) -> str:
     return "job" if any(is_queue(each.stream) for each in consumer.failures) else "event"
+
+
+def dead_noun(consumer: ConsumerStatus) -> str:
+    return "failed job" if failure_noun(consumer) == "job" else "dead letter"
 
 
 def describe_retries(consumer: ConsumerStatus) -> str:

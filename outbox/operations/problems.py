@@ -2,7 +2,7 @@
 
 A check is a function of an `Overview` that queries no server. Level ``error`` means that events are delayed or may be
 lost, and fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in
-`Status`, add a check to `_CHECKS`, and list its code in docs/operations/monitoring.md.
+`Status`, add a check to `_CHECKS`, rank its code in `BY_HARM`, and list it in docs/operations/monitoring.md.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
-from outbox.envelope import is_queue
+from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import failures
 from outbox.operations.failures import causes, describe, in_state, total
 from outbox.operations.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
-from outbox.operations.models import Overview, StreamStatus
+from outbox.operations.models import Overview, Status, StreamStatus
 from outbox.operations.models import Thresholds as Thresholds
 from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.store.moves import NOT_ADOPTED
@@ -25,18 +25,42 @@ from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_KEYS, ConsumerStatus, GapSummary
+from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_KEYS, ConsumerStatus, FailureSummary, GapSummary
+
+#: Problem codes, most harmful first. ``CODE:warning`` ranks a code's warnings separately from its errors.
+BY_HARM: Final = (
+    # Publishing has stopped, which affects every consumer. Causes come before their symptoms.
+    *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old"),
+    # Data may be lost. "doctor" stands for the codes that only the doctor reports.
+    *("events-lost", "database-copy", "consumer-gap", "doctor"),
+    # A consumer has stopped, which can fill its stream.
+    *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "operator-pause", "stream-paused"),
+    # Failures.
+    *("consumer-failing", "dead-letters", "schedule-blocked", "consumer-retrying"),
+    # Delays.
+    *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
+    *("schedule-overdue", "events-parked"),
+    # Advice.
+    *("topic-unknown", "topic-unread", "outbox-absent", "oldest-transaction", "cleanup-delayed", "doctor:warning"),
+)
 
 
 def problems(found: Overview, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> list[Finding]:
-    """Return current problems and their remedies: errors first, then in the order of `_CHECKS`."""
-    findings = [finding for check in _CHECKS for finding in check(found, thresholds)]
-    return sorted(findings, key=lambda finding: finding.level != "error")
+    """Return current problems and their remedies, most harmful first."""
+    return sorted((finding for check in _CHECKS for finding in check(found, thresholds)), key=harm_rank)
+
+
+def harm_rank(finding: Finding) -> tuple[int, bool]:
+    """Return the sort key that puts the most harmful finding first."""
+    code = finding.code if finding.code in BY_HARM else "doctor"
+    with_level = f"{code}:{finding.level}"
+    return BY_HARM.index(with_level if with_level in BY_HARM else code), finding.level != "error"
 
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
     """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
     name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
+    retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
     if consumer.is_refused:
@@ -45,36 +69,41 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             f"consumer {name} runs with two databases, and one of them is refused as a copy",
             "Run consumer doctor with production's database to see which. Stop the consumers of the copy, and give it "
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
-        )
+        ).about(name)
     if consumer.paused_at:
         yield operator_pause(consumer)
     failing = "has failed" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
     if failures.are_retries_failing(consumer, thresholds):
         what = f"consumer {name} {failing} with {failures.describe_retries(consumer)}"
-        yield error("consumer-failing", what, show_waiting)
-    elif in_state(consumer, "retrying"):
+        yield error("consumer-failing", what, show_waiting).about(name, _topics(retrying))
+    elif retrying:
         what = f"consumer {name} failed with {failures.describe_retries(consumer)}"
-        yield warning("consumer-retrying", what, show_waiting)
+        yield warning("consumer-retrying", what, show_waiting).about(name, _topics(retrying))
     if failures.are_dead_letters_failing(consumer, thresholds):
-        what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, 'dead letter')}"
-        yield error("dead-letters", what, show_dead)
+        what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
+        yield error("dead-letters", what, show_dead).about(name, _topics(dead))
     elif dead:
-        yield warning("dead-letters", f"consumer {name} has {describe(dead, 'dead letter')}: {causes(dead)}", show_dead)
+        what = f"consumer {name} has {describe(dead, dead_noun)}: {causes(dead)}"
+        yield warning("dead-letters", what, show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
         do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
-        yield error("consumer-paused", f"consumer {name} is {limit}", do)
+        yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
     if failures.oldest(parked) > thresholds.max_age_seconds:
         yield warning(
             "events-parked",
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key, which may "
             f"be slow, retrying or dead-lettered (key_blocked). Run `consumer waiting {name}`.",
-        )
+        ).about(name, _topics(parked))
     yield from _lost_events(consumer)
-    yield from map(gap_problem, consumer.gaps)
+    yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():
-            yield warning("outbox-absent", absent.problem(name), absent.remedy)
+            yield warning("outbox-absent", absent.problem(name), absent.remedy).about(name, [absent.topic])
+
+
+def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
+    return [topic_of(each.stream) for each in summaries]
 
 
 def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
@@ -88,14 +117,14 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             + (f"; keys: {named}" if keys else ""),
             f"Run `consumer reconcile --repair`, and list them with `consumer dead list {name} --reason "
             f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them.",
-        )
+        ).about(name)
     if unapplied := [each for each in consumer.failures if each.cause == LOST]:
         yield warning(
             "events-lost",
             f"consumer {name} has dead-lettered {format_count(total(unapplied), 'event')} {cause}",
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
             "are needed, then discard them.",
-        )
+        ).about(name)
 
 
 def operator_pause(consumer: ConsumerStatus) -> Finding:
@@ -104,7 +133,7 @@ def operator_pause(consumer: ConsumerStatus) -> Finding:
         "operator-pause",
         f"consumer {consumer.name} is {failures.describe_operator_pause(consumer)}",
         f"Its events wait until you run `consumer resume {consumer.name}`.",
-    )
+    ).about(consumer.name)
 
 
 def gap_problem(gap: GapSummary) -> Finding:
@@ -121,7 +150,7 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str)
         f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
         f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. If its producer "
         "has not started yet, no action is needed.",
-    )
+    ).about(consumer, [topic])
 
 
 def _droppable(found: Overview, thresholds: Thresholds) -> set[str]:
@@ -172,7 +201,7 @@ def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
                 f"consumer {name} does not read {_source(topic)} from outbox {found.status.outbox}: its version does "
                 "not support named outboxes",
                 "Upgrade the consumer.",
-            )
+            ).about(name, [topic])
 
 
 def _is_outdated(found: Overview, stream: str, consumer: str) -> bool:
@@ -181,11 +210,15 @@ def _is_outdated(found: Overview, stream: str, consumer: str) -> bool:
     return consumer in names if consumer else bool(names)
 
 
-def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    status = found.status
+def unpublished_seconds(status: Status) -> float:
+    """Return the age of the oldest unpublished event, outside of paused streams."""
     ages = [age for _, age in status.unsealed.values()]
     ages += [stream.unpublished_seconds or 0 for stream in status.streams if stream.unpublished and not stream.paused]
-    age = max(ages, default=0.0)
+    return max(ages, default=0.0)
+
+
+def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    status, age = found.status, unpublished_seconds(found.status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
     if status.stale:
         yield error("stale-relay", *split_remedy(status.stale))
@@ -215,7 +248,7 @@ def _streams(found: Overview, _: Thresholds) -> Iterator[Finding]:
                 f"publishing to stream {stream.stream} has been paused for "
                 f"{format_duration(stream.paused_seconds or 0)} by the {stream.paused} limit",
                 remedies.get(stream.paused, ""),
-            )
+            ).about(topics=[topic_of(stream.stream)])
         if stream.error and stream.error != found.status.redis_error:
             what = f"stream {stream.stream} cannot be used: {stream.error}"
             yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
@@ -226,7 +259,8 @@ def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for delay in delays(found.status, thresholds):
         name = delay.backlog.consumer
         if not _is_outdated(found, delay.backlog.stream, name):
-            yield _delay_problem(found, delay, _drop_advice(name, droppable))
+            problem = _delay_problem(found, delay, _drop_advice(name, droppable))
+            yield problem.about(name or None, [topic_of(delay.backlog.stream)])
 
 
 def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:
@@ -262,21 +296,22 @@ def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
                     "group-missing",
                     f"group {group.name} of stream {stream.stream} is missing from Redis",
                     f"A running worker recreates the group.{_drop_advice(group.name, droppable)}",
-                )
+                ).about(group.name, [topic_of(stream.stream)])
     for queue in found.status.queues or ():
         if queue.orphaned:
             yield warning(
                 "jobs-orphaned",
                 f"queue {queue.queue} has {format_count(queue.orphaned, 'orphaned job')} with an expired or lost claim",
                 "Check that a worker is running. It reclaims orphaned jobs automatically.",
-            )
+            ).about(queue.group, [QUEUE_PREFIX + queue.queue])
 
 
 def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     retention, droppable = found.status.retention_seconds or math.inf, _droppable(found, thresholds)
     for stream in found.status.streams:
         for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds, droppable):
-            yield warning("cleanup-delayed", f"cleanup of {_source(stream.stream)} waits for {cause}", do)
+            what = f"cleanup of {_source(stream.stream)} waits for {cause}"
+            yield warning("cleanup-delayed", what, do).about(topics=[topic_of(stream.stream)])
 
 
 def _cleanup_delays(
@@ -332,7 +367,7 @@ def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
             "topic-unread",
             f"topic {topic} has events but no consumer",
             f"{_suggestion(topic, subscribed)}Check the topic name in the producer, or start a consumer.",
-        )
+        ).about(topics=[topic])
 
 
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
@@ -344,7 +379,6 @@ def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
         )
 
 
-#: In display order within a level: causes come before their symptoms.
 _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = (
     _redis,
     _failures,

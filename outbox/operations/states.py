@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations.failures import describe_failing, describe_pause, total
+from outbox.operations.failures import dead_noun, describe_failing, describe_pause, failure_noun, total
 from outbox.operations.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
@@ -126,15 +126,16 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
     by_consumer: dict[str, list[Backlog]] = {name: [] for name in consumers}
     for backlog in backlogs(status):
         by_consumer.setdefault(backlog.consumer, []).append(backlog)
-    dead, waiting = _failure_totals(status)
+    dead, waiting = failure_totals(status, lambda consumer, _: consumer)
     for name, own in sorted(by_consumer.items()):
         consumer = consumers.get(name) or ConsumerStatus(name, [])
         is_outdated = any(name in names for names in status.outdated_consumers.values())
         yield _Observation(consumer, thresholds, own, waiting[name], dead[name], is_outdated, bool(status.redis_error))
 
 
-def _failure_totals(status: Status) -> tuple[Counter[str], Counter[str]]:
-    """Count dead letters and waiting events by consumer. Summaries cover more streams, but fewer rows, than groups."""
+def failure_totals(status: Status, key: Callable[[str, str], str]) -> tuple[Counter[str], Counter[str]]:
+    """Count dead letters and waiting events by ``key(consumer, stream)``."""
+    # Summaries cover more streams, but fewer rows, than groups.
     summarized, counted = Counter[tuple[bool, str, str]](), Counter[tuple[bool, str, str]]()
     for consumer in status.consumers:
         for each in consumer.failures:
@@ -144,8 +145,8 @@ def _failure_totals(status: Status) -> tuple[Counter[str], Counter[str]]:
             counted[True, group.name, stream.stream] = group.dead or 0
             counted[False, group.name, stream.stream] = group.waiting or 0
     dead, waiting = Counter[str](), Counter[str]()
-    for (is_dead, name, _), count in (summarized | counted).items():
-        (dead if is_dead else waiting)[name] += count
+    for (is_dead, name, source), count in (summarized | counted).items():
+        (dead if is_dead else waiting)[key(name, source)] += count
     return dead, waiting
 
 
@@ -193,8 +194,8 @@ class _Observation:
         if "backfilling" in gaps:
             return "backfilling", gaps["backfilling"]
         is_behind = lag > min(self.thresholds.max_age_seconds, RESTART_SECONDS)
-        failed = [format_count(self.waiting, "waiting event")] * bool(self.waiting)
-        failed += [format_count(self.dead, "dead letter")] * bool(self.dead)
+        failed = [format_count(self.waiting, f"waiting {failure_noun(consumer)}")] * bool(self.waiting)
+        failed += [format_count(self.dead, dead_noun(consumer))] * bool(self.dead)
         return "catching up" if is_behind else "running", "; ".join([backlog, *failed])
 
     def delays(self) -> Iterator[Delay]:

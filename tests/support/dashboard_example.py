@@ -65,6 +65,8 @@ def status() -> Status:
         ],
         [],
         consumers=[
+            ConsumerStatus("mailer", ["queue/mail"], workers=2),
+            ConsumerStatus("printer", ["queue/receipts"], workers=1),
             ConsumerStatus("reports", ["payments"], reported_seconds=1),
             ConsumerStatus(
                 "wallet",
@@ -76,6 +78,7 @@ def status() -> Status:
                     FailureSummary("payments", "dead", "ReadTimeout", 3, 1020),
                 ],
                 workers=4,
+                is_local=True,
             ),
         ],
     )
@@ -178,8 +181,7 @@ def history() -> History:
     for n in range(118):
         wave = 1 + 0.4 * math.sin(n / 9) + 0.25 * math.sin(n * 1.7) + 0.1 * math.sin(n * 4.1)
         numbers = {
-            "outbox": 42 * wave,
-            "unpublished": 0,
+            "unpublished": 42 * wave,
             "streams": 20_166 * (0.5 + n / 236) * (1 + 0.03 * math.sin(n * 2.3)),
             "consumers": 12_573 * max(0, (n - 60) / 58) ** 1.2 + 60 * wave,
             "failures": 14 + max(0, n - 98) * 52 / 19,

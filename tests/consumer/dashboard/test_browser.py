@@ -111,7 +111,7 @@ def test_cross_site_link_opens_the_requested_page(browser: Browser, example_url:
 @pytest.mark.extended
 def test_pages_work_without_javascript(browser: Browser, example_url: str) -> None:
     with open_page(browser, example_url, java_script_enabled=False) as page:
-        assert page.locator(".pipeline strong").nth(2).text_content() == "20,166"
+        assert page.locator(".pipeline strong").nth(1).text_content() == "20,166"
         page.get_by_role("link", name="Dead letters").first.click()
         page.get_by_role("link", name="wallet").click()
         page.get_by_label("Reason").select_option("rejected")
@@ -161,7 +161,7 @@ def test_dead_letter_is_requeued_by_keyboard(
         page.get_by_role("heading", name="Requeue 1 dead letter for wallet?").wait_for()
         tab_to_selector("main button")
         page.keyboard.press("Enter")
-        page.get_by_role("heading", name="1 requeued").wait_for()
+        page.get_by_text("1 dead letter requeued.").wait_for()
     assert failure_counts(dead_letters) == {"dead": 2, "waiting": 1}
 
 

@@ -106,8 +106,11 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
     link = re.search(r'href="([^"]+)" aria-label="Skip: key a"', browser.get("/consumers/wallet/").text)[1]
     form = csrf_field(confirmation := browser.get(link))
     assert "Release 1 waiting event" in confirmation.text
-    assert "0 released" in browser.post("/dead/wallet/skip-gap", data=form | {"id": "1"}).text  # version 4
-    assert "1 released" in browser.post(link, data=form).text
+    assert (
+        "0 waiting events released"
+        in browser.post("/dead/wallet/skip-gap", data=form | {"id": "1"}, follow_redirects=True).text
+    )  # version 4
+    assert "1 waiting event released" in browser.post(link, data=form, follow_redirects=True).text
     outbox_run(wallet)
     publish(("a", 2))
     assert applied == [("a", 1), ("a", 3), ("a", 4)]

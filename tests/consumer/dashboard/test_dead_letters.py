@@ -33,12 +33,12 @@ def test_requeue_and_discard_follow_a_confirmation(database_url: str, dead_lette
     }
     assert browser.post("/dead/wallet/requeue", data=form | {"csrf_token": "forged"}).status_code == 400
     assert failure_counts(dead_letters) == {"dead": 3}
-    assert "2 requeued" in browser.post("/dead/wallet/requeue", data=form).text
+    assert "2 dead letters requeued" in browser.post("/dead/wallet/requeue", data=form, follow_redirects=True).text
     assert failure_counts(dead_letters) == {"dead": 1, "waiting": 2}
     confirmation = browser.get("/dead/wallet/discard?reason=rejected")
     assert "Discard 1 dead letter for wallet?" in confirmation.text
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', confirmation.text))
-    assert "1 discarded" in browser.post("/dead/wallet/discard", data=form).text
+    assert "1 dead letter discarded" in browser.post("/dead/wallet/discard", data=form, follow_redirects=True).text
     assert failure_counts(dead_letters) == {"waiting": 2}
 
 

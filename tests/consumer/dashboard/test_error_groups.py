@@ -63,7 +63,7 @@ def test_each_group_is_requeued_with_one_click(browser: FlaskClient, rows: DeadL
     assert ("<script>" in page, "<b>" in page) == (False, False)
     remaining = []
     for action, fields in forms(page):
-        assert browser.post(action, data=fields).status_code == 200
+        assert browser.post(action, data=fields).location == "/dead/wallet/"
         remaining.append(rows.numbers())
     assert remaining == [[3, 4], [4], []]
 
@@ -72,7 +72,7 @@ def test_a_group_keeps_the_search(browser: FlaskClient, rows: DeadLetterCommands
     page = browser.get("/dead/wallet/?error=KeyError: 'amount'").text
     assert "2 of 4 dead letters" in page
     action, fields = forms(page)[0]
-    assert "1 requeued" in browser.post(action, data=fields).text
+    assert "1 dead letter requeued" in browser.post(action, data=fields, follow_redirects=True).text
     assert rows.numbers() == [1, 3, 4]
 
 
@@ -81,7 +81,10 @@ def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows
     assert "Discard 2 dead letters for wallet?" in confirmation
     rows.add_dead_letter(uuid.uuid4(), error_class=ERRORS[0][0], error=ERRORS[0][1])
     assert rows.numbers() == [1, 2, 3, 4, 5]
-    assert "2 discarded" in browser.post("/dead/wallet/discard", data=forms(confirmation)[0][1]).text
+    assert (
+        "2 dead letters discarded"
+        in browser.post("/dead/wallet/discard", data=forms(confirmation)[0][1], follow_redirects=True).text
+    )
     assert rows.numbers() == [3, 4, 5]
 
 
@@ -90,11 +93,14 @@ def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: Dea
     retries = [(action, fields) for action, fields in forms(page) if action.endswith("/retry")]
     assert len(retries) == 3, "the parked event is in no group"
     action, fields = retries[0]
-    assert "2 due now" in browser.post(action, data=fields).text
+    assert "2 waiting events due now" in browser.post(action, data=fields, follow_redirects=True).text
     assert rows.all("SELECT id FROM message_failures WHERE next_attempt_at <= now() ORDER BY id") == [(1,), (2,)]
     confirmation = browser.get(link(page, "Give up: KeyError at till.py:20 in refund")).text
     assert "Give up 1 waiting event for wallet?" in confirmation
-    assert "1 given up" in browser.post("/dead/wallet/give-up", data=forms(confirmation)[0][1]).text
+    assert (
+        "1 waiting event given up"
+        in browser.post("/dead/wallet/give-up", data=forms(confirmation)[0][1], follow_redirects=True).text
+    )
     assert rows.all("SELECT error FROM dead_letters WHERE reason = 'given_up'") == [(ERRORS[2][1],)]
     assert "Give up 3 waiting events" in browser.get("/dead/wallet/give-up").text, "without the parked event"
 
@@ -107,9 +113,44 @@ def test_an_action_continues_where_it_stopped(
     monkeypatch.setattr(pages, "_ACTION_SECONDS", 0)
     path, form = f"/dead/wallet/{action}", csrf_field(browser.get("/dead/wallet/"))
     assert browser.post(path, data=form).status_code == 400, "a filter is required"
-    first = browser.post(path, data=form | {"error": "KeyError"}).text
-    assert ("<h1>2 " in first, "1 remaining" in first) == (True, True)
+    first = browser.post(path, data=form | {"error": "KeyError"}, follow_redirects=True).text
+    assert ('"status">2 ' in first, "1 remaining" in first) == (True, True)
     rows.add_dead_letter(uuid.uuid4(), error_class="KeyError")
     rows.add_waiting(error_class="KeyError")
-    second = browser.post(path, data=forms(first)[0][1]).text
-    assert ("<h1>1 " in second, forms(second)) == (True, [])
+    second = browser.post(path, data=forms(first)[0][1], follow_redirects=True)
+    assert ('"status">1 ' in second.text, "remaining" in second.text) == (True, False)
+    assert second.request.path in ("/dead/wallet/", "/consumers/wallet/")
+
+
+@pytest.mark.parametrize(
+    ("action", "noun", "status"),
+    [("requeue", "failed job", "failed"), ("discard", "failed job", "failed"), ("give-up", "waiting job", "waiting")],
+)
+def test_an_action_on_jobs_returns_to_their_queue(
+    browser: FlaskClient, rows: DeadLetterCommands, action: str, noun: str, status: str
+) -> None:
+    for table in ("dead_letters", "message_failures"):
+        rows.db.execute(f"UPDATE {table} SET topic = 'queue/mail', stream = 'queue/mail'")  # noqa: S608 - constant
+    path, back = f"/dead/wallet/{action}", f"/jobs/mail/?status={status}"
+    page = browser.get(f"{path}?topic=queue/mail&id=1").text
+    assert (f"1 {noun} in mail?" in page, f'href="{back}"' in page) == (True, True)
+    assert not re.search("dead letter|event", page.split("<main")[1], re.IGNORECASE)
+    assert browser.post(path, data=forms(page)[0][1]).location == back
+    assert f'"status">1 {noun} ' in browser.get("/").text
+
+
+def test_skipped_rows_are_explained(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    rows.db.execute("UPDATE dead_letters SET cut = true WHERE id = 2")
+    form = csrf_field(browser.get("/")) | {"error": "KeyError"}
+    page = browser.post("/dead/wallet/requeue", data=form, follow_redirects=True).text
+    assert ("2 dead letters requeued." in page, "1 skipped (2): they were stored truncated" in page) == (True, True)
+
+
+def test_dead_letters_and_their_groups_are_paged(browser: FlaskClient, rows: DeadLetterCommands) -> None:
+    for n in range(30):
+        rows.add_dead_letter(uuid.uuid4(), error_class=f"Error{n:02}", error="no", type="refund")
+    first = browser.get("/dead/wallet/?type=refund").text
+    assert (first.count('type="checkbox"'), len(forms(first))) == (25, 10)
+    groups, letters = (html.unescape(url) for url in re.findall(r'href="([^"#]*)#\w+" rel="next"', first))
+    assert "11 to 20 of 30 errors" in browser.get("/dead/wallet/" + groups).text
+    assert browser.get(letters).text.count('type="checkbox"') == 5

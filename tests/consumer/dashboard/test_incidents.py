@@ -84,11 +84,10 @@ def test_bad_deploy_with_three_error_classes(browser, shop):
         page.get_by_role("link", name="10 dead").click()
         for error, count in (("KeyError", 5), ("TypeError", 3)):
             page.get_by_role("button", name=f"Requeue: {error}").click()
-            page.get_by_role("heading", name=f"{count} requeued").wait_for()
-            page.get_by_role("link", name="Back to dead letters").click()
+            page.get_by_text(f"{count} dead letters requeued.").wait_for()
         page.get_by_role("link", name="Discard: ValueError").click()
         page.get_by_role("button", name="Discard 2 dead letters").click()
-        page.get_by_role("heading", name="2 discarded").wait_for()
+        page.get_by_text("2 dead letters discarded.").wait_for()
         eventually(lambda: len(shop.shipped()) == 8)
 
         page.get_by_label("Trace an event by ID or key").fill("order-0")
@@ -110,7 +109,7 @@ def test_blocked_key(browser, shop):
         assert row.locator("[data-label='Events behind']").inner_text() == "2"
         row.get_by_role("link", name="Give up").click()
         page.get_by_role("button", name="Give up 1 waiting event").click()
-        page.get_by_role("heading", name="1 given up").wait_for()
+        page.get_by_text("1 waiting event given up.").wait_for()
         eventually(lambda: shop.shipped() == [("bo", "book")])
 
         open_consumer(page)

@@ -72,9 +72,13 @@ def test_long_topic_lists_show_the_oldest_backlogs() -> None:
     browser = log_in(client(sources=Sources(many, list, list, empty_trace, events_by_key)))
     overview = browser.get("/").text
     assert "topic-777" in overview
-    assert "981 more" in overview
+    assert "991 more" in overview
     assert len(browser.get("/topics").text) < 200_000
-    assert browser.get("/topics?search=topic-99").text.count('class="topic"') == 11
+    assert browser.get("/topics?search=topic-99").text.count('class="topic"') == 10
+    for number in ("2", "99"):
+        assert "11 to 11 of 11 topics" in browser.get(f"/topics?search=topic-99&page={number}").text
+    for number in ("-1", "x"):
+        assert 'href="?search=topic-99&amp;page=2#main"' in browser.get(f"/topics?search=topic-99&page={number}").text
 
 
 def test_event_is_found_by_key() -> None:

@@ -19,6 +19,7 @@ from typer.testing import Result
 
 from consumer import Consumer, Reject
 from consumer.cli.application import app as consumer_cli
+from consumer.dashboard import summary
 from consumer.dashboard.sources import Sources
 from consumer.ledger.operator.inspection import count_waiting_events, failure_summaries
 from consumer.operations.doctor import examine
@@ -138,7 +139,7 @@ def test_failing_consumer_comes_first_everywhere(
     )
     browser = log_in(client(sources=replace(Sources.from_settings(settings, "public"), findings=list)))
     eventually(lambda: expected in browser.get("/").text)
-    assert "no retries" not in browser.get("/").text
+    assert "no failures" not in browser.get("/").text
     assert b"secret" not in harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet")
 
 
@@ -178,7 +179,7 @@ def test_summaries_read_a_bounded_number_of_rows(harness: RelayHarness) -> None:
     summaries = failure_summaries(harness.db, "public") or {}
     assert {name: each.count for name, (each,) in summaries.items()} == {"large": SUMMARY_ROWS, "small": 1}
     assert count_waiting_events(harness.db, "public", 50) == {("t", "large"): 50, ("t", "small"): 1}
-    assert "at least 10,000" in current(harness)[0].what
+    assert any("at least 10,000" in each.what for each in current(harness))
 
 
 def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
@@ -387,6 +388,18 @@ def test_overview_shows_no_redis_counts_while_redis_is_unavailable(harness: Rela
     page = log_in(client(sources=sources)).get("/").text
     assert 'data-label="In streams">?<' in page
     assert ("Job counts are unknown" in page, ">mail<" in page) == (True, False)
+
+
+def test_overview_counts_jobs_as_outbox_queues_does(harness: RelayHarness, start_worker: StartWorker) -> None:
+    record_jobs(harness, 2)
+    drain(relay := harness.relay())
+    worker = start_worker(wallet(Reject("no"), queues=["mail"]))
+    eventually(lambda: worker.run_once() is not None and queues(harness.settings())[0].dead == 2)
+    record_jobs(harness, 3)
+    drain(relay)
+    rows = [*summary.queues(take_snapshot(harness.settings()).found.status), *queues(harness.settings())]
+    counts = [(each.consumer, each.whole, sum(each.ready.values()), each.waiting, each.dead) for each in rows]
+    assert counts == [("wallet", True, 3, 0, 2)] * 2
 
 
 def test_dead_letter_log_names_a_job_once(

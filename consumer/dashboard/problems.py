@@ -1,0 +1,85 @@
+"""The overview's problems, each with links to the pages that resolve it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from flask import url_for
+
+from outbox.doctor import Finding, warning
+from outbox.envelope import is_queue
+from outbox.operations.problems import BY_HARM, harm_rank, problems
+from outbox.operations.rates import StatusSnapshot
+from outbox.text.counts import format_count
+from outbox.transport import queue_of
+from outbox.transport.reports import LOST, LOST_APPLIED
+
+#: The doctor's codes for conditions that a snapshot also shows. Its findings are older, and could contradict it.
+_IN_SNAPSHOT: Final = frozenset({*BY_HARM, "database-unavailable", "group-silent"})
+#: The status of the jobs that a problem of a queue concerns.
+_JOB_STATUSES: Final = {
+    "dead-letters": "failed",
+    "consumer-failing": "waiting",
+    "consumer-retrying": "waiting",
+    "events-parked": "waiting",
+    "consumer-stalled": "running",
+    "jobs-orphaned": "running",
+    "group-behind": "ready",
+}
+#: Replacements for the remedies that name a command whose work the linked page does, by code or ``CODE:LEVEL``.
+_REMEDIES: Final = {
+    "consumer-failing": "Fix the cause of the errors. The retries continue automatically.",
+    "consumer-retrying": "The retries continue automatically.",
+    "dead-letters": "They are not retried automatically.",
+    "events-parked": "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key "
+    "(key_blocked).",
+    "operator-pause": "It runs nothing until you resume it.",
+    "events-lost:error": "Run `consumer reconcile --repair`. Undo the events' effects or repeat the changes in the "
+    "producer, then discard their dead letters.",
+    "events-lost:warning": "Repeat the changes in the producer if they are needed, then discard the dead letters.",
+    "oldest-transaction": "The doctor identifies it.",
+}
+
+
+def merge(snapshot: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
+    """Merge current problems with the doctor's other findings, most harmful first. Its warnings become one entry."""
+    merged = problems(snapshot.found) if snapshot else []
+    additional = [finding for finding in findings if not snapshot or finding.code not in _IN_SNAPSHOT]
+    merged += [finding for finding in additional if finding.level == "error"]
+    if codes := [finding.code for finding in additional if finding.level == "warning"]:
+        message = f"doctor reports {format_count(len(codes), 'warning')}"
+        merged.append(warning("doctor", message, "Checks: " + ", ".join(dict.fromkeys(codes))))
+    return sorted(merged, key=harm_rank)
+
+
+def remedy(problem: Finding, snapshot: StatusSnapshot | None) -> str:
+    """Return the remedy to show. A consumer in another database keeps the command, because its pages may lack data."""
+    consumers = snapshot.found.status.consumers if snapshot else ()
+    if problem.consumer and not any(each.name == problem.consumer and each.is_local for each in consumers):
+        return problem.do
+    return _REMEDIES.get(f"{problem.code}:{problem.level}") or _REMEDIES.get(problem.code, problem.do)
+
+
+def links(problem: Finding) -> dict[str, str]:
+    """Return the URLs of the pages that resolve or explain a problem, by label."""
+    code, name = problem.code, problem.consumer
+    queues = [queue_of(topic) for topic in problem.topics if is_queue(topic)]
+    if code in ("schedule-blocked", "schedule-overdue") and name:
+        return {f"Schedules of {name}": url_for("consumers.consumer", name=name, _anchor="schedules")}
+    if queues and (code in _JOB_STATUSES or not name):
+        status = _JOB_STATUSES.get(code, "ready")
+        return {
+            f"{status.capitalize()} jobs in {queue}": url_for("jobs.list_jobs", queue=queue, status=status)
+            for queue in queues
+        }
+    if code in ("dead-letters", "events-lost") and name:
+        reason = None if code == "dead-letters" else LOST_APPLIED if problem.level == "error" else LOST
+        return {f"Dead letters of {name}": url_for("dead.list_dead_letters", name=name, reason=reason)}
+    if name:
+        return {f"Consumer {name}": url_for("consumers.consumer", name=name)}
+    if problem.topics:
+        return {f"Topic {topic}": url_for("topics", search=topic) for topic in problem.topics}
+    if code in ("relay-missing", "redis-unavailable"):  # no page can start a server
+        return {}
+    return {"Doctor": url_for("doctor")}
