@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 
@@ -12,6 +13,8 @@ from outbox import doctor, operations
 from outbox.operations import rates
 from outbox.operations.trace import KeyTrace, Trace, trace, trace_key
 from outbox.settings import DashboardSettings
+from outbox.transport.redis.connect import connect
+from outbox.transport.workers import WorkerRegistry, WorkerReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,6 +26,7 @@ class Sources:
     findings: Callable[[], list[doctor.Finding]]
     trace: Callable[..., Trace]
     trace_key: Callable[..., KeyTrace]
+    workers: Callable[[], list[WorkerReport]] = list
 
     @classmethod
     def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
@@ -33,7 +37,14 @@ class Sources:
             lambda: doctor.examine(settings, None, consumer_schema),
             partial(trace, settings, consumer_schema=consumer_schema),
             partial(trace_key, settings, consumer_schema=consumer_schema),
+            partial(_read_workers, settings),
         )
+
+
+def _read_workers(settings: DashboardSettings) -> list[WorkerReport]:
+    url = settings.redis_url.get_secret_value()
+    with closing(connect(url, timeout_seconds=settings.redis_timeout_seconds)) as servers:
+        return WorkerRegistry(servers, settings.key_prefix).read()
 
 
 class StatusCache:
@@ -44,6 +55,7 @@ class StatusCache:
         self.history = history
         self.snapshot = CachedQuery(self._take_snapshot, max_age_seconds=1)
         self.queues = CachedQuery(sources.queues, max_age_seconds=1)
+        self.workers = CachedQuery(sources.workers, max_age_seconds=1)
         self.findings = CachedQuery(sources.findings, max_age_seconds=60)
 
     def _take_snapshot(self) -> rates.StatusSnapshot:

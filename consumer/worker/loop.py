@@ -43,6 +43,7 @@ from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.running.dispatcher import Dispatcher
+from consumer.worker.running.listing import WorkerListing
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.serial import SerialRunner
 from consumer.worker.subscription import Subscription
@@ -137,6 +138,7 @@ class Worker:
             jobs=consumer.has_queues,
         )
         self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
+        self._listing = WorkerListing(context, progress.running_calls)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         self._state.begin(self._name)
         self._gaps = gaps = GapTracker(context, subscription)
@@ -183,6 +185,7 @@ class Worker:
         """
         self._refuse_fork()
         self._state.heartbeat.start()
+        self._listing.start()
         try:
             while not self._stopping.is_set():
                 counts = retry_until_done(
@@ -248,6 +251,7 @@ class Worker:
         finally:
             if self._lanes:
                 self._lanes.leave()
+            self._listing.close()
 
     def close(self) -> None:
         """Release fetched deliveries and close the connections. Does nothing on a worker inherited through a fork."""
@@ -270,6 +274,7 @@ class Worker:
                 )
         if self._lanes:
             self._lanes.leave()
+        self._listing.close()
         self._lifespan.release()
         self._processor.close()
         self._transport.close()

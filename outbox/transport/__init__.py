@@ -4,7 +4,7 @@
 * `capabilities`: the optional features that a transport declares.
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
-* `reports`: consumers' status reports.
+* `reports`, `workers`: consumers' status reports, and the list of running workers.
 * `memory`: an in-process implementation for tests.
 """
 

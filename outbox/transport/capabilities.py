@@ -22,6 +22,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
     from outbox.transport.types import StreamState
+    from outbox.transport.workers import WorkerRegistry
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,7 @@ class Capabilities:
         outboxes: The registry of named outboxes.
         select_namespace: Makes all later calls take one outbox's local stream names. Workers need qualified names, so
             they cannot share a transport with the relay of a named outbox.
+        workers: Stores the list of running workers.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -52,6 +54,7 @@ class Capabilities:
     lost_entries: LostEntries | None = None
     outboxes: OutboxRegistry | None = None
     select_namespace: Callable[[Namespace], None] | None = None
+    workers: WorkerRegistry | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -19,6 +19,7 @@ from outbox.transport.redis.durability import max_wait_seconds
 from outbox.transport.reports import ConsumerReports
 from outbox.transport.stream import StreamTransport
 from outbox.transport.types import Claim, Delivery, Marker, Part, ServerFacts, Settled, StreamInfo, StreamState, Wait
+from outbox.transport.workers import WorkerRegistry
 
 
 class Router:
@@ -28,10 +29,17 @@ class Router:
         streams: The stream transport.
         lists: The queue transport, on the same servers.
         reports: The consumers' status reports, on the same servers. Without it, workers do not report.
+        workers: The list of running workers, on the same servers. Without it, workers are not listed.
     """
 
-    def __init__(self, streams: StreamTransport, lists: ListTransport, reports: ConsumerReports | None = None) -> None:
-        self.streams, self.lists, self.reports = streams, lists, reports
+    def __init__(
+        self,
+        streams: StreamTransport,
+        lists: ListTransport,
+        reports: ConsumerReports | None = None,
+        workers: WorkerRegistry | None = None,
+    ) -> None:
+        self.streams, self.lists, self.reports, self.workers = streams, lists, reports, workers
 
     @classmethod
     def from_url(
@@ -54,6 +62,7 @@ class Router:
             StreamTransport(servers, prefix, wait),
             ListTransport(servers, prefix, wait, claim_seconds=claim_seconds),
             ConsumerReports(servers, prefix),
+            WorkerRegistry(servers, prefix),
         )
 
     @property
@@ -62,6 +71,7 @@ class Router:
             capabilities_of(self.streams),
             look=self.look,
             reports=self.reports,
+            workers=self.workers,
             delays=capabilities_of(self.lists).delays,
             select_namespace=self.select_namespace,
         )

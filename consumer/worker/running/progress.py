@@ -45,6 +45,10 @@ class ProgressReporter:
         """
         return not self._slow_handlers.oldest() and self._standstill.is_due()
 
+    def running_calls(self) -> list[HandlerCall]:
+        """From any thread: return the handler calls that are running in all of the worker's threads and tasks."""
+        return self._slow_handlers.running()
+
     def handler_running(self, items: Sequence[Item]) -> None:
         """Record the start of a handler call in the worker's own thread, or its end if `items` is empty."""
         if self._shared:

@@ -81,6 +81,10 @@ class SlowHandlerLog:
             level = logging.INFO if call.reported_seconds else logging.WARNING
             self._report(level, "handler_slow_ended", "ended after", call, seconds)
 
+    def running(self) -> list[HandlerCall]:
+        with self._lock:
+            return list(self._calls)
+
     def oldest(self) -> HandlerCall | None:
         with self._lock:
             return min(self._calls, key=lambda call: call.started, default=None)

@@ -26,6 +26,7 @@ PAGES = (
     "/topics",
     "/consumers/",
     "/consumers/wallet/",
+    "/workers",
     "/dead/",
     "/dead/wallet/",
     "/dead/wallet/1",

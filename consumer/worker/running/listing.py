@@ -1,0 +1,83 @@
+"""Keep a worker and its running handler calls in the dashboard's list of workers."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from consumer.worker.context import WorkerContext
+from consumer.worker.running.slow_handlers import HandlerCall
+from outbox.errors import TransportError
+from outbox.scheduler import Timer
+from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport
+
+_log = logging.getLogger("consumer.worker")
+
+_SAMPLE_SECONDS, _PURGE_SECONDS = 1.0, 300.0
+#: Maximum time by which an unresponsive Redis delays a shutdown.
+_CLOSE_SECONDS = 2.0
+#: Limits of a report. Every status query reads all reports.
+_MAX_CALLS, _MAX_TYPE_LENGTH = 20, 200
+
+
+class WorkerListing:
+    """Samples the running calls in its own thread, so that handlers and reports never wait for each other."""
+
+    def __init__(self, context: WorkerContext, running_calls: Callable[[], list[HandlerCall]]) -> None:
+        self._context, self._running_calls = context, running_calls
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        if registry := self._context.capabilities.workers:
+            thread = threading.Thread(target=self._run, args=(registry,), name="list-worker", daemon=True)
+            with suppress(RuntimeError):  # the thread limit must not stop the worker
+                thread.start()
+                self._thread = thread
+
+    def close(self) -> None:
+        """From any thread: remove the worker from the list."""
+        self._closed.set()
+        if self._thread:
+            self._thread.join(_CLOSE_SECONDS)
+
+    def _run(self, registry: WorkerRegistry) -> None:
+        started, next_report, next_purge = time.monotonic(), Timer(), Timer()
+        while not self._closed.is_set():
+            calls = self._running_calls()
+            try:
+                if calls or next_report.is_due():
+                    next_report.reset(0 if calls else IDLE_REPORT_SECONDS)  # the end of the last call is reported too
+                    registry.write(self._report(calls, started))
+                    if next_purge.is_due():
+                        registry.purge()
+                        next_purge.reset(_PURGE_SECONDS)
+            except TransportError as error:  # the worker's loop reports outages and denied access
+                _log.debug("cannot update the list of workers: %s", error)
+            self._closed.wait(_SAMPLE_SECONDS)
+        with suppress(TransportError):  # the report expires instead
+            registry.delete(self._context.consumer.name, self._context.name)
+
+    def _report(self, calls: list[HandlerCall], started: float) -> WorkerReport:
+        context, now = self._context, time.monotonic()
+        longest = sorted(calls, key=lambda call: call.started)[:_MAX_CALLS]
+        return WorkerReport(
+            consumer=context.consumer.name,
+            name=context.name,
+            process=f"{socket.gethostname()}-{os.getpid()}",
+            topics=list(context.consumer.topics),
+            concurrency=context.settings.concurrency,
+            uptime_seconds=now - started,
+            running=len(calls),
+            calls=[_describe(call, now) for call in longest],
+        )
+
+
+def _describe(call: HandlerCall, now: float) -> RunningCall:
+    event = call.event
+    return RunningCall(event.topic, event.type[:_MAX_TYPE_LENGTH], event.id, call.events, now - call.started)

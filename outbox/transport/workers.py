@@ -1,0 +1,104 @@
+"""The list of running workers, for the dashboard. Delivery never depends on it, and it contains no payloads.
+
+Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
+`outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
+member ``failures`` or ``streams``: without them, every release's reader of consumer reports skips the field.
+"""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+import msgspec
+
+from outbox.transport.redis.servers import Servers, run_command
+from outbox.transport.reports import REPORTS_KEY
+
+#: Interval between the reports of a worker that runs no handler.
+IDLE_REPORT_SECONDS: Final = 10
+#: Delay after which a report is late, and age after which one has expired.
+_GRACE_SECONDS, _EXPIRY_SECONDS = 5, 30
+
+_WRITE: Final = """#!lua flags=allow-oom
+return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"""
+_READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+_PURGE: Final = """#!lua flags=allow-oom
+local now, flat = redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])
+for i = 1, #flat, 2 do
+  local age = math.abs(now - (string.match(flat[i + 1], '^%d+') or 0))
+  if string.find(flat[i], '^%S+ worker ') and age > tonumber(ARGV[1]) then redis.call('HDEL', KEYS[1], flat[i]) end
+end"""
+
+
+@dataclass(frozen=True, slots=True)
+class RunningCall:
+    """A handler call that has run for `seconds`. The topic, type and ID are those of the first of its `events`."""
+
+    topic: str
+    type: str
+    id: uuid.UUID
+    events: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerReport:
+    """The state of a worker `age_seconds` ago.
+
+    Attributes:
+        process: ``HOST-PID``, which a configured name may lack.
+        calls: The longest of its `running` handler calls, longest first.
+    """
+
+    consumer: str
+    name: str
+    process: str
+    topics: list[str]
+    concurrency: int
+    uptime_seconds: float
+    running: int
+    calls: list[RunningCall]
+    age_seconds: float = 0.0
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the next report is late. A worker that runs a handler reports every second."""
+        return self.age_seconds > _GRACE_SECONDS + (0 if self.running else IDLE_REPORT_SECONDS)
+
+
+class WorkerRegistry:
+    """Reads and writes the workers' reports. Every method raises `TransportError` if Redis fails or denies access."""
+
+    def __init__(self, servers: Servers, prefix: str) -> None:
+        self._servers, self._key = servers, prefix + REPORTS_KEY
+
+    def write(self, report: WorkerReport) -> None:
+        """Replace a worker's report. Works when Redis is out of memory."""
+        field = _field(report.consumer, report.name)
+        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, field, msgspec.json.encode(report)))
+
+    def delete(self, consumer: str, name: str) -> None:
+        """Delete a worker's report."""
+        run_command(self._servers, self._key, (b"HDEL", self._key, _field(consumer, name)))
+
+    def purge(self) -> None:
+        """Delete the expired reports of all consumers' workers."""
+        run_command(self._servers, self._key, (b"EVAL", _PURGE, 1, self._key, _EXPIRY_SECONDS))
+
+    def read(self) -> list[WorkerReport]:
+        """Return the reports that have not expired, ordered by consumer and name."""
+        now, flat = run_command(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+        reports = []
+        for value in flat[1::2]:
+            written_at, _, text = value.partition(b" ")
+            with suppress(ValueError, msgspec.DecodeError):  # a consumer's report, or a malformed one
+                if (age := abs(int(now) - int(written_at))) <= _EXPIRY_SECONDS:  # the clock may have been set back
+                    reports.append(replace(msgspec.json.decode(text, type=WorkerReport), age_seconds=age))
+        return sorted(reports, key=lambda report: (report.consumer, report.name))
+
+
+def _field(consumer: str, name: str) -> str:
+    return f"{consumer} worker {name}"
