@@ -19,7 +19,7 @@ from tests.support.dashboard import (
 
 def test_pages_require_login() -> None:
     browser = client()
-    for path in ("/", "/topics", "/dead/", "/dead/wallet/", "/jobs/", "/doctor", *ACTION_PATHS):
+    for path in ("/", "/topics", "/dead/", "/dead/wallet/", "/jobs/", "/workers", "/doctor", *ACTION_PATHS):
         response = browser.get(path)
         assert (response.status_code, response.location) == (303, "/login"), path
         assert browser.post(path, data=csrf_field(browser.get("/login"))).status_code in (401, 405), path

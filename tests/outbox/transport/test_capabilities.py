@@ -18,7 +18,8 @@ from tests.support.restore import records
 
 NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
-ALL = {*CHECKPOINTS, "backfills", "reports", "leases", "delays", "pending_entries", "lost_entries", *NAMING}
+REPORTS = {"reports", "workers"}
+ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
 
 
 class Forwarding:
@@ -48,8 +49,8 @@ def router(redis_url: str, prefix: str) -> Iterator[Router]:
 
 def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
-    assert offered(Router(router.streams, router.lists)) == ALL - {"reports"}
-    assert offered(router.streams) == ALL - {"reports", "delays"}
+    assert offered(Router(router.streams, router.lists)) == ALL - REPORTS
+    assert offered(router.streams) == ALL - {*REPORTS, "delays"}
     assert offered(router.lists) == {*CHECKPOINTS, "backfills", "leases", "delays", *NAMING}
     assert offered(MemoryTransport()) == {"pending_entries"}
 
