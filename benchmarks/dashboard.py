@@ -50,6 +50,7 @@ _PAGES = {
     "one queue, by task": "/jobs/mail/",
     "a late page of one task": "/jobs/mail/?type=task_1&status=ready&after=9000",
     "confirmation of a cancellation": "/jobs/mail/cancel?type=task_1",
+    "workers": "/workers",
     "doctor": "/doctor",
 }
 #: The rows of both tables are spread over the last day, so that the charts have to count them all.

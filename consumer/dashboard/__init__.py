@@ -8,7 +8,7 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `mounting`: `wsgi_app`, which runs behind another application's login.
 - `login`: the token login.
 - `security`: request checks and security headers.
-- `status`, `events`, `consumers`, `dead_letters`, `jobs`, `workers`: the pages.
+- `status`, `events`, `consumers`, `dead_letters`, `jobs`: the pages.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.
 - `database`: the consumers' databases, for pages that query PostgreSQL directly.

@@ -17,7 +17,6 @@ from consumer.dashboard.login import require_login
 from consumer.dashboard.security import is_read_only, protect
 from consumer.dashboard.sources import Sources, StatusCache
 from consumer.dashboard.status import register_status_pages
-from consumer.dashboard.workers import register_worker_page
 from outbox.settings import DashboardSettings
 
 
@@ -69,11 +68,10 @@ def add_pages(
     protect(app, read_only=settings.dashboard_read_only)
     register_error_pages(app)
     register_status_pages(app, cache)
-    register_worker_page(app, cache)
     register_event_page(app, sources, cache, databases)
     app.register_blueprint(dead_letters.create_blueprint(databases))
     app.register_blueprint(consumers.create_blueprint(databases, cache.snapshot))
-    app.register_blueprint(jobs.create_blueprint(databases, cache.queues.get))
+    app.register_blueprint(jobs.create_blueprint(databases, cache.snapshot))
 
     @app.context_processor
     def template_context() -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final
@@ -13,7 +13,8 @@ from typing import Any, Final
 from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard.cache import CachedResult
+from consumer.dashboard import summary
+from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
@@ -23,7 +24,7 @@ from consumer.operations.jobs.lookup import STORED
 from consumer.operations.views import describe_cancellations, field_records, job_fields, job_summary
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError
-from outbox.operations import QueueStatus
+from outbox.operations.rates import StatusSnapshot
 
 #: Jobs per page, and tasks in a queue's table of counts.
 _PAGE_SIZE, _TASKS = 50, 15
@@ -31,13 +32,15 @@ _PAGE_SIZE, _TASKS = 50, 15
 _ACTION_SECONDS: Final = 10.0
 
 
-def create_blueprint(databases: ConsumerDatabases, queues: Callable[[], CachedResult[list[QueueStatus]]]) -> Blueprint:
+def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
     """Create the blueprint for ``/jobs``."""
     blueprint = Blueprint("jobs", __name__, url_prefix="/jobs")
 
     @blueprint.get("/")
     def overview() -> ResponseReturnValue:
-        return render_template("queues.html", result=queues())
+        result = snapshot.get()
+        queues = summary.queues(result.value.found.status) if result.value else []
+        return render_template("queues.html", result=result, queues=queues, states=summary.states(result.value))
 
     @blueprint.get("/<queue>/")
     def list_jobs(queue: str) -> ResponseReturnValue:

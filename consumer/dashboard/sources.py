@@ -9,7 +9,7 @@ from functools import partial
 
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery, History
-from outbox import doctor, operations
+from outbox import doctor
 from outbox.operations import rates
 from outbox.operations.trace import KeyTrace, Trace, trace, trace_key
 from outbox.settings import DashboardSettings
@@ -22,22 +22,20 @@ class Sources:
     """The data sources of the pages."""
 
     snapshot: Callable[[rates.StatusSnapshot | None], rates.StatusSnapshot]
-    queues: Callable[[], list[operations.QueueStatus]]
+    workers: Callable[[], list[WorkerReport]]
     findings: Callable[[], list[doctor.Finding]]
     trace: Callable[..., Trace]
     trace_key: Callable[..., KeyTrace]
-    workers: Callable[[], list[WorkerReport]] = list
 
     @classmethod
     def from_settings(cls, settings: DashboardSettings, consumer_schema: str) -> Sources:
         """Create sources that query the configured servers."""
         return cls(
             lambda previous: rates.take_snapshot(settings, consumer_schema, previous),
-            lambda: operations.queues(settings, consumer_schema),
+            partial(_read_workers, settings),
             lambda: doctor.examine(settings, None, consumer_schema),
             partial(trace, settings, consumer_schema=consumer_schema),
             partial(trace_key, settings, consumer_schema=consumer_schema),
-            partial(_read_workers, settings),
         )
 
 
@@ -54,7 +52,6 @@ class StatusCache:
         self._sources = sources
         self.history = history
         self.snapshot = CachedQuery(self._take_snapshot, max_age_seconds=1)
-        self.queues = CachedQuery(sources.queues, max_age_seconds=1)
         self.workers = CachedQuery(sources.workers, max_age_seconds=1)
         self.findings = CachedQuery(sources.findings, max_age_seconds=60)
 

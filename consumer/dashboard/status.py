@@ -1,4 +1,4 @@
-"""The read-only pages: overview, topics and doctor."""
+"""The read-only pages: overview, topics, workers and doctor."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from consumer.dashboard import problems, summary
 from consumer.dashboard.formatting import sparkline_points
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
-from outbox.envelope import is_queue
+from outbox.envelope import QUEUE_PREFIX, is_queue
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10
@@ -22,7 +22,6 @@ def register_status_pages(app: Flask, cache: StatusCache) -> None:
     def expire_after_action(response: Response) -> Response:
         if request.method == "POST" and not is_read_only():
             cache.snapshot.expire()
-            cache.queues.expire()
         return response
 
     @app.get("/")
@@ -61,6 +60,10 @@ def register_status_pages(app: Flask, cache: StatusCache) -> None:
             total=len(all_topics),
             topics=matching,
         )
+
+    @app.get("/workers")
+    def workers() -> ResponseReturnValue:
+        return render_template("workers.html", result=cache.workers.get(), queue_prefix=QUEUE_PREFIX)
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:

@@ -187,7 +187,7 @@ def workers() -> list[WorkerReport]:
     ]
 
 
-SOURCES = Sources(snapshot, queues, findings, trace, lambda _key, **_options: KeyTrace([trace(EVENT, False)]), workers)
+SOURCES = Sources(snapshot, workers, findings, trace, lambda _key, **_options: KeyTrace([trace(EVENT, False)]))
 
 
 def history() -> History:

@@ -96,7 +96,9 @@ def form(page):
 def test_backlog_is_drained_by_cancelling_one_task(browser, mailer):
     mailer.enqueue(*(["send_survey"] * 19 + ["send_receipt"]) * 100)
     with serve(*mailer.servers, mailer.prefix) as url, open_page(browser, url, viewport=PHONE) as page:
-        page.goto(f"{url}/jobs/mail/")
+        page.goto(f"{url}/jobs/")
+        page.get_by_role("link", name="2,000 ready in mail").click()
+        page.get_by_role("heading", name="mail").wait_for()
         assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
         page.get_by_role("link", name="send_survey: 1,900 ready").click()
         page.get_by_role("link", name="Cancel all 1,900 ready…").click()

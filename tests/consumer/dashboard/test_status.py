@@ -57,7 +57,7 @@ def test_pages_report_unavailable_servers_without_blocking(monkeypatch: pytest.M
     pages = {path: browser.get(path) for path in ("/", "/", "/topics", "/jobs/")}
     assert {page.status_code for page in pages.values()} == {200}
     assert "no response" in pages["/topics"].text
-    eventually(lambda: "connection refused" in browser.get("/jobs/").text)
+    eventually(lambda: "connection refused" in browser.get("/workers").text)
     response = browser.get("/dead/")
     assert (response.status_code, "PostgreSQL" in response.text) == (503, True)
     release.set()

@@ -243,7 +243,7 @@ def test_long_list_is_paged():
     for page, rows in [("1", 50), ("2", 1), ("9", 1), ("-1", 50), ("x", 50)]:
         assert browser.get(f"/workers?page={page}").text.count('<tr id="worker-') == rows
     first = browser.get("/workers").text
-    assert 'href="/workers?page=2"' in first
+    assert 'href="?page=2#main"' in first
     assert "last seen" not in first
 
 
