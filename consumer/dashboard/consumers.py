@@ -1,13 +1,14 @@
-"""The list of consumers and the page of each, which pause and resume them."""
+"""The list of consumers and the page of each, which pause and resume them and run their schedules."""
 
 from __future__ import annotations
 
+import uuid
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import psycopg
-from flask import Blueprint, redirect, render_template, request, url_for
+from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import summary
@@ -20,6 +21,7 @@ from consumer.ledger.operator.activity import Activity, DailyCounts
 from consumer.ledger.operator.inspection import schedules
 from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMessage
 from consumer.ledger.pauses import Pauses, list_pauses
+from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
 from outbox.errors import OutboxError
 from outbox.operations.rates import StatusSnapshot
@@ -27,7 +29,7 @@ from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
 from outbox.transport.reports import Pause, ScheduleSummary
 
-#: The most waiting events and blocked keys on a consumer's page.
+#: The most waiting events and blocked keys on a consumer's page. One more is read, to detect a next page.
 _ROWS: Final = 20
 #: The page does not wait longer for its charts. Its next refresh adds them.
 _CHART_WAIT_SECONDS: Final = 0.5
@@ -67,10 +69,10 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
 
     @blueprint.get("/<name>/")
     def consumer(name: str) -> ResponseReturnValue:
-        status = snapshot.get()
+        status, after, offset = snapshot.get(), _position("after"), _position("offset")
         state, details, counts, errors = summary.states(status.value).get(name), None, None, []
         try:
-            details = _read_details(databases, name)
+            details = _read_details(databases, name, after, offset)
         except (psycopg.Error, OutboxError) as error:
             if state is None and isinstance(error, ConsumerElsewhere):
                 raise
@@ -88,6 +90,8 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             counts=counts,
             errors=errors,
             limit=_ROWS,
+            after=after,
+            offset=offset,
             max_reason_length=MAX_REASON_LENGTH,
             bar_chart=bar_chart,
         )
@@ -96,11 +100,39 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
     def change(action: str) -> ResponseReturnValue:
         name, reason = request.form.get("name", ""), request.form.get("reason")
         with databases.open(name) as (connection, operations):
-            set_paused(connection, operations, paused=action == "pause", by=acting_user(), reason=reason)
+            changed = set_paused(connection, operations, paused=action == "pause", by=acting_user(), reason=reason)
         snapshot.expire()
+        if changed:
+            flash(f"{'Paused' if action == 'pause' else 'Resumed'} consumer {name}.")
+        else:
+            flash(f"Consumer {name} was {'already' if action == 'pause' else 'not'} paused.", "warning")
         return redirect(url_for(".consumer", name=name) if "from_page" in request.form else url_for(".overview"), 303)
 
+    @blueprint.post("/<name>/run")
+    def run_schedule(name: str) -> ResponseReturnValue:
+        """Add a run. The form names the last job, so that submitting it again adds none."""
+        type, previous = request.form.get("type", ""), request.form.get("previous", type=uuid.UUID)
+        with databases.open(name) as (connection, operations):
+            queries = Schedules(name, operations.schema)
+            now, stored = queries.load(connection)
+            if type not in stored or not stored[type].is_described:
+                flash("No run was added, because the schedule has been removed.", "warning")
+            elif queries.run_now(connection, type, now, previous):
+                flash(f"Added a run of {type}. It starts as soon as a worker is free.")
+            else:
+                flash(f"A run of {type} has already been added.", "warning")
+        snapshot.expire()
+        return redirect(url_for(".consumer", name=name), 303)
+
     return blueprint
+
+
+def _position(name: str) -> int:
+    """Return the query parameter at which a list begins: a row number or a number of rows."""
+    text = request.args.get(name, "0")
+    if not (text.isdecimal() and len(text) <= 18):  # fits a bigint
+        abort(400, f"{name} must be a whole number of at most 18 digits.")
+    return int(text)
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:
@@ -115,15 +147,16 @@ def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]
     return {**dict.fromkeys(Operations("", schema).registered_consumers(connection)), **list_pauses(connection, schema)}
 
 
-def _read_details(databases: ConsumerDatabases, name: str) -> Details:
+def _read_details(databases: ConsumerDatabases, name: str, after: int, offset: int) -> Details:
     with databases.open(name) as (connection, operations), response_timeout(connection, QUERY_TIMEOUT_SECONDS):
         with connection.transaction():
-            waiting = list(operations.waiting(connection, Selection(blocked=False, limit=_ROWS)))
+            waiting = list(operations.waiting(connection, Selection(blocked=False, after=after, limit=_ROWS + 1)))
+        groups = operations.error_groups(connection, Selection(blocked=False), waiting=True)
         return Details(
             Pauses(name, operations.schema).current(connection),
-            operations.error_groups(connection, Selection(blocked=False), waiting=True),
+            [group for group in groups if group.error != SCHEDULED],  # these jobs have not failed
             waiting,
-            operations.blocked_keys(connection, _ROWS),
+            operations.blocked_keys(connection, _ROWS + 1, offset),
             (schedules(connection, operations.schema) or {}).get(name, []),
         )
 

@@ -82,8 +82,8 @@ class Retention(ConsumerQueries):
             oldest: For every subscribed topic, a lower bound (Unix time) on when redeliverable events were recorded,
                 and the margin in seconds. A bound of None keeps the stored value.
             has_on_dead: Whether the consumer has that callback, which operators' commands cannot import.
-            schedules: The types of its periodic jobs. Other schedules are deleted once no release has advanced them
-                for a day.
+            schedules: The types of its periodic jobs. Other schedules are marked as removed, and deleted once no
+                release has advanced them for a day.
 
         Returns:
             The topics that are new to this consumer.
@@ -95,6 +95,10 @@ class Retention(ConsumerQueries):
             ), unscheduled AS (
                 DELETE FROM {consumer_schedules} WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[])
                 AND checked_until < clock_timestamp() - interval '1 day'
+            ), removed AS (
+                UPDATE {consumer_schedules} SET definition = ''
+                WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[]) AND definition <> ''
+                AND checked_until >= clock_timestamp() - interval '1 day'
             )
             INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since, has_on_dead)
             SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean

@@ -45,7 +45,7 @@ DEAD_LETTERS: Final[Privileges] = {"dead_letters": "UPDATE, DELETE"}  # to expir
 _REMOVING: Final[Privileges] = {**DEAD_LETTERS, "failure_history": "INSERT"}
 
 _READING: Final[Privileges] = dict.fromkeys((*CONSUMING, *MAINTENANCE), "SELECT")
-#: Requeue, discard, retry, give up, cancel, forget, repair, pause and resume. Locking a row requires UPDATE.
+#: Requeue, discard, retry, give up, cancel, forget, repair, pause, resume and run now. Locking a row requires UPDATE.
 _OPERATING: Final[Privileges] = {
     "processed_messages": "INSERT, UPDATE, DELETE",
     "message_failures": "INSERT, UPDATE, DELETE",
@@ -56,6 +56,7 @@ _OPERATING: Final[Privileges] = {
     "consumer_positions": "INSERT, UPDATE, DELETE",
     "consumer_gaps": "INSERT, UPDATE, DELETE",
     "consumer_pauses": "INSERT, DELETE",
+    "consumer_schedules": "UPDATE",
 }
 
 #: Roles by name suffix. The relay's role reads ledger retention to compare it with its own.

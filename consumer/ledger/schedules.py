@@ -7,7 +7,11 @@ Invariants:
 * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
 * Each worker applies its own definition to the time since ``checked_until``. While two definitions are deployed, the
   ticks that they share all run, and the others may.
+* A worker that lacks a schedule only empties its ``definition``, which hides it from the list. A worker of any version
+  that has the schedule restores it, and continues from ``checked_until``.
 """
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
-from outbox.envelope import RUN_AT, rfc3339
+from outbox.envelope import QUEUE_PREFIX, RUN_AT, rfc3339
 from outbox.transport.reports import ScheduleSummary
 
 if TYPE_CHECKING:  # the outbox commands load this module, and start without SQLAlchemy
@@ -28,14 +32,37 @@ if TYPE_CHECKING:  # the outbox commands load this module, and start without SQL
 
 #: The ``reason`` in message_failures of a tick's job that has not failed.
 SCHEDULED = "scheduled"
+#: How long a tick may be due before its schedule is overdue, or blocked by a run that has not failed. It is no shorter
+#: than the interval at which workers mark removed schedules, so that those do not become overdue.
+_GRACE_SECONDS = 60
+
+#: Inserts the jobs from `_job_values` if the preceding query, ``advanced``, returns a row.
+_INSERT_JOBS = """
+    jobs AS (
+        SELECT id, topic, fields FROM advanced, json_to_recordset(%(jobs)s::json) AS jobs (id uuid, fields bytea[])
+    ), recorded AS (
+        INSERT INTO {processed_messages} (consumer, event_id, outcome)
+        SELECT %(consumer)s, id, 'waiting' FROM jobs
+        ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id AS id
+    ), waiting AS (
+        INSERT INTO {message_failures} (consumer, stream, stream_id, topic, event_id, type, fields, reason)
+        SELECT %(consumer)s, topic, id::text, topic, id, %(type)s, fields, %(reason)s FROM jobs JOIN recorded USING (id)
+    )
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSchedule:
-    """A schedule's row. `is_busy` is set while the job of its last tick is waiting or running."""
+    """A schedule's row.
+
+    Attributes:
+        is_described: It has a topic, and is not marked as removed.
+        is_busy: Its last job is waiting or running.
+    """
 
     checked_until: datetime
     next_tick: datetime
+    is_described: bool
     is_busy: bool
 
 
@@ -48,11 +75,51 @@ def tick_id(consumer: str, type: str, tick: datetime) -> uuid.UUID:
     return uuid.UUID(bytes=bytes(value))
 
 
+def _job_values(consumer: str, type: str, tick: datetime | None) -> dict[str, object]:
+    """Return the parameters of `_INSERT_JOBS` for the job of `tick`, if set, and for the row that refers to it."""
+    job_id, jobs = None, []
+    if tick:
+        job_id = tick_id(consumer, type, tick)
+        fields = "data", "{}", "id", str(job_id), "type", type, RUN_AT, rfc3339(tick)
+        jobs.append({"id": job_id, "fields": [rf"\x{part.encode().hex()}" for part in fields]})
+    encoded = msgspec.json.encode(jobs).decode()
+    return {"type": type, "last": tick, "last_id": job_id, "jobs": encoded, "reason": SCHEDULED}
+
+
 def list_schedules(connection: Connection, schema: str) -> dict[str, list[ScheduleSummary]]:
-    """Return the schedules by consumer. Scans the table."""
-    statement = "SELECT consumer, type, definition, last_tick, next_tick FROM {consumer_schedules} ORDER BY 1, 2"
+    """Return the schedules that are not marked as removed, by consumer.
+
+    Scans the table, and looks up each last job in the ledger, message_failures_event and dead_letters_event.
+    """
+    statement = """
+        SELECT s.consumer, s.type, definition, last_tick, next_tick,
+               CASE WHEN next_tick > now() THEN 'scheduled'
+                    WHEN f.reason = 'failed' THEN 'blocked'
+                    -- A schedule that is catching up has old ticks, but a recent job.
+                    WHEN greatest(next_tick, p.processed_at) > now() - make_interval(secs => %(grace)s) THEN 'due'
+                    WHEN f.id IS NULL THEN 'overdue' ELSE 'blocked' END,
+               -- A lease is not renewed while the job's transaction locks the row.
+               CASE WHEN f.lease IS NOT NULL AND (f.next_attempt_at > now()
+                        OR EXISTS (SELECT FROM pg_catalog.pg_locks WHERE transactionid = f.xmax)) THEN 'running'
+                    WHEN f.reason = 'failed' AND f.tries > 0 THEN 'retrying'
+                    WHEN f.id IS NOT NULL THEN 'waiting'
+                    WHEN p.outcome = 'applied' THEN 'completed'
+                    WHEN p.outcome IN ('cancelled', 'stale') THEN 'cancelled'
+                    WHEN p.outcome = 'dead' OR EXISTS (
+                        SELECT FROM {dead_letters} d WHERE d.consumer = s.consumer AND d.event_id = last_job_id
+                    ) THEN 'failed' END,
+               -- `outbox status` also reads tables that are not migrated yet, and lack the topic.
+               last_job_id::text, substr(to_jsonb(s) ->> 'topic', length(%(prefix)s) + 1)
+        FROM {consumer_schedules} s
+        LEFT JOIN {message_failures} f ON f.consumer = s.consumer AND f.event_id = last_job_id
+        LEFT JOIN LATERAL (  -- the limit prevents a hash join, which would scan the ledger
+            SELECT * FROM {processed_messages} WHERE consumer = s.consumer AND event_id = last_job_id LIMIT 1
+        ) AS p ON true
+        WHERE definition <> '' ORDER BY 1, 2
+    """
+    parameters = {"grace": _GRACE_SECONDS, "prefix": QUEUE_PREFIX}
     found: dict[str, list[ScheduleSummary]] = {}
-    for consumer, *values in execute(connection, qualify(schema, statement), binary=True):
+    for consumer, *values in execute(connection, qualify(schema, statement), parameters, binary=True):
         found.setdefault(consumer, []).append(ScheduleSummary.of(*values))
     return found
 
@@ -63,7 +130,7 @@ class Schedules(ConsumerQueries):
     def load(self, connection: Connection) -> tuple[datetime, dict[str, StoredSchedule]]:
         """Return the database's time and the rows by job type. Uses the primary key and message_failures_event."""
         statement = """
-            SELECT now(), type, checked_until, next_tick,
+            SELECT now(), type, checked_until, next_tick, definition <> '' AND topic IS NOT NULL,
                    EXISTS (SELECT FROM {message_failures} f WHERE f.consumer = s.consumer AND event_id = last_job_id)
             FROM (SELECT) AS clock LEFT JOIN {consumer_schedules} s ON consumer = %s
         """
@@ -78,46 +145,50 @@ class Schedules(ConsumerQueries):
         Returns:
             False, having changed nothing, if another worker has moved it first.
         """
-        statement = """
+        statement = f"""
             WITH advanced AS (
-                INSERT INTO {consumer_schedules} AS s (
-                    consumer, type, definition, checked_until, next_tick, last_tick, last_job_id)
-                VALUES (%(consumer)s, %(type)s, %(definition)s, %(until)s, %(next)s, %(last)s, %(last_id)s)
+                INSERT INTO {{consumer_schedules}} AS s (
+                    consumer, type, topic, definition, checked_until, next_tick, last_tick, last_job_id)
+                VALUES (%(consumer)s, %(type)s, %(topic)s, %(definition)s, %(until)s, %(next)s, %(last)s, %(last_id)s)
                 ON CONFLICT (consumer, type) DO UPDATE SET
-                    definition = excluded.definition, checked_until = excluded.checked_until,
+                    topic = excluded.topic, definition = excluded.definition, checked_until = excluded.checked_until,
                     next_tick = excluded.next_tick, last_tick = coalesce(excluded.last_tick, s.last_tick),
                     last_job_id = coalesce(excluded.last_job_id, s.last_job_id)
-                WHERE s.checked_until = %(since)s RETURNING 1
-            ), jobs AS (
-                SELECT id, fields FROM advanced, json_to_recordset(%(jobs)s::json) AS jobs (id uuid, fields bytea[])
-            ), recorded AS (
-                INSERT INTO {processed_messages} (consumer, event_id, outcome)
-                SELECT %(consumer)s, id, 'waiting' FROM jobs
-                ON CONFLICT (consumer, event_id) DO NOTHING RETURNING event_id AS id
-            ), waiting AS (
-                INSERT INTO {message_failures} (consumer, stream, stream_id, topic, event_id, type, fields, reason)
-                SELECT %(consumer)s, %(topic)s, id::text, %(topic)s, id, %(type)s, fields, %(reason)s
-                FROM jobs JOIN recorded USING (id)
-            )
+                WHERE s.checked_until = %(since)s RETURNING topic
+            ), {_INSERT_JOBS}
             SELECT 1 FROM advanced
         """
-        job_id, jobs = None, []
-        if tick:
-            job_id = tick_id(self.consumer, schedule.type, tick)
-            fields = "data", "{}", "id", str(job_id), "type", schedule.type, RUN_AT, rfc3339(tick)
-            jobs.append({"id": job_id, "fields": [rf"\x{part.encode().hex()}" for part in fields]})
         advanced = self._transact(
             connection,
             statement,
-            type=schedule.type,
             topic=schedule.topic,
             definition=str(schedule.rule),
             since=since,
             until=until,
             next=schedule.rule.after(until),
-            last=tick,
-            last_id=job_id,
-            jobs=msgspec.json.encode(jobs).decode(),
-            reason=SCHEDULED,
+            **_job_values(self.consumer, schedule.type, tick),
         )
         return bool(advanced)
+
+    def run_now(self, connection: Connection, type: str, now: datetime, previous: uuid.UUID | None) -> bool:
+        """Insert a job that is due at `now`, in addition to the ticks. Locks the schedule's row.
+
+        Moves ``checked_until`` by a microsecond, so that `advance` fails in a worker that has not seen this job.
+
+        Returns:
+            False, having changed nothing, if the last job is not `previous` or has not finished, or if the schedule was
+            removed.
+        """
+        statement = f"""
+            WITH advanced AS (
+                UPDATE {{consumer_schedules}} s
+                SET checked_until = checked_until + interval '1 us', last_tick = %(last)s, last_job_id = %(last_id)s
+                WHERE consumer = %(consumer)s AND type = %(type)s AND definition <> '' AND topic IS NOT NULL
+                    AND checked_until + interval '1 us' < next_tick AND last_job_id IS NOT DISTINCT FROM %(previous)s
+                    AND NOT EXISTS (
+                        SELECT FROM {{message_failures}} f WHERE f.consumer = s.consumer AND event_id = last_job_id)
+                RETURNING topic
+            ), {_INSERT_JOBS}
+            SELECT 1 FROM advanced
+        """
+        return bool(self._transact(connection, statement, previous=previous, **_job_values(self.consumer, type, now)))

@@ -43,8 +43,9 @@ def state_line(state: ConsumerState) -> str:
 def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
     """Format the last and next run of a consumer's periodic jobs."""
     for each in consumer.schedules:
-        runs = f"last run {each.last_run or 'never'}, next run {each.next_run}"
-        yield plain(f"schedule {each.type} of {consumer.name} ({each.definition}): {runs}")
+        last = f"{each.last_run} ({each.last_outcome or 'outcome unknown'})" if each.last_run else "never"
+        due = each.next_run if each.state == "scheduled" else f"{each.state} since {each.next_run}"
+        yield plain(f"schedule {each.type} of {consumer.name} ({each.definition}): last run {last}, next run {due}")
 
 
 def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:

@@ -114,16 +114,30 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class ScheduleSummary:
-    """A periodic job. Its runs are the scheduled times, in ISO 8601 format; `last_run` is None before the first."""
+    """A periodic job. Its runs are the scheduled times, in ISO 8601 format; `last_run` is None before the first.
+
+    Attributes:
+        state: ``scheduled`` while `next_run` is in the future, and then ``due``. It is ``blocked`` if the last run
+            delays it, and ``overdue`` if no worker has created its job.
+        last_outcome: ``waiting``, ``running``, ``retrying``, ``completed``, ``failed`` or ``cancelled``. None if the
+            last run was discarded or its ledger row has expired.
+        queue: None until a worker of a version that stores it has run.
+    """
 
     type: str
     definition: str
     last_run: str | None
     next_run: str
+    state: Literal["scheduled", "due", "blocked", "overdue"] = "scheduled"
+    last_outcome: str | None = None
+    last_job_id: str | None = None
+    queue: str | None = None
 
     @classmethod
-    def of(cls, type: str, definition: str, last_run: datetime | None, next_run: datetime) -> ScheduleSummary:
-        return cls(type, definition, _format_time(last_run) if last_run else None, _format_time(next_run))
+    def of(
+        cls, type: str, definition: str, last_run: datetime | None, next_run: datetime, *details: Any
+    ) -> ScheduleSummary:
+        return cls(type, definition, _format_time(last_run) if last_run else None, _format_time(next_run), *details)
 
 
 def _format_time(instant: datetime) -> str:

@@ -79,7 +79,8 @@ def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
 
 def schedules(connection: Connection[Any], schema: str) -> dict[str, list[ScheduleSummary]] | None:
     """Return the periodic jobs by consumer."""
-    if not is_readable(connection, schema, "consumer_schedules"):
+    tables = ("consumer_schedules", "processed_messages", "message_failures", "dead_letters")
+    if not all(is_readable(connection, schema, table) for table in tables):
         return None
     return list_schedules(connection, schema)
 

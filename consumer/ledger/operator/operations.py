@@ -175,8 +175,8 @@ class Operations(ConsumerQueries):
             connection.execute("SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)")
             return [ErrorGroup(*row) for row in self._run(connection, statement, parameters, binary=True)]
 
-    def blocked_keys(self, connection: Connection, limit: int) -> list[BlockedKey]:
-        """Return up to `limit` keys that have parked events, those with the most first.
+    def blocked_keys(self, connection: Connection, limit: int, offset: int = 0) -> list[BlockedKey]:
+        """Return up to `limit` keys that have parked events, those with the most first, after skipping `offset`.
 
         Counts at most `_COUNTED_ROWS` parked events. Omits a key whose next event only waits for a worker.
 
@@ -203,9 +203,9 @@ class Operations(ConsumerQueries):
                     WHERE consumer = %(consumer)s AND event_id = head.event_id)
                 OR (SELECT true FROM {{dead_letters}}
                     WHERE consumer = %(consumer)s AND event_id = head.event_id LIMIT 1)
-            ORDER BY behind DESC, topic, key LIMIT %(limit)s
+            ORDER BY behind DESC, topic, key LIMIT %(limit)s OFFSET %(offset)s
         """
-        parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit}
+        parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit, "offset": offset}
         with read_only_snapshot(connection):
             found = self._run(connection, keys, parameters).fetchall()
             waiting, dead = (self._blockers(connection, found, waiting=each) for each in (True, False))

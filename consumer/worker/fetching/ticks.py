@@ -57,9 +57,11 @@ class Ticker:
         since = row.checked_until if row else now  # a new schedule has missed no ticks
         tick, until = schedule.due(since, now)
         if tick and row and row.is_busy:
+            if not row.is_described:
+                self._gateway.query(self._queries.advance, schedule, since, since, None)
             return self._busy_seconds
         next_tick = schedule.rule.after(until)
-        is_current = row and not tick and row.next_tick == next_tick and now - since < _RECHECK
+        is_current = row and row.is_described and not tick and row.next_tick == next_tick and now - since < _RECHECK
         if is_current or self._gateway.query(self._queries.advance, schedule, since, until, tick):
             return (next_tick - now).total_seconds()
         return 0.0  # another worker was first, but may have stopped short of this tick

@@ -29,6 +29,19 @@ def test_pause_and_resume(database_url: str, dead_letters: psycopg.Connection[An
     assert not list_pauses(dead_letters, "public")
 
 
+@pytest.mark.usefixtures("dead_letters")
+def test_pause_and_resume_say_what_changed(database_url: str) -> None:
+    browser = log_in(client(database_url))
+    form = csrf_field(browser.get("/consumers/")) | {"name": "wallet", "from_page": "1"}
+    for action, message in (
+        ("pause", "Paused consumer wallet"),
+        ("pause", "was already paused"),
+        ("resume", "Resumed consumer wallet"),
+        ("resume", "was not paused"),
+    ):
+        assert message in browser.post(f"/consumers/{action}", data=form, follow_redirects=True).text
+
+
 def test_refused_requests_change_nothing(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser, read_only = log_in(client(database_url)), log_in(client(database_url, dashboard_read_only=True))
     token, page, name = csrf_field(browser.get("/consumers/")), read_only.get("/consumers/"), {"name": "wallet"}

@@ -278,8 +278,9 @@ def test_status_and_dashboard_show_the_last_and_next_run(scenes):
     step(worker)
     last, following = (f"{tick:%Y-%m-%dT%H:%M:%SZ}" for tick in (ticks(1)[0], ticks(1)[0] + PERIOD))
     expected = [{"type": "interest", "definition": f"every {PERIOD}", "last_run": last, "next_run": following}]
-    assert f"last run {last}, next run {following}" in output(scene, app, "status", "ledger")
-    assert f"last run {last}, next run {following}" in output(scene, outbox_app, "status")
+    expected[0] |= {"state": "scheduled", "last_outcome": "completed", "last_job_id": ids(1)[0], "queue": TOPIC}
+    assert f"last run {last} (completed), next run {following}" in output(scene, app, "status", "ledger")
+    assert f"last run {last} (completed), next run {following}" in output(scene, outbox_app, "status")
     assert json.loads(output(scene, app, "status", "ledger", "--json"))["schedules"] == expected
     assert json.loads(output(scene, outbox_app, "status", "--json"))["consumers"][0]["schedules"] == expected
     page = log_in(client(database.url)).get("/consumers/ledger/").text

@@ -17,6 +17,7 @@ from sqlalchemy import create_engine
 
 from consumer import Consumer
 from consumer.cli import app as consumer_app
+from consumer.ledger.schedules import Schedules
 from consumer.operations import doctor as consumer_doctor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -276,6 +277,11 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
     idle = [("retry",), ("give-up",)]  # the monitor cannot requeue, so nothing is waiting
     assert [act[1:2] for act in acts[:6] if role_env.run("monitor1", *act) == 0] == idle
     assert [act[1:] for act in acts if role_env.run("operator1", *act) != 0] == []
+
+
+def test_operator_can_run_a_schedule(role_env: RoleEnvironment) -> None:
+    with psycopg.connect(role_env.url("operator1"), autocommit=True) as connection:
+        assert not Schedules(ledger.name).run_now(connection, "unknown", datetime.now(UTC), None)
 
 
 @pytest.mark.parametrize("version", sorted(postgres_servers()))  # role rules changed in PostgreSQL 16
