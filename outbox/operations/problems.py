@@ -19,6 +19,7 @@ from outbox.operations.failures import causes, describe, in_state, total
 from outbox.operations.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
 from outbox.operations.models import Overview, Status, StreamStatus
 from outbox.operations.models import Thresholds as Thresholds
+from outbox.operations.schedules import schedule_problems
 from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.store.moves import NOT_ADOPTED
 from outbox.text.counts import format_count
@@ -385,6 +386,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _relay,
     _outdated,
     _backlogs,
+    schedule_problems,
     _streams,
     _groups,
     _cleanup,
