@@ -8,13 +8,14 @@ from functools import partial
 from typing import Final
 
 import psycopg
-from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
+from flask import Blueprint, flash, redirect, render_template, request, url_for
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.charts import bar_chart
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
+from consumer.dashboard.formatting import position
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.activity import Activity, DailyCounts
@@ -69,7 +70,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
 
     @blueprint.get("/<name>/")
     def consumer(name: str) -> ResponseReturnValue:
-        status, after, offset = snapshot.get(), _position("after"), _position("offset")
+        status, after, offset = snapshot.get(), position("after") or 0, position("offset") or 0
         state, details, counts, errors = summary.states(status.value).get(name), None, None, []
         try:
             details = _read_details(databases, name, after, offset)
@@ -101,7 +102,6 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         name, reason = request.form.get("name", ""), request.form.get("reason")
         with databases.open(name) as (connection, operations):
             changed = set_paused(connection, operations, paused=action == "pause", by=acting_user(), reason=reason)
-        snapshot.expire()
         if changed:
             flash(f"{'Paused' if action == 'pause' else 'Resumed'} consumer {name}.")
         else:
@@ -121,18 +121,9 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
                 flash(f"Added a run of {type}. It starts as soon as a worker is free.")
             else:
                 flash(f"A run of {type} has already been added.", "warning")
-        snapshot.expire()
         return redirect(url_for(".consumer", name=name), 303)
 
     return blueprint
-
-
-def _position(name: str) -> int:
-    """Return the query parameter at which a list begins: a row number or a number of rows."""
-    text = request.args.get(name, "0")
-    if not (text.isdecimal() and len(text) <= 18):  # fits a bigint
-        abort(400, f"{name} must be a whole number of at most 18 digits.")
-    return int(text)
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:

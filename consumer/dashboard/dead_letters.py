@@ -11,6 +11,7 @@ from flask import Blueprint, abort, flash, redirect, render_template, request, u
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
+from consumer.dashboard.formatting import position
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.inspection import count_dead_letters
@@ -245,20 +246,15 @@ def _bounds(selected: SelectedDeadLetters, seen: int) -> dict[str, str]:
     return {"after": str(selected[seen] - 1), "through": str(selected[-1])} if seen < len(selected) else {}
 
 
-def _row_number(field: str) -> int | None:
-    number = request.values.get(field, type=int)
-    return None if number is None else max(0, min(number, 2**63 - 1))
-
-
 def _selection(connection: Connection, operations: Operations) -> Selection:
     """Select the checked rows, or else those that match the search."""
-    search, ids, through = _filters(), request.values.getlist("id") or None, _row_number("through")
+    search, ids, through = _filters(), request.values.getlist("id") or None, position("through")
     reason, type, topic, key, since, until, error, place = (search.get(name) for name in _FILTERS)
     allow_all = request.method == "GET" or through is not None  # a GET changes nothing, and a preview sets the bound
     selection = parse_selection(
         connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all, error=error
     )
-    return replace(selection, place=place or selection.place, after=_row_number("after") or 0, through=through)
+    return replace(selection, place=place or selection.place, after=position("after") or 0, through=through)
 
 
 def _choose(connection: Connection, operations: Operations, action: Action) -> SelectedDeadLetters:

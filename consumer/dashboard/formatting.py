@@ -101,6 +101,12 @@ class Page:
     next: str | None
 
 
+def position(parameter: str) -> int | None:
+    """Return a request parameter that bounds a list, limited to what a bigint and a Lua number can hold."""
+    number = request.values.get(parameter, type=int)
+    return None if number is None else max(0, min(number, 2**53))
+
+
 def _page(rows: Sequence[object], parameter: str, size: int) -> Page:
     """Return the page whose number is in a query parameter, or the last one if the list has become shorter."""
     last = max(1, -(-len(rows) // size))

@@ -16,6 +16,7 @@ from flask.typing import ResponseReturnValue
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
+from consumer.dashboard.formatting import position
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, open_job_admin, status_of
@@ -53,7 +54,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             counts = {each: contents.counts(each) for each in known}
             totals = {each: by_task[task] if task else by_task.total() for each, by_task in counts.items()}
             status = status or _default_status(totals)
-            jobs, after = contents.page(status, task, _number("after") or 0, _PAGE_SIZE)
+            jobs, after = contents.page(status, task, position("after") or 0, _PAGE_SIZE)
         return render_template(
             "jobs.html",
             queue=queue,
@@ -183,18 +184,13 @@ def _search() -> dict[str, Any]:
     return {name: value for name in ("status", "type") if (value := request.values.get(name))}
 
 
-def _number(field: str) -> int | None:
-    number = request.values.get(field, type=int)
-    return None if number is None else max(0, min(number, 2**53))
-
-
 def _filter() -> JobFilter:
     """Select the checked jobs, whatever their status is by now, or else all that match the list's filters."""
     search, ids = _search(), frozenset(request.values.getlist("id"))
     if "selected" in request.values and not ids:
         raise SettingsError("No job is selected. Go back, and select the jobs to cancel.")
     statuses = [search["status"]] if "status" in search and not ids else CANCELLABLE
-    return JobFilter(statuses, search.get("type"), ids, _number("added_by"), _number("through"))
+    return JobFilter(statuses, search.get("type"), ids, position("added_by"), position("through"))
 
 
 def _report(results: Counter[str]) -> None:

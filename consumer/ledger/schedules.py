@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify
+from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, execute, qualify
 from outbox.envelope import QUEUE_PREFIX, RUN_AT, rfc3339
 from outbox.transport.reports import ScheduleSummary
 
@@ -91,29 +91,27 @@ def list_schedules(connection: Connection, schema: str) -> dict[str, list[Schedu
 
     Scans the table, and looks up each last job in the ledger, message_failures_event and dead_letters_event.
     """
-    statement = """
+    statement = f"""
         SELECT s.consumer, s.type, definition, last_tick, next_tick,
                CASE WHEN next_tick > now() THEN 'scheduled'
                     WHEN f.reason = 'failed' THEN 'blocked'
                     -- A schedule that is catching up has old ticks, but a recent job.
                     WHEN greatest(next_tick, p.processed_at) > now() - make_interval(secs => %(grace)s) THEN 'due'
                     WHEN f.id IS NULL THEN 'overdue' ELSE 'blocked' END,
-               -- A lease is not renewed while the job's transaction locks the row.
-               CASE WHEN f.lease IS NOT NULL AND (f.next_attempt_at > now()
-                        OR EXISTS (SELECT FROM pg_catalog.pg_locks WHERE transactionid = f.xmax)) THEN 'running'
+               CASE WHEN {IS_RUNNING} THEN 'running'
                     WHEN f.reason = 'failed' AND f.tries > 0 THEN 'retrying'
                     WHEN f.id IS NOT NULL THEN 'waiting'
                     WHEN p.outcome = 'applied' THEN 'completed'
                     WHEN p.outcome IN ('cancelled', 'stale') THEN 'cancelled'
                     WHEN p.outcome = 'dead' OR EXISTS (
-                        SELECT FROM {dead_letters} d WHERE d.consumer = s.consumer AND d.event_id = last_job_id
+                        SELECT FROM {{dead_letters}} d WHERE d.consumer = s.consumer AND d.event_id = last_job_id
                     ) THEN 'failed' END,
                -- `outbox status` also reads tables that are not migrated yet, and lack the topic.
                last_job_id::text, substr(to_jsonb(s) ->> 'topic', length(%(prefix)s) + 1)
-        FROM {consumer_schedules} s
-        LEFT JOIN {message_failures} f ON f.consumer = s.consumer AND f.event_id = last_job_id
+        FROM {{consumer_schedules}} s
+        LEFT JOIN {{message_failures}} f ON f.consumer = s.consumer AND f.event_id = last_job_id
         LEFT JOIN LATERAL (  -- the limit prevents a hash join, which would scan the ledger
-            SELECT * FROM {processed_messages} WHERE consumer = s.consumer AND event_id = last_job_id LIMIT 1
+            SELECT * FROM {{processed_messages}} WHERE consumer = s.consumer AND event_id = last_job_id LIMIT 1
         ) AS p ON true
         WHERE definition <> '' ORDER BY 1, 2
     """

@@ -15,7 +15,7 @@ import re
 import uuid
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 import psycopg
 from psycopg import sql
@@ -64,6 +64,11 @@ class ApplicationConnection:
 class _Rows(list[tuple[Any, ...]]):
     def fetchall(self) -> list[tuple[Any, ...]]:
         return self
+
+
+#: Whether a worker is running the row ``f`` of message_failures. A lock on the row prevents renewing its lease.
+IS_RUNNING: Final = """(f.lease IS NOT NULL AND (
+    f.next_attempt_at > now() OR EXISTS (SELECT FROM pg_catalog.pg_locks WHERE transactionid = f.xmax)))"""
 
 
 class ConsumerQueries:

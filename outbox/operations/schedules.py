@@ -26,4 +26,4 @@ def schedule_problems(found: Overview, thresholds: Thresholds) -> Iterator[Findi
         for state, remedy in _REMEDIES.items():
             if types := [each.type for each in consumer.schedules if each.state == state]:
                 what = f"consumer {consumer.name} has {format_count(len(types), f'{state} schedule')}"
-                yield warning(f"schedule-{state}", f"{what}: {', '.join(types)}", remedy)
+                yield warning(f"schedule-{state}", f"{what}: {', '.join(types)}", remedy).about(consumer.name)

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 from typing import LiteralString
 
 from consumer.ledger.statements import (
+    IS_RUNNING,
     Connection,
     ConsumerQueries,
     milliseconds,
@@ -87,6 +88,11 @@ class OperatorActions(ConsumerQueries):
         if lock:
             statement += _SKIP_LOCKED
         return dict(self._run(connection, statement, (self.consumer, uuid_array(ids))).fetchall())
+
+    def is_retry_running(self, connection: Connection, event_id: uuid.UUID) -> bool:
+        """Return whether a worker has taken an event from message_failures. Uses message_failures_event."""
+        statement = f"SELECT 1 FROM {{message_failures}} f WHERE consumer = %s AND event_id = %s AND {IS_RUNNING}"
+        return bool(self._run(connection, statement, (self.consumer, event_id)).fetchone())
 
     def requeue(self, connection: Connection, numbers: Sequence[int], past_gap: Sequence[int]) -> set[int]:
         """Move dead letters to message_failures, due now. The caller must have locked them and their ledger rows.

@@ -45,6 +45,7 @@ class JobDetails:
         state: Its state in Redis.
         outcomes: Ledger outcomes by consumer.
         waiting, dead: Tuples of consumer, row and raw fields.
+        is_running: A worker is running the row in `waiting`, which is a retry or a periodic job.
     """
 
     id: uuid.UUID
@@ -53,6 +54,7 @@ class JobDetails:
     outcomes: dict[str, str]
     waiting: list[tuple[str, FailedMessage, list[bytes]]]
     dead: list[tuple[str, FailedMessage, list[bytes]]]
+    is_running: bool
 
     @property
     def outbox(self) -> str | None:
@@ -216,7 +218,12 @@ class JobAdmin:
                         if job.topic in topics:
                             into.append((consumer, job, parts))
         topic = next((job.topic for _, job, _ in waiting + dead), None)
-        return JobDetails(job_id, state.queue if state else topic and queue_of(topic), state, outcomes, waiting, dead)
+        queue = state.queue if state else topic and queue_of(topic)
+        is_running = any(
+            Operations(consumer, self.schema).actions.is_retry_running(self.connection, job_id)
+            for consumer, _, _ in waiting
+        )
+        return JobDetails(job_id, queue, state, outcomes, waiting, dead, is_running)
 
     def _in_redis(self, queue: str, job_id: uuid.UUID) -> JobState | None:
         if self.redis_error is None:
@@ -272,6 +279,8 @@ def type_of(job: JobState) -> str:
 
 def status_of(job: JobDetails) -> str:
     """Return a job's status. PostgreSQL takes precedence over Redis, once its commit is known to be durable."""
+    if job.is_running:
+        return "running"
     if job.waiting or job.dead:
         return "waiting" if job.waiting else "failed"
     if job.state and job.state.status == "running" and "applied" in job.outcomes.values():

@@ -54,4 +54,4 @@ def test_position_past_the_end_or_invalid(database_url):
     browser = log_in(client(database_url))
     assert browser.get("/consumers/wallet/?after=999&offset=999").text.count(">First page<") == 2
     for query in ("after=-1", "offset=x", f"offset={1 << 63}"):
-        assert browser.get(f"/consumers/wallet/?{query}").status_code == 400
+        assert browser.get(f"/consumers/wallet/?{query}").status_code == 200

@@ -28,6 +28,7 @@ class Mailer:
 
     def __init__(self, database_url, redis_url, prefix):
         self.servers, self.prefix, self.ran = (database_url, redis_url), prefix, []
+        self.during_flaky = lambda job: None
         app = Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=3600, longest_seconds=3600))
 
         @app.task
@@ -45,6 +46,7 @@ class Mailer:
 
         @app.job("flaky", retry=Retry(first_seconds=0.01))
         def flaky(job) -> None:
+            self.during_flaky(job)
             assert job.attempt == 3
 
         settings = ConsumerSettings(
@@ -199,6 +201,14 @@ def test_job_page_leads_with_the_task_its_attempts_and_its_result(mailer):
     assert "alert" not in page.text
     shown = browser.get(link(page, "Show the result")).text
     assert ("&lt;script&gt;alert" in shown, "<script>" in shown, "\u202e" in shown) == (True, False, False)
+
+
+def test_a_running_attempt_cannot_be_cancelled_or_retried(mailer):
+    browser, pages = mailer.client(), []
+    mailer.during_flaky = lambda job: pages.append(browser.get(f"/jobs/mail/{job.id}").text)
+    (job_id,) = mailer.enqueue("flaky")
+    mailer.run_until(lambda: mailer.status(job_id) == "completed")
+    assert [("<dd>running</dd>" in page, "…</a>" in page) for page in pages] == [(True, False)] * 3
 
 
 def test_waiting_jobs_are_listed_while_redis_is_unavailable(mailer):
