@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -26,9 +27,11 @@ from consumer.testing.results import Result, ResultReporter, Unfinished, raise_f
 from consumer.testing.transactions import SessionTransactions
 from outbox.envelope import (
     Event,
+    is_queue,
 )
+from outbox.text.spelling import closest_name
 from outbox.transport import Delivery
-from outbox.transport.naming import qualified
+from outbox.transport.naming import qualified, queue_of
 
 _SEEDS = 2**32
 
@@ -77,6 +80,8 @@ class Rehearsal:
     ) -> Result:
         """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
+        As in production, the consumer receives only those of its own topics or queues.
+
         Args:
             times: Deliveries per event.
             shuffled: Use a random order and random group sizes, except that `Order.KEY` events first arrive in the
@@ -87,8 +92,9 @@ class Rehearsal:
 
         Raises:
             Exception: The first handler error, after all events have been delivered.
-            AssertionError: An event was dead-lettered or has no handler.
+            AssertionError: An event was dead-lettered or has no handler, or its topic or queue seems to be a mistake.
         """
+        events = self._own(events, strict)
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
         rng = random.Random(result.seed)
         left = [self._delivery(event, outbox) for _ in range(times) for event in events]
@@ -110,6 +116,27 @@ class Rehearsal:
         if strict:
             raise_failures(result)
         return result
+
+    def _own(self, events: Sequence[Event], strict: bool) -> tuple[Event, ...]:
+        """Return the events that the consumer reads. Report another if skipping it could hide a mistake."""
+        consumer = self._consumer
+        own = tuple(event for event in events if event.topic in consumer.topics)
+        names = [queue_of(topic) for topic in consumer.topics]
+        for event in events:
+            if event.topic in consumer.topics or consumer.ignores(event.type):
+                continue
+            name = queue_of(event.topic)
+            near = closest_name(name, names)
+            if not own or (near and consumer.handler(event.type)):
+                kind, own_kind = ("queue" if is_queue(each) else "topic" for each in (event.topic, consumer.topics[0]))
+                hint = f"did you mean {own_kind} {near!r}?" if near else f"its {own_kind}s are: {', '.join(names)}"
+                problem = (
+                    f"{event.type} is not delivered: consumer {consumer.name} does not read {kind} {name!r}; {hint}"
+                )
+                if strict:
+                    raise AssertionError(problem)
+                warnings.warn(problem, stacklevel=3)
+        return own
 
     def _delivery(self, event: Event, outbox: str | None) -> Delivery:
         self._receipts += 1
