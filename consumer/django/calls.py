@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import json
+import logging
 import os
 import socket
 import uuid
@@ -40,7 +41,10 @@ from consumer.processing.django_requests import RequestCycle
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
 from outbox.errors import HandlerTimeout, OutboxError, Reject
-from outbox.text.exceptions import SafeError
+from outbox.text.exceptions import SafeError, trim_traceback
+
+for _name in ("django.tasks", "django_tasks"):  # Django, or the backport, also logs each failed task
+    logging.getLogger(_name).addFilter(trim_traceback)
 
 _ADD = (
     "INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker) VALUES ($1::uuid, $2::timestamptz, $3::text)"

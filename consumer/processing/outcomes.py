@@ -339,7 +339,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     starts = (row.starts if row else item.delivery.count) if failure.cause in CRASH_REASONS else 0
     safe = SafeError(failure.error)
     text, kind = safe.summary() + _location_suffix(failure.error, item.handler), class_name(failure.error)
-    causes, traceback = safe.causes(), safe.traceback(skip=lambda module: module.startswith("consumer.processing."))
+    causes, traceback = safe.causes(), safe.traceback()
     if size(item.delivery) > MAX_EVENT_BYTES:
         reason = "too_large"
     elif counted and retry.rejects(failure.error):

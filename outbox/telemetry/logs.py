@@ -22,7 +22,7 @@ from typing import IO, Any, Final, TextIO
 import typer
 
 from outbox.envelope import rfc3339
-from outbox.text.exceptions import SafeError, shorten
+from outbox.text.exceptions import SafeError, shorten, trim_traceback
 from outbox.text.formatting import plain
 from outbox.text.redaction import redact
 
@@ -86,7 +86,8 @@ class JsonFormatter(logging.Formatter):
             **{name: value for name, value in vars(record).items() if name not in _STANDARD_ATTRIBUTES | line.keys()},
         }
         if record.exc_info:
-            line["exception"] = shorten(redact(self.formatException(record.exc_info)), _MAX_CHARACTERS)
+            text = record.exc_text or self.formatException(record.exc_info)
+            line["exception"] = shorten(redact(text), _MAX_CHARACTERS)
         if record.stack_info:
             line["stack"] = self.formatStack(record.stack_info)
         return json.dumps(_to_json(line), ensure_ascii=False)
@@ -100,7 +101,10 @@ def _without_row_values(record: logging.LogRecord) -> logging.LogRecord:
     if (shown := safe.exception()) is error:
         return record
     changes = {"msg": safe.filter(record.getMessage()), "args": None, "exc_text": None}
-    return logging.makeLogRecord(vars(record) | changes | {"exc_info": (type(shown), shown, shown.__traceback__)})
+    copy = logging.makeLogRecord(vars(record) | changes | {"exc_info": (type(shown), shown, shown.__traceback__)})
+    if trim_traceback in logging.getLogger(record.name).filters:
+        trim_traceback(copy)
+    return copy
 
 
 def _to_json(value: object) -> object:

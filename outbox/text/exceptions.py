@@ -9,11 +9,13 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import islice
-from traceback import format_exception
+from traceback import TracebackException, format_exception, walk_tb
 from types import TracebackType
 from typing import Final, TypeVar
 
@@ -30,6 +32,12 @@ _MAX_FRAMES, _MAX_TEXT_CHARACTERS = 50, 2000
 _MAX_NOTES: Final = 10
 _UNAVAILABLE: Final = "the error message is unavailable"
 _UNREADABLE: Final[Sensitive | None] = Sensitive(_UNAVAILABLE, (), ())
+#: The packages that run between a worker and the application's code, or that a worker calls by itself.
+_LIBRARIES: Final = sys.stdlib_module_names | {
+    "consumer", "outbox", "asgiref", "asyncpg", "django", "django_tasks", "flask", "flask_sqlalchemy", "msgspec",
+    "opentelemetry", "psycopg", "psycopg2", "psycopg_binary", "psycopg_c", "pydantic", "redis", "sqlalchemy",
+    "sqlmodel", "werkzeug",
+}  # fmt: skip
 
 
 class _StandIn(Exception):
@@ -53,18 +61,10 @@ class SafeError:
         """Return a line like `summary` for each cause, context and group member, outermost first."""
         return [self._line(one) for one in self._visible()[1:]]
 
-    def traceback(self, skip: Callable[[str], bool] = lambda _: False) -> str:
-        """Return the traceback of the exception and its causes, shortened in the middle if it is too long.
-
-        Args:
-            skip: Given a module's name, whether to omit its frames from the start of the traceback.
-        """
-        copy = self._copy()
-        frames = copy.__traceback__
-        while frames and frames.tb_next and skip(str(frames.tb_frame.f_globals.get("__name__"))):
-            frames = frames.tb_next
-        text = _attempt(lambda: "".join(format_exception(type(copy), copy, frames, limit=-_MAX_FRAMES)), "")
-        return shorten(storable(redact(text.rstrip())), MAX_TRACEBACK_CHARACTERS)
+    def traceback(self) -> str:
+        """Return the traceback for storage, from the application's code, shortened in the middle if it is too long."""
+        text = _attempt(lambda: _format_from_application(self._copy(), _MAX_FRAMES), "")
+        return shorten(storable(redact(text)), MAX_TRACEBACK_CHARACTERS)
 
     def exception(self) -> BaseException:
         """Return the exception for ``exc_info``: the original if it is safe and printable, otherwise a copy."""
@@ -125,6 +125,32 @@ class SafeError:
             return copy.with_traceback(frames)
 
         return build(self._error)
+
+
+def trim_traceback(record: logging.LogRecord) -> bool:
+    """A logging filter that starts the printed traceback at the application's code.
+
+    It sets ``exc_text``, which formatters print. Error reporters read ``exc_info``, which stays complete.
+    """
+    if record.exc_info and (error := record.exc_info[1]) is not None:
+        record.exc_text = _attempt(lambda: _format_from_application(error), None)
+    return True
+
+
+def _format_from_application(error: BaseException, max_frames: int = sys.maxsize) -> str:
+    """Format an exception, its causes and its members, each from its first frame outside `_LIBRARIES`, if any."""
+    root = TracebackException.from_exception(error, limit=sys.maxsize, compact=True)
+    left = [(root, error)]
+    while left:
+        shown, one = left.pop()
+        packages = (str(frame.f_globals.get("__name__")).partition(".")[0] for frame, _ in walk_tb(one.__traceback__))
+        first = next((index for index, package in enumerate(packages) if package not in _LIBRARIES), 0)
+        del shown.stack[: max(first, len(shown.stack) - max_frames)]
+        for linked, original in ((shown.__cause__, one.__cause__), (shown.__context__, one.__context__)):
+            if linked is not None and original is not None:
+                left.append((linked, original))
+        left += zip(shown.exceptions or (), _members(one), strict=False)
+    return "".join(root.format()).rstrip()
 
 
 def storable(text: str) -> str:

@@ -17,8 +17,10 @@ from consumer.handlers import Consumer
 from consumer.processing.aio.event_loop import handler_loop
 from consumer.processing.errors import brief
 from outbox.errors import SettingsError
+from outbox.text.exceptions import SafeError, trim_traceback
 
 _log = logging.getLogger("consumer.worker")
+_log.addFilter(trim_traceback)
 
 
 class LifespanUser:
@@ -104,7 +106,7 @@ def end_lifespans() -> None:
 def _log_failure(consumer: Consumer, error: BaseException) -> None:
     _log.error(
         "consumer %s: the lifespan function failed: %s", consumer.name, brief(error),
-        exc_info=error, extra={"action": "lifespan_failed", "consumer": consumer.name},
+        exc_info=SafeError(error).exception(), extra={"action": "lifespan_failed", "consumer": consumer.name},
     )  # fmt: skip
 
 
