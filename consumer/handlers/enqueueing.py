@@ -84,9 +84,9 @@ def _writer(consumer: str, job: Job, is_delay: bool) -> Iterator[JobWriter]:
     `outbox.Writer`, so they use the configured outbox.
     """
     if (key := job.headers.get(admission.UNIQUE)) is None:
-        yield JobWriter(_schema("OUTBOX_SCHEMA") if is_delay else "public")
+        yield JobWriter(configured_schema("OUTBOX_SCHEMA") if is_delay else "public")
         return
-    outbox_schema, schema = _schema("OUTBOX_SCHEMA"), _schema("CONSUMER_SCHEMA")
+    outbox_schema, schema = configured_schema("OUTBOX_SCHEMA"), configured_schema("CONSUMER_SCHEMA")
     headers = job.all_headers
     values = consumer, job.type, key, str(job.id), headers.get(RUN_AT), headers.get(admission.EXPIRES)
     try:
@@ -98,7 +98,7 @@ def _writer(consumer: str, job: Job, is_delay: bool) -> Iterator[JobWriter]:
         ) from error.__cause__
 
 
-def _schema(variable: str) -> str:
+def configured_schema(variable: str) -> str:
     """Return the schema that a variable names, in Django's ``OUTBOX`` setting or else in the environment."""
     django = getattr(sys.modules.get("django.conf"), "settings", None)
     setting = getattr(django, "OUTBOX", {}) if django is not None and django.configured else {}

@@ -38,6 +38,7 @@ from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
 from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.pausing.status_report import StatusReporter
+from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch
 from consumer.worker.renewal import Renewal
 from consumer.worker.restores.checkpoints import CHECKS, Checkpointer
 from consumer.worker.restores.gaps import GapTracker
@@ -152,6 +153,7 @@ class Worker:
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes, progress.is_stalled)
         runner = Dispatcher if settings.concurrency > 1 else SerialRunner
         self._runner = runner(context, processor, sizer, deliveries, self._fetcher, limits, progress, self._renewal)
+        self._relay_watch = RelayWatch(context.gateway)
         recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
         self._schedule(Maintenance(context, subscription, outboxes, gaps), recovery)
 
@@ -167,6 +169,7 @@ class Worker:
         every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
+        every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too
         every(0, self._processor.check_database)
         every(0, self.started.set)
         every(takeover / 2, self._rest)

@@ -24,7 +24,8 @@ JUSTIFIED = {
     "before a barrier|PostgreSQL (killed|failovers)|database (killed|restored|frozen and)": "commit_lost",
     # Another server becomes the primary.
     "PostgreSQL failovers|in a failover|database (restored|moved|frozen and)|outbox moved|during a backfill": (
-        "epoch_opened rebased database_changed lease_acquired lease_waiting"
+        "epoch_opened rebased database_changed lease_acquired lease_waiting "
+        "relay_missing"  # the relays are stopped meanwhile, or wait for the lease
     ),
     # It lacks commits. `Alarms` also checks that each report follows such a loss.
     "some lost|in a failover|database (restored|frozen and)|during a backfill": (

@@ -1,0 +1,67 @@
+"""Warn when events wait in the outbox of the worker's own database and no relay publishes them.
+
+The check is optional: the database may have no outbox, and the worker's role need not be able to read it.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from consumer.handlers.enqueueing import configured_schema
+from consumer.ledger import Connection
+from consumer.processing.gateway import Gateway
+from outbox.errors import OutboxError
+from outbox.store import Store, is_readable, read_only_transaction
+
+_log = logging.getLogger("consumer.worker")
+
+#: Interval between checks, and between those that confirm a finding. The sum of all delays must stay below a minute.
+WATCH_SECONDS, _CONFIRM_SECONDS = 25.0, 5.0
+#: Consecutive findings before the warning. They are counted, not timed, so that an outage of the worker adds none.
+_FINDINGS = 6
+#: Maximum wait for the outbox, which a migration or restore may have locked.
+_TIMEOUT_SECONDS = 0.5
+
+
+class RelayWatch:
+    """Logs one warning for each period without a relay."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._batch: int | None = None
+        self._findings = 0
+
+    def check(self) -> float | None:
+        """Check once, and return a shorter delay while a finding awaits confirmation."""
+        try:
+            with self._gateway.autocommit() as connection:
+                batch = _batch_before_backlog(connection, Store(configured_schema("OUTBOX_SCHEMA")))
+        except OutboxError as error:
+            _log.debug("cannot check for a relay: %s", error)
+            return None
+        if batch != self._batch:  # a relay has made progress, even if a pooler hides its session
+            self._batch, self._findings = batch, 0
+        if batch is None or self._findings == _FINDINGS:
+            return None
+        self._findings += 1
+        if self._findings < _FINDINGS:
+            return _CONFIRM_SECONDS
+        _log.warning(
+            "events or jobs are waiting in the outbox, and no relay is publishing them. Start one with `outbox relay` "
+            "or `consumer run --relay`; if one is running, read its log",
+            extra={"action": "relay_missing"},
+        )
+        return None
+
+
+def _batch_before_backlog(connection: Connection, store: Store) -> int | None:
+    """Return the newest batch's number, or 0, if later events wait and no relay is known to be connected."""
+    if not is_readable(connection, store.schema, "outbox_batch") or store.status.relay_count(connection):
+        return None
+    if not is_readable(connection, store.schema, "outbox"):
+        return None
+    with read_only_transaction(connection, _TIMEOUT_SECONDS):
+        if not store.status.unsealed(connection, 1):
+            return None
+        newest = store.batches.newest(connection)
+    return newest.seq if newest else 0
