@@ -27,6 +27,7 @@ from consumer.runtime.supervisor import Supervisor
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox.cli.children import ChildCommand, relay_heartbeat_memory, start_relay, wait_for_exit
 from outbox.cli.commands import (
     LogLevel,
     StrictStart,
@@ -34,12 +35,14 @@ from outbox.cli.commands import (
     create_metrics,
     preflight_exit_code,
     service_lifecycle,
+    stop_on_signals,
 )
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
+from outbox.retry import Stop
 from outbox.telemetry.endpoint import monitored
-from outbox.telemetry.health import Health
-from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
+from outbox.telemetry.health import Health, Heartbeat
+from outbox.telemetry.logs import LogFormat, anonymous_file, configure_logging, install_console_handler
 
 _log = logging.getLogger("consumer")
 
@@ -65,6 +68,9 @@ def run(
         int | None,
         typer.Option(help="Handlers at once, per process and consumer; default: CONSUMER_CONCURRENCY, else 1."),
     ] = None,
+    relay: Annotated[
+        bool, typer.Option("--relay", help="Also run `outbox relay`, and exit if it exits. Several copies are safe.")
+    ] = False,
     reload: Annotated[
         bool,
         typer.Option("--reload", help="For development: restart when a Python file changes. Needs the reload extra."),
@@ -92,22 +98,31 @@ def run(
         raise WrongCommandLine(
             f"--threads {threads} conflicts with --concurrency {concurrency}: they set the same limit, so give one"
         )
+    for target in targets if relay or reload or reload_dir else ():  # only a child imports them
+        split_target(target)
+    if relay:
+        if schema:
+            os.environ["CONSUMER_SCHEMA"] = schema  # the relay checks the ledger's retention
+        reloading = [f"--reload-dir={each}" for each in reload_dir or ()] + (["--reload"] if reload else [])
+        _run_with_relay(
+            [*_forwarded_options(context), *reloading, *targets],
+            [f"--log-level={log_level}", f"--log-format={log_format}", *(["--strict"] if strict else [])],
+        )
     if reload or reload_dir:
-        for target in targets:
-            split_target(target)
         run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], _drain_seconds())
         return
+    other_loops = {"relay": Heartbeat(memory)} if (memory := relay_heartbeat_memory()) else {}
     load = partial(
         _load, targets, schema, strict, log_format, processes=processes, threads=threads, concurrency=concurrency
     )
     if (_processes_from_environment() if processes is None else processes) > 1:
-        names = _run_supervised(load, log_format)
+        names = _run_supervised(load, log_format, other_loops)
     else:
         consumers, settings = load(None)
         if settings.processes > 1:  # the application has set the variable, and its import must not precede a fork
             arguments = [*_forwarded_options(context), f"--processes={settings.processes}", *targets]
             _replace_process("-P", "-m", "consumer", "run", *arguments)
-        _run_in_process(consumers, settings)
+        _run_in_process(consumers, settings, other_loops)
         names = [consumer.name for consumer in consumers]
     for name in names:
         _log.info("consumer %s stopped", name, extra={"action": "consumer_stopped"})
@@ -171,27 +186,44 @@ def _drain_seconds() -> float:
 
 
 def _forwarded_options(context: typer.Context) -> Iterator[str]:
-    """Yield the command's options, except those for reloading."""
+    """Yield the command's options, except those that make it the parent of another ``consumer run``."""
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
-        if parameter.name not in ("targets", "reload", "reload_dir") and value is not None and value is not False:
+        is_given = value is not None and value is not False
+        if parameter.name not in ("targets", "relay", "reload", "reload_dir") and is_given:
             yield parameter.opts[0] if value is True else f"{parameter.opts[0]}={value}"
 
 
-def _run_supervised(load: Load, log_format: LogFormat) -> list[str]:
+def _run_with_relay(arguments: Sequence[str], relay_options: Sequence[str]) -> NoReturn:
+    """Run ``consumer run ARGUMENTS`` and a relay until either exits. The relay stops last, after the drain."""
+    if (port := os.environ.get("OUTBOX_HTTP_PORT")) and port == os.environ.get("CONSUMER_HTTP_PORT"):
+        raise SettingsError("OUTBOX_HTTP_PORT and CONSUMER_HTTP_PORT are the same port: change or unset the first")
+    stopping, file = Stop(), anonymous_file()
+    stop_on_signals(stopping.set)
+    with (
+        start_relay(*relay_options, heartbeat_file=file) as relay,
+        ChildCommand("consumer", "run", *arguments, heartbeat_file=file) as consumers,
+    ):
+        code = wait_for_exit([relay, consumers], stopping)
+    raise typer.Exit(code or consumers.exit_code() or 0)
+
+
+def _run_supervised(load: Load, log_format: LogFormat, other_loops: dict[str, Heartbeat]) -> list[str]:
     """Return the names of the consumers that have run."""
 
     def check(consumers: Sequence[Consumer], settings: ConsumerSettings) -> int:
         return preflight_exit_code(partial(examine_all, consumers, settings), strict=settings.strict)
 
     install_console_handler(log_format, processes=2)
-    supervisor = Supervisor(load, check, create_metrics)
+    supervisor = Supervisor(load, check, create_metrics, other_loops)
     if code := supervisor.run():
         raise typer.Exit(code)
     return supervisor.names
 
 
-def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -> None:
+def _run_in_process(
+    consumers: Sequence[Consumer], settings: ConsumerSettings, other_loops: dict[str, Heartbeat]
+) -> None:
     metrics = create_metrics(settings)
     worker = (
         Worker(consumers[0], settings, observer=metrics)
@@ -200,8 +232,9 @@ def _run_in_process(consumers: Sequence[Consumer], settings: ConsumerSettings) -
             consumers, allocate_slots([consumer.name for consumer in consumers]), settings, observer=metrics
         )
     )
+    health = Health(worker.heartbeats | other_loops, settings.standstill_seconds, settings.prefix)
     with (
-        monitored(settings, Health(worker.heartbeats, settings.standstill_seconds, settings.prefix), metrics),
+        monitored(settings, health, metrics),
         draining(worker, settings.drain_seconds) as stop,
         service_lifecycle(stop, lambda: examine_all(consumers, settings), strict=settings.strict),
     ):

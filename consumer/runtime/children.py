@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 
@@ -14,12 +14,12 @@ from consumer.handlers import Consumer
 from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.shutdown import draining
-from consumer.runtime.slots import ConsumerSlot, heartbeats
+from consumer.runtime.slots import ConsumerSlot
 from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from outbox.errors import OutboxError
 from outbox.telemetry.endpoint import MetricsRenderer, serve
-from outbox.telemetry.health import Health
+from outbox.telemetry.health import Health, Heartbeat
 
 #: Imports the application. Unless it is given the settings, it then reads them: the import may change the environment.
 Load = Callable[[ConsumerSettings | None], tuple[Sequence[Consumer], ConsumerSettings]]
@@ -67,7 +67,7 @@ def run_workers(
 def serve_health(
     forker: Forker,
     description: Description,
-    slots: Sequence[ConsumerSlot],
+    loops: Mapping[str, Heartbeat],
     metrics: MetricsRenderer | None,
     forwarder: Forwarder | None,
 ) -> int:
@@ -77,7 +77,7 @@ def serve_health(
     os.environ.update(description.environment)  # libpq reads it when metrics are collected
     settings = description.settings
     assert settings.http_port is not None
-    health = Health(heartbeats(slots), settings.standstill_seconds, settings.prefix)
+    health = Health(loops, settings.standstill_seconds, settings.prefix)
     if metrics and forwarder:
         threading.Thread(target=forwarder.receive, args=(metrics,), name="measurements", daemon=True).start()
     serve(settings.http_host, settings.http_port, health, metrics, threading.Event())

@@ -13,7 +13,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,12 +22,13 @@ from multiprocessing.connection import Pipe
 from consumer.runtime import children
 from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
-from consumer.runtime.slots import ConsumerSlot, allocate_slots, record_crash
+from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, record_crash
 from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.shared_state import WorkerState
 from outbox.postgres import schema as schemas
 from outbox.retry import is_supervised
 from outbox.telemetry.endpoint import MetricsRenderer
+from outbox.telemetry.health import Heartbeat
 
 _log = logging.getLogger("consumer.supervisor")
 
@@ -65,6 +66,7 @@ class Supervisor:
         load: Called in each child that needs the application.
         check: Called in the first child. In strict mode, workers start only after it returns 0.
         create_metrics: Returns the object that aggregates all measurements, in the child that serves them.
+        other_loops: Heartbeats that the health checks cover besides the workers'.
     """
 
     _description: children.Description
@@ -74,7 +76,9 @@ class Supervisor:
         load: children.Load,
         check: children.Check,
         create_metrics: Callable[[ConsumerSettings], MetricsRenderer | None],
+        other_loops: Mapping[str, Heartbeat] | None = None,
     ) -> None:
+        self._other_loops = dict(other_loops or {})
         self._load, self._check, self._create_metrics = load, check, create_metrics
         self._slots: list[_Slot] = []
         self._is_strict, self._is_monitored, self._drain_seconds = True, False, 0.0  # until the settings are known
@@ -153,10 +157,10 @@ class Supervisor:
         wanted = self._is_monitored and not self._stop_requests
         if wanted and self._monitor is None and time.monotonic() >= self._monitor_due:
             self._monitor_due = time.monotonic() + _RESTART_SECONDS
-            slots = [consumer for slot in self._slots for consumer in slot.consumers]
+            loops = heartbeats([consumer for slot in self._slots for consumer in slot.consumers]) | self._other_loops
             try:
                 self._monitor = self._fork(
-                    children.serve_health, self._description, slots, self._metrics, self._forwarder
+                    children.serve_health, self._description, loops, self._metrics, self._forwarder
                 )
             except OSError as error:
                 _log.error(

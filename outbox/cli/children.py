@@ -5,6 +5,7 @@ The child has its own session, so that Ctrl-C reaches only the parent, which sto
 
 from __future__ import annotations
 
+import mmap
 import os
 import signal
 import subprocess
@@ -13,12 +14,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Self
 
-from outbox.retry import PARENT_VARIABLE, Stop
+from outbox.retry import PARENT_VARIABLE, Stop, is_supervised
+from outbox.telemetry.health import HEARTBEAT_BYTES
+from outbox.telemetry.logs import print_error
 
 _POLL_SECONDS: Final = 0.5
 _RELAY_STOP_SECONDS: Final = 3.0
 #: Stops the child when the parent's pipe closes, even if the parent was killed.
 _GUARD: Final = 'read _; kill -TERM "$1" 2>/dev/null'
+#: The inherited descriptor of the file that holds the relay's heartbeat.
+_HEARTBEAT_VARIABLE: Final = "_OUTBOX_RELAY_HEARTBEAT"
 
 
 class ChildCommand:
@@ -26,15 +31,20 @@ class ChildCommand:
 
     Args:
         stop_seconds: Time between SIGTERM and SIGKILL; None waits indefinitely.
+        heartbeat_file: The descriptor for the child's `relay_heartbeat_memory`. Default: this process's own, if any.
     """
 
-    def __init__(self, package: str, *arguments: str, stop_seconds: float | None = None) -> None:
+    def __init__(
+        self, package: str, *arguments: str, stop_seconds: float | None = None, heartbeat_file: int | None = None
+    ) -> None:
+        heartbeat_file = heartbeat_file or _inherited_heartbeat_file()
         self.name = " ".join((package, *arguments[:1]))
         self._stop_seconds = stop_seconds
         # Without -P, a consumer.py in the current directory would shadow the package.
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", package, *arguments],
-            env={**os.environ, PARENT_VARIABLE: str(os.getpid())},
+            env={**os.environ, PARENT_VARIABLE: str(os.getpid()), _HEARTBEAT_VARIABLE: str(heartbeat_file or "")},
+            pass_fds=[heartbeat_file] if heartbeat_file else [],
             start_new_session=True,
         )
         self._guard = subprocess.Popen(
@@ -69,9 +79,22 @@ class ChildCommand:
         self.stop()
 
 
-def start_relay() -> ChildCommand:
+def _inherited_heartbeat_file() -> int | None:
+    number = os.environ.get(_HEARTBEAT_VARIABLE)
+    return int(number) if number and is_supervised() else None  # a handler's subprocess inherits only the variable
+
+
+def relay_heartbeat_memory() -> memoryview | None:
+    """Return the buffer that the children of ``consumer run --relay`` share, or None in any other process."""
+    if (file := _inherited_heartbeat_file()) is None:
+        return None
+    os.ftruncate(file, HEARTBEAT_BYTES)
+    return memoryview(mmap.mmap(file, HEARTBEAT_BYTES))
+
+
+def start_relay(*options: str, heartbeat_file: int | None = None) -> ChildCommand:
     """Start a relay. It stops after the consumers have used up the grace period, and killing it loses nothing."""
-    return ChildCommand("outbox", "relay", stop_seconds=_RELAY_STOP_SECONDS)
+    return ChildCommand("outbox", "relay", *options, stop_seconds=_RELAY_STOP_SECONDS, heartbeat_file=heartbeat_file)
 
 
 def wait_for_exit(children: Sequence[ChildCommand], stopping: Stop, steps: Sequence[Callable[[], object]] = ()) -> int:
@@ -81,6 +104,6 @@ def wait_for_exit(children: Sequence[ChildCommand], stopping: Stop, steps: Seque
             step()
         for child in children:
             if (code := child.exit_code()) is not None:
-                print(f"`{child.name}` exited with code {code}; stopping.", file=sys.stderr)
+                print_error(f"`{child.name}` exited with code {code}; stopping.")
                 return code
     return 0

@@ -31,6 +31,7 @@ def relay(
 
     Example: outbox relay --log-format json
     """
+    from outbox.cli.children import relay_heartbeat_memory
     from outbox.doctor import examine
     from outbox.extension import consumer_extension
     from outbox.relay import Relay
@@ -43,6 +44,8 @@ def relay(
     consumer_extension()  # import it here, before the startup check and metrics threads need it
     metrics = create_metrics(settings, consumer_schema_name())
     running = Relay(settings, observer=metrics)
+    if memory := relay_heartbeat_memory():
+        running.heartbeats["relay"].share(memory)
     with (
         monitored(settings, Health(running.heartbeats, settings.standstill_seconds), metrics),
         service_lifecycle(

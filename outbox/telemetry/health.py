@@ -62,6 +62,10 @@ class Heartbeat:
     def __init__(self, memory: memoryview | None = None) -> None:
         self._memory = memoryview(bytearray(HEARTBEAT_BYTES)) if memory is None else memory
 
+    def share(self, memory: memoryview) -> None:
+        """Switch to a buffer that another process reads. Call before `start`."""
+        self._memory = memory
+
     # --- writing ---
 
     def start(self) -> None:

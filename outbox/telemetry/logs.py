@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
-from typing import IO, Any, Final, TextIO
+from typing import Any, Final, TextIO
 
 import typer
 
@@ -124,12 +124,16 @@ def _to_json(value: object) -> object:
 _LOCK_TIMEOUT_SECONDS: Final = 2.0
 
 
-@cache
-def _lock_file() -> int | IO[bytes]:
-    """Return the file that this process and those forked from it lock. A container may have no writable file system."""
+def anonymous_file() -> int:
+    """Return the descriptor of a new file to share with children. A container may have no writable file system."""
     with suppress(AttributeError, OSError):  # some builds of Python and some kernels lack it
-        return os.memfd_create("log")
-    return tempfile.TemporaryFile()
+        return os.memfd_create("outbox")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
+
+
+#: Returns the file that this process and those forked from it lock.
+_lock_file = cache(anonymous_file)
 
 
 class _ProcessSafeHandler(logging.StreamHandler[TextIO]):

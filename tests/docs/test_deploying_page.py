@@ -8,7 +8,6 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,7 @@ from tests.support.terminal import run, terminal
 from tests.support.waiting import eventually
 
 PAGE = "docs/operations/deploying.md"
-UNITS = ("shop-relay", "shop-worker")
+UNITS = ("shop-worker", "shop-web")
 #: Exports the file's variables, as systemd or a platform would.
 EXPORT = "set -a; . ./shop.env; "
 
@@ -60,33 +59,29 @@ def shop(tmp_path: Path) -> Iterator[Path]:
         yield tmp_path
 
 
-def assert_services_deliver(shop: Path, *services: str) -> None:
-    logs = [shop / f"{number}.log" for number in range(len(services))]
+def assert_service_delivers(shop: Path, command: str) -> None:
+    log = shop / "worker.log"
     expected = ["action=relay_started", *shown("README.md", "output").splitlines()]
-    with ExitStack() as stack:
-        started = [
-            stack.enter_context(terminal(f"{EXPORT}exec {command}", shop, log))
-            for command, log in zip(services, logs, strict=True)
-        ]
+    with terminal(f"{EXPORT}exec {command}", shop, log) as process:
         run(EXPORT + "python shop.py", shop)
-        eventually(lambda: all(line in "".join(map(Path.read_text, logs)) for line in expected))
+        eventually(lambda: all(line in log.read_text() for line in expected))
         run(commands("status"), shop)
-    assert [process.returncode for process in started] == [0, 0]
+    assert process.returncode == 0
 
 
-@pytest.mark.extended  # starts both servers and both services
+@pytest.mark.extended  # starts both servers and the service
 def test_unit_commands_deliver_an_event_and_a_task(shop: Path) -> None:
     assert "redis-" not in run(commands("migrate"), shop)
-    assert_services_deliver(shop, *(service(unit)["ExecStart"] for unit in UNITS))
+    assert_service_delivers(shop, service("shop-worker")["ExecStart"])
 
 
-@pytest.mark.extended  # starts both servers and both services
+@pytest.mark.extended  # starts both servers and the service
 def test_procfile_delivers_an_event_and_a_task(shop: Path) -> None:
     procfile = processes("procfile")
     run(EXPORT + procfile["release"], shop)
     warnings = set(re.findall(r"^warn +([\w-]+):", run(EXPORT + commands("doctor"), shop), re.MULTILINE))
     assert warnings >= {"ledger-partitions", "group-missing", "relay-missing"}
-    assert_services_deliver(shop, procfile["relay"], procfile["worker"])
+    assert_service_delivers(shop, procfile["worker"])
 
 
 @pytest.mark.extended  # starts a worker
