@@ -49,7 +49,8 @@ _PAGES = {
     "jobs": "/jobs/",
     "one queue, by task": "/jobs/mail/",
     "a late page of one task": "/jobs/mail/?type=task_1&status=ready&after=9000",
-    "confirmation of a cancellation": "/jobs/mail/cancel?type=task_1",
+    "confirmation of cancelling one task": "/jobs/mail/cancel?type=task_1",
+    "confirmation of cancelling all jobs": "/jobs/mail/cancel",
     "workers": "/workers",
     "doctor": "/doctor",
 }

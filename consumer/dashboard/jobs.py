@@ -7,7 +7,6 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any, Final
 
 from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
@@ -112,9 +111,9 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         require_write_access()
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
             wanted = _filter()
-            wanted = replace(wanted, added_by_ms=wanted.added_by_ms or admin.lists.bulk.now_ms(queue))
+            added_by_ms = wanted.added_by_ms or admin.lists.bulk.now_ms(queue)
             selected = select(admin, queue, wanted)
-        search = _search() | {"added_by": wanted.added_by_ms, "through": selected.through}
+        search = _search() | {"added_by": added_by_ms, "through": selected.through}
         return render_template("cancel.html", queue=queue, counts=selected.counts, search=search, ids=wanted.ids)
 
     @blueprint.post("/<queue>/cancel")

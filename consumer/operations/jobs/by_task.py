@@ -8,7 +8,6 @@ from __future__ import annotations
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -91,7 +90,7 @@ class SelectedJobs:
     """
 
     queue: str
-    ids: dict[str, list[uuid.UUID]]
+    ids: dict[str, list[str]]
     counts: Counter[tuple[str, str]]
     through: int
 
@@ -117,10 +116,8 @@ def select(admin: JobAdmin, queue: str, wanted: JobFilter) -> SelectedJobs:
     selected = SelectedJobs(queue, {}, Counter(), through)
     for job_id, (consumer, type, status) in found.items():
         if not wanted.ids or job_id in wanted.ids:
-            with suppress(ValueError):  # written externally
-                parsed = uuid.UUID(job_id)
-                selected.ids.setdefault(consumer, []).append(parsed)
-                selected.counts[type, status] += 1
+            selected.ids.setdefault(consumer, []).append(job_id)
+            selected.counts[type, status] += 1
     return selected
 
 
@@ -129,6 +126,6 @@ def cancel_selected(admin: JobAdmin, selected: SelectedJobs) -> Iterator[Counter
     for consumer, ids in selected.ids.items():
         operations = Operations(consumer, admin.schema)
         for first in range(0, len(ids), _BATCH_JOBS):
-            batch = ids[first : first + _BATCH_JOBS]
+            batch = list(map(uuid.UUID, ids[first : first + _BATCH_JOBS]))
             results = cancel_batch(admin.connection, operations, admin.lists, selected.queue, batch)
             yield Counter(result.status for result in results.values())

@@ -34,7 +34,7 @@ if ARGV[1] == 'types' then
   local ids, types, count, pcall = {}, {}, 0, redis.pcall
   for _, id in ipairs(chunk or unqueued(status)) do  -- runs for every job of a backlog, so it avoids function calls
     local found = pcall('HMGET', job .. id, ':status', ':added', 'type')
-    if found[1] == status and (not added_by or (tonumber(found[2]) or 0) <= added_by) then
+    if found[1] == status and #id == 36 and (not added_by or (tonumber(found[2]) or 0) <= added_by) then
       count = count + 1
       ids[count], types[count] = id, found[3] or ''
     end
