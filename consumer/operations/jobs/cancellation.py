@@ -95,7 +95,9 @@ def cancel_batch(
         elif before != "waiting":
             results[job_id] = Cancelled(JOB_STATUS.get(before, "completed"))
     for job_id, before in _remove(transport, queue, cancelled).items():
-        if before != "running" or transactional:  # otherwise claimed meanwhile; it may have passed the ledger check
+        # A worker acknowledges a job as cancelled if the ledger says so, even after running it without a transaction.
+        is_acknowledged = before == "cancelled" and cancelled[job_id] is None
+        if transactional or not (before == "running" or is_acknowledged):  # or it may have passed the ledger check
             results[job_id] = Cancelled("cancelled", before)
     return results
 

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import psycopg
 import pytest
 
+from consumer import Consumer
 from consumer.cli import app as consumer_app
+from consumer.operations.jobs import cancellation
 from outbox import Job
 from tests.support.job_commands import drain_queue, mailer
+from tests.support.waiting import eventually
 
 
 def surveys(jobs, count, queue="mail", **options):
@@ -57,6 +62,37 @@ def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
         output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
     assert "3 jobs cancelled, 1 skipped (running)" in output
     assert list(jobs.lists.bulk.types("mail", "ready")) == [str(ids[0])]
+
+
+def test_a_job_without_a_transaction_that_runs_during_the_cancellation_is_skipped(jobs, monkeypatch):
+    """It starts before the ledger records the cancellation, and is acknowledged before Redis is told."""
+    consumer, started, recorded = Consumer("mailer", queues=["mail"]), threading.Event(), threading.Event()
+
+    @consumer.job("survey")
+    def survey(job):
+        started.set()
+        recorded.wait(60)
+
+    worker, record = jobs.worker(consumer), cancellation._record
+    worker.run_once()
+    (job_id,) = surveys(jobs, 1)
+
+    def is_acknowledged():
+        worker.run_once()
+        return jobs.lists.job("mail", job_id).status not in ("ready", "running")
+
+    def record_while_it_runs(*arguments):
+        with ThreadPoolExecutor(1) as pool:
+            finished = pool.submit(eventually, is_acknowledged)
+            assert started.wait(60)
+            results = record(*arguments)
+            recorded.set()
+            finished.result()
+        return results
+
+    monkeypatch.setattr(cancellation, "_record", record_while_it_runs)
+    output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
+    assert "0 jobs cancelled, 1 skipped (running)" in output
 
 
 def test_the_queue_filter_spares_the_other_queues(jobs):
