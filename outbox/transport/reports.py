@@ -3,6 +3,7 @@
 The hash ``{@consumers}`` has one field per consumer: the Redis time in seconds, a space, and a JSON object. A worker
 whose database is refused writes the field ``NAME refused`` instead, which the accepted workers do not overwrite.
 The field ``NAME gaps`` lists the streams with pending gaps, for retention (`outbox.relay.pending_gaps`).
+The fields ``NAME worker …`` belong to `outbox.transport.workers`.
 Delivery never depends on reports. They contain no payloads or error messages.
 """
 
@@ -33,8 +34,9 @@ SUMMARY_KEYS: Final = 5
 
 _REFUSED: Final = " refused"
 _GAPS: Final = " gaps"
-_WRITE: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
-_READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+#: Scripts that write a field with the Redis time, and read that time with all fields.
+WRITE_SCRIPT: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
+READ_SCRIPT: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +240,7 @@ class ConsumerReports:
                 "absent_outboxes": [asdict(each) for each in absent_outboxes],
             }
         )
-        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, text))
+        run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
 
     def write_refusal(self, name: str, topics: Sequence[str]) -> None:
         """Report that one of a consumer's databases is refused as a copy."""
@@ -247,7 +249,7 @@ class ConsumerReports:
     def write_pending_gaps(self, name: str, streams: Sequence[str]) -> None:
         """Replace the list of streams in which a consumer has a pending gap."""
         text = json.dumps({"streams": list(streams)})
-        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name + _GAPS, text))
+        run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name + _GAPS, text))
 
     def read_pending_gaps(self) -> dict[str, PendingGapReport]:
         """Return what `write_pending_gaps` wrote, by consumer. See `read`."""
@@ -283,7 +285,7 @@ class ConsumerReports:
     def _read_all(self) -> tuple[int, dict[bytes, bytes]]:
         """Return the Redis time and the hash, which is empty if the ACL denies access."""
         try:
-            now, flat = run_command(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+            now, flat = run_command(self._servers, self._key, (b"EVAL", READ_SCRIPT, 1, self._key))
         except (AccessDenied, WrongKeyType):
             return 0, {}
         return int(now), dict(zip(flat[::2], flat[1::2], strict=True))

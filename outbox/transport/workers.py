@@ -15,16 +15,14 @@ from typing import Final
 import msgspec
 
 from outbox.transport.redis.servers import Servers, run_command
-from outbox.transport.reports import REPORTS_KEY
+from outbox.transport.reports import READ_SCRIPT, REPORTS_KEY, WRITE_SCRIPT
 
 #: Interval between the reports of a worker that runs no handler.
 IDLE_REPORT_SECONDS: Final = 10
 #: Delay after which a report is late, and age after which one has expired.
 _GRACE_SECONDS, _EXPIRY_SECONDS = 5, 30
 
-_WRITE: Final = """#!lua flags=allow-oom
-return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"""
-_READ: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+_WRITE: Final = f"#!lua flags=allow-oom\n{WRITE_SCRIPT}"
 _PURGE: Final = """#!lua flags=allow-oom
 local now, flat = redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])
 for i = 1, #flat, 2 do
@@ -90,7 +88,7 @@ class WorkerRegistry:
 
     def read(self) -> list[WorkerReport]:
         """Return the reports that have not expired, ordered by consumer and name."""
-        now, flat = run_command(self._servers, self._key, (b"EVAL", _READ, 1, self._key))
+        now, flat = run_command(self._servers, self._key, (b"EVAL", READ_SCRIPT, 1, self._key))
         reports = []
         for value in flat[1::2]:
             written_at, _, text = value.partition(b" ")
