@@ -8,7 +8,7 @@ from sqlalchemy import make_url
 
 from consumer import Consumer
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
+from consumer.worker import Worker, relay_watch
 from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
@@ -51,7 +51,8 @@ class Site:
 
 
 @pytest.fixture
-def site(database_url, redis_url, prefix, caplog):
+def site(database_url, redis_url, prefix, caplog, monkeypatch):
+    monkeypatch.setattr(relay_watch, "_TIMEOUT_SECONDS", 60)  # a check that times out delays the warning
     with psycopg.connect(database_url, autocommit=True) as connection:
         yield (site := Site(connection, database_url, redis_url, prefix, caplog))
         site.worker.close()
@@ -89,7 +90,8 @@ def test_relay_that_is_unseen_is_missing_only_without_progress(site, own_bouncer
 
 
 @pytest.mark.parametrize("change", ["DROP TABLE outbox, outbox_batch CASCADE", "LOCK outbox"])
-def test_missing_or_locked_outbox_does_not_disturb_the_worker(site, change):
+def test_missing_or_locked_outbox_does_not_disturb_the_worker(site, change, monkeypatch):
+    monkeypatch.setattr(relay_watch, "_TIMEOUT_SECONDS", 0.5)
     site.record()
     site.start()
     with site.db.transaction():
