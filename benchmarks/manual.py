@@ -15,7 +15,7 @@ _FURTHER_COLUMNS = {
     "consumer": ("total deadlocks",),
     "relay": ("WAL",),
     "latency": ("per minute",),
-    "dashboard": ("slowest",),
+    "dashboard": ("slowest", "slowest redis"),
     "waiting_jobs": ("peak resident",),
     "waiting_handlers": ("share of ideal",),
     "key_backlog": ("relative cost",),
