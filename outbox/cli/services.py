@@ -72,7 +72,7 @@ def dashboard(
     log_level: LogLevel = "info",
     log_format: RelayLogFormat = LogFormat.TEXT,
 ) -> None:
-    """Serve the web dashboard until SIGTERM or Ctrl-C: status, problems, and dead letters to requeue or discard.
+    """Serve the web dashboard until SIGTERM or Ctrl-C: problems, workers, schedules, jobs and dead letters.
 
     Log in with OUTBOX_DASHBOARD_TOKEN (at least 16 characters). If it is unset, a token is generated and a login URL is
     printed. The dashboard listens on localhost unless --host is given. It does not support TLS: for remote access, use
