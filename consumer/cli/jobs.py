@@ -254,7 +254,7 @@ def _cancel_selections(
     if as_json:
         typer.echo(json.dumps({"selected": total, "cancelled": 0, **results}, indent=2))
     elif not total:
-        typer.echo("no job matches the filter; see: consumer jobs list QUEUE --counts", err=True)
+        typer.echo(f"no job matches the filter; see: consumer jobs list {selections[0].queue} --counts", err=True)
     else:
         typer.echo(f"{format_count(total, 'job')} would be cancelled" if dry_run else describe_cancellations(results))
     if results["cancelled"] < results.total():

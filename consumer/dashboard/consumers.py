@@ -24,10 +24,12 @@ from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMes
 from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
+from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.operations.rates import StatusSnapshot
 from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
+from outbox.transport import queue_of
 from outbox.transport.reports import Pause, ScheduleSummary
 
 #: The most waiting events and blocked keys on a consumer's page. One more is read, to detect a next page.
@@ -86,6 +88,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             name=name,
             status=status,
             state=state,
+            queues=_queues(status.value, name),
             rate=_rate(status.value, name),
             details=details,
             counts=counts,
@@ -124,6 +127,11 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         return redirect(url_for(".consumer", name=name), 303)
 
     return blueprint
+
+
+def _queues(snapshot: StatusSnapshot | None, name: str) -> list[str]:
+    consumers = snapshot.found.status.consumers if snapshot else ()
+    return [queue_of(topic) for each in consumers if each.name == name for topic in each.topics if is_queue(topic)]
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:

@@ -61,7 +61,8 @@ class Action:
     def list_url(self, consumer: str) -> str:
         """Return the URL of the list that shows the action's rows."""
         if self.queue:
-            return url_for("jobs.list_jobs", queue=self.queue, status="waiting" if self.waiting else "failed")
+            status = "waiting" if self.waiting else "failed"
+            return url_for("jobs.list_jobs", queue=self.queue, status=status, type=_filters().get("type"))
         return url_for("consumers.consumer" if self.waiting else "dead.list_dead_letters", name=consumer)
 
 

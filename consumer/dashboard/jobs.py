@@ -18,6 +18,7 @@ from consumer.dashboard.database import ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.formatting import position
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
+from consumer.ledger.operator.inspection import schedules
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, open_job_admin, status_of
 from consumer.operations.jobs.by_task import CANCELLABLE, JobFilter, QueueContents, cancel_selected, select
 from consumer.operations.jobs.lookup import STORED
@@ -75,8 +76,10 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         payload = "payload" in request.args
         with _open_queue(databases, queue, needs_consumer=False) as (admin, has_ledger):
             details = _find_job(admin, queue, id)
+            task = details.type or _scheduled_task(admin, id)
         return render_template(
             "job.html",
+            task=task,
             queue=queue,
             job=details,
             status=status_of(details),
@@ -164,6 +167,12 @@ def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: boo
 def _find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> JobDetails:
     (job,) = admin.find_jobs([str(id)], sorted(admin.owners[queue]), [queue], unseen=True)
     return job or abort(404)
+
+
+def _scheduled_task(admin: JobAdmin, id: uuid.UUID) -> str | None:
+    """Return the type of the schedule whose last job this is. Only the ledger knows a completed periodic job."""
+    by_consumer = schedules(admin.connection, admin.schema) or {}
+    return next((each.type for found in by_consumer.values() for each in found if each.last_job_id == str(id)), None)
 
 
 def _default_status(totals: dict[str, int]) -> str:

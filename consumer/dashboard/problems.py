@@ -31,7 +31,8 @@ _JOB_STATUSES: Final = {
 _REMEDIES: Final = {
     "consumer-failing": "Fix the cause of the errors. The retries continue automatically.",
     "consumer-retrying": "The retries continue automatically.",
-    "dead-letters": "They are not retried automatically.",
+    "dead-letters": "There is no automatic retry. Fix the cause, then requeue or discard.",
+    "group-behind": "Check whether long or hanging calls occupy its workers. If not, add processes.",
     "events-parked": "They wait for a handler (no_handler), an earlier version (gap), or earlier events of their key "
     "(key_blocked).",
     "operator-pause": "It runs nothing until you resume it.",
@@ -63,6 +64,11 @@ def remedy(problem: Finding, snapshot: StatusSnapshot | None) -> str:
 
 def links(problem: Finding) -> dict[str, str]:
     """Return the URLs of the pages that resolve or explain a problem, by label."""
+    workers = {"Workers": url_for("workers")} if problem.code in ("group-behind", "consumer-stalled") else {}
+    return workers | _subject_links(problem)
+
+
+def _subject_links(problem: Finding) -> dict[str, str]:
     code, name = problem.code, problem.consumer
     queues = [queue_of(topic) for topic in problem.topics if is_queue(topic)]
     if code in ("schedule-blocked", "schedule-overdue") and name:

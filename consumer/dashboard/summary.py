@@ -194,7 +194,9 @@ def _unpublished_stage(status: Status, rate: float | None) -> Stage:
 
 def _streams_stage(status: Status, rate: float | None) -> Stage:
     streams = [stream for stream in status.streams if not is_queue(stream.stream)]
-    count = None if status.redis_error else sum(stream.entries for stream in streams)
+    if status.redis_error:
+        return Stage("streams", None, "unknown: Redis is unavailable", rate)
+    count = sum(stream.entries for stream in streams)
     return Stage("streams", count, f"entries in {format_count(len(streams), 'stream')}", rate)
 
 
@@ -204,6 +206,8 @@ def _consumers_stage(status: Status, rate: float | None) -> Stage:
     count, jobs = sum(each.count for each in found), sum(each.count for each in found if is_queue(each.stream))
     age = format_duration(oldest(each.seconds for each in found) or 0)
     caption = f"{_list_counts({'event': count - jobs, 'job': jobs})} unprocessed, oldest {age}"
+    if status.redis_error and not count:
+        return Stage("consumers", None, "unknown: Redis is unavailable", rate)
     return Stage("consumers", count, caption if count else "no backlog", rate)
 
 

@@ -254,7 +254,7 @@ def job_line(item: ListedJob) -> str:
         plain(failure.type),
         f"key {plain(failure.key)}",
         f"since {_optional_time(failure.last_failed_at)}",
-        plain(failure.reason),
+        *([] if failure.reason == "failed" else [plain(failure.reason)]),  # that reason is not the status
         describe_attempts(failure.attempts),
         plain(failure.error_class),
         *([] if status == "failed" else [f"next attempt {_optional_time(failure.next_attempt_at)}"]),

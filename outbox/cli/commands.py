@@ -329,7 +329,7 @@ def run_app(application: typer.Typer) -> None:
             print_exception(error)
             raise SystemExit(1) from None
         cause = getattr(error, "orig", None) or error  # unwrap SQLAlchemy's driver error
-        print_error(f"{one_line(cause)}{_remedy(cause)}")
+        print_error(one_line(cause).removesuffix(".") + remedy if (remedy := _remedy(cause)) else one_line(cause))
         _discard_unwritable_output()
         codes: dict[type[Exception], int] = {NotStarted: os.EX_CONFIG, WrongCommandLine: 2}
         raise SystemExit(codes.get(type(error), 1)) from None

@@ -243,7 +243,9 @@ def check_publishing(
         yield warning("relay-missing", *split_remedy(moves.NOT_ADOPTED))
     elif known.relays == 0 and unpublished:
         yield warning(
-            "relay-missing", "there are unpublished events and no relay is connected", "Start one: outbox relay"
+            "relay-missing",
+            "there are unpublished events and no relay is connected",
+            "Start one: outbox relay, or consumer run --relay",
         )
     elif known.relays is not None:
         yield ok(

@@ -226,9 +226,11 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     elif status.moved:
         yield error("relay-missing", *split_remedy(NOT_ADOPTED))
     elif status.relays == 0 and status.unpublished:
-        yield error("relay-missing", f"no relay is connected: {backlog}", "Start one: outbox relay")
+        yield error(
+            "relay-missing", f"no relay is connected: {backlog}", "Start one: outbox relay, or consumer run --relay"
+        )
     elif status.relays == 0:
-        yield warning("relay-missing", "no relay is connected", "Start one: outbox relay")
+        yield warning("relay-missing", "no relay is connected", "Start one: outbox relay, or consumer run --relay")
     elif age > thresholds.max_age_seconds and not status.redis_error:
         yield error(
             "backlog-old", f"publishing is behind: {backlog}", "Check that a relay is running, and read its log."

@@ -137,12 +137,12 @@ class OperatorActions(ConsumerQueries):
         """
         self._run(connection, statement, {"numbers": list(numbers), "action": "discarded"})
 
-    def delete_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> None:
-        """Delete the ledger rows of dead-lettered events. The caller must have locked them."""
+    def delete_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str = "dead") -> None:
+        """Delete the events' ledger rows that have an outcome. The caller must have locked them."""
         statement = (
-            "DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = 'dead'"
+            "DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = %s"
         )
-        self._run(connection, statement, (self.consumer, uuid_array(ids)))
+        self._run(connection, statement, (self.consumer, uuid_array(ids), outcome))
 
     def cancel(
         self, connection: Connection, ids: Sequence[uuid.UUID], *, leased: bool = True

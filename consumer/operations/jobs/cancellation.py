@@ -4,15 +4,19 @@ Cancellation first writes a ledger row, which prevents the job from running even
 republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
 cancelling again also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that
 later opens the queue inherits it.
+
+A job without a transaction does not lock its row, so only Redis can decide between its claim and its cancellation. Its
+row is therefore committed only after Redis has answered, and is withdrawn if the job was claimed. A crash before that
+commit leaves the job removed from Redis without a row.
 """
 
 from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 import psycopg
@@ -85,54 +89,87 @@ def cancel_batch(
             transactional = transport.reports.is_transactional(operations.consumer)
             if not transactional or len(ids) > 1:
                 claimed = transport.bulk.types(queue, "running")
-    results = dict.fromkeys(ids, Cancelled("running"))
-    unclaimed = [job_id for job_id in ids if str(job_id) not in claimed]
     lock_seconds = _LOCK_TIMEOUT_SECONDS if len(ids) == 1 else _BATCH_LOCK_TIMEOUT_SECONDS
+    cancellation = _Cancellation(connection, operations, transport, queue, transactional, lock_seconds)
+    results = dict.fromkeys(ids, Cancelled("running"))
     cancelled: dict[uuid.UUID, str | None] = {}
-    for job_id, (before, done) in _record(connection, operations, unclaimed, transactional, lock_seconds).items():
+    for job_id, (before, done) in cancellation.record([each for each in ids if str(each) not in claimed]).items():
         if done or before == "cancelled":  # an earlier cancellation may not have reached Redis
             cancelled[job_id] = before
         elif before != "waiting":
             results[job_id] = Cancelled(JOB_STATUS.get(before, "completed"))
-    for job_id, before in _remove(transport, queue, cancelled).items():
-        # A worker acknowledges a job as cancelled if the ledger says so, even after running it without a transaction.
-        is_acknowledged = before == "cancelled" and cancelled[job_id] is None
-        if transactional or not (before == "running" or is_acknowledged):  # or it may have passed the ledger check
+    for job_id, before in cancellation.remove(cancelled).items():
+        if transactional or before != "running":  # otherwise published and claimed during the commit
             results[job_id] = Cancelled("cancelled", before)
     return results
 
 
-def _record(
-    connection: Connection, operations: Operations, ids: Sequence[uuid.UUID], leased: bool, lock_seconds: float
-) -> dict[uuid.UUID, tuple[str | None, bool]]:
-    """Commit `OperatorActions.cancel`. The result omits the jobs whose ledger rows a worker has locked."""
-    with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected), read_committed(connection):
-        operations.actions.set_lock_timeout(connection, lock_seconds)
-        return operations.actions.cancel(connection, ids, leased=leased)
-    results = {}
-    for job_id in ids if len(ids) > 1 else ():
-        results.update(_record(connection, operations, [job_id], leased, lock_seconds))
-    return results
+@dataclass(slots=True)
+class _Cancellation:
+    """The two steps of `cancel_batch`.
 
+    Attributes:
+        dequeued: The previous status of the jobs that `record` has already removed from Redis.
+    """
 
-def _remove(transport: Queues, queue: str, outcomes: dict[uuid.UUID, str | None]) -> dict[uuid.UUID, str | None]:
-    """Tell Redis of cancelled jobs, given their previous ledger outcomes, and return their previous statuses."""
-    retries = {job_id: Settled("cancelled") for job_id, outcome in outcomes.items() if outcome == "waiting"}
-    queued = [job_id for job_id in outcomes if job_id not in retries]
-    bulk = transport.bulk if isinstance(transport, ListTransport) else None
-    try:
-        if retries:
-            for stream in bulk.streams(queue) if bulk else [QUEUE_PREFIX + queue]:
-                transport.settle(stream, retries)
-        previous = bulk.cancel(queue, queued) if bulk else {each: transport.cancel(queue, each) for each in queued}
-    except TransportError as error:
-        _log.warning(
-            "job %s is cancelled and will not run, but could not be removed from Redis (cancel it again to retry): %s",
-            f"{min(outcomes)} (with {len(outcomes) - 1} others)" if len(outcomes) > 1 else min(outcomes),
-            error,
-        )
-        return outcomes
-    return outcomes | {job_id: previous.get(job_id) for job_id in queued}
+    connection: Connection
+    operations: Operations
+    transport: Queues
+    queue: str
+    transactional: bool
+    lock_seconds: float
+    dequeued: dict[uuid.UUID, str | None] = field(default_factory=dict)
+
+    def record(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, tuple[str | None, bool]]:
+        """Commit `OperatorActions.cancel`. The result omits the jobs that a worker has started."""
+        connection, actions = self.connection, self.operations.actions
+        with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected), read_committed(connection):
+            actions.set_lock_timeout(connection, self.lock_seconds)
+            results = actions.cancel(connection, ids, leased=self.transactional)
+            new = [job_id for job_id, (before, done) in results.items() if done and before is None]
+            if not self.transactional and (claimed := self._dequeue_unclaimed(new)):
+                actions.delete_ledger_rows(connection, claimed, "cancelled")
+                return {job_id: result for job_id, result in results.items() if job_id not in claimed}
+            return results
+        results = {}
+        for job_id in ids if len(ids) > 1 else ():
+            results.update(self.record([job_id]))
+        return results
+
+    def remove(self, outcomes: dict[uuid.UUID, str | None]) -> dict[uuid.UUID, str | None]:
+        """Tell Redis of cancelled jobs, given their previous ledger outcomes, and return their previous statuses."""
+        retries = {job_id: Settled("cancelled") for job_id, outcome in outcomes.items() if outcome == "waiting"}
+        queued = [job_id for job_id in outcomes if job_id not in retries and job_id not in self.dequeued]
+        try:
+            for stream in self._streams() if retries else ():
+                self.transport.settle(stream, retries)
+            return outcomes | self.dequeued | self._dequeue(queued)
+        except TransportError as error:
+            _log.warning(
+                "job %s is cancelled and will not run, but could not be removed from Redis "
+                "(cancel it again to retry): %s",
+                f"{min(outcomes)} (with {len(outcomes) - 1} others)" if len(outcomes) > 1 else min(outcomes),
+                error,
+            )
+            return outcomes | self.dequeued
+
+    def _dequeue_unclaimed(self, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Remove jobs from Redis, and return those that a worker has claimed instead."""
+        previous = {}
+        with suppress(TransportError):  # `remove` tries again
+            previous = self._dequeue(ids)
+        self.dequeued.update((job_id, each) for job_id, each in previous.items() if each in ("ready", "delayed"))
+        return {job_id for job_id, status in previous.items() if status == "running"}
+
+    def _dequeue(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str | None]:
+        if isinstance(self.transport, ListTransport):
+            return {**dict.fromkeys(ids), **self.transport.bulk.cancel(self.queue, ids)}
+        return {job_id: self.transport.cancel(self.queue, job_id) for job_id in ids}
+
+    def _streams(self) -> Iterable[str]:
+        if isinstance(self.transport, ListTransport):
+            return self.transport.bulk.streams(self.queue)
+        return [QUEUE_PREFIX + self.queue]
 
 
 def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:

@@ -20,7 +20,7 @@
 --          zset  :delayed     ID -> due time, in milliseconds
 --          zset  :batches     ID of every outstanding job -> batch number, or +inf for none
 --          zset  :cancelled   IDs of cancelled delayed jobs, until the relay has deleted their copies
---          zset  :completed, :failed   recently removed IDs -> time; :failed has every outcome except completed
+--          zset  :completed, :failed   recently removed IDs -> time, or 0; :failed has every outcome except completed
 --          hash  :job:<id>    the wire fields (without data once the job has left the queue), plus:
 --            :status  delayed, ready, running, waiting, completed, failed or cancelled
 --            :since, :added, :due  status change, enqueue and due times, in milliseconds

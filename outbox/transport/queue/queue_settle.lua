@@ -11,6 +11,10 @@
 
 local n, now = sizes(), format_int(clock())
 local mode, max_count = ARGV[1], tonumber(ARGV[2])
+local outcomes = cmsgpack.unpack(ARGV[3])
+local is_single = #outcomes == 6
+-- Jobs that are cancelled in bulk leave the history first, so that they do not evict waiting and failed jobs.
+local rank = mode == 'cancel' and not is_single and '0' or now
 local dequeued, reply, can_notify = {}, {}, true
 local finished = {[completed] = {}, [failed] = {}}
 
@@ -27,17 +31,15 @@ local function finish(id, status, result, error, attempts, is_update)  -- is_upd
   if result ~= '' then call('HSET', key, ':result', result) end
   if error ~= '' then call('HSET', key, ':error', error) end
   if attempts > 1 then call('HSET', key, ':attempts', attempts) end
-  finished[history][#finished[history] + 1], finished[history][#finished[history] + 2] = now, id
+  finished[history][#finished[history] + 1], finished[history][#finished[history] + 2] = rank, id
   notify(status, id)
 end
-
-local outcomes = cmsgpack.unpack(ARGV[3])
 
 -- Removal from a list takes linear time, so one search also removes the other given jobs among the next 1,000 entries.
 local unlisted, searched, given = {}, 0, nil
 local function unlist(id, list)
   searched = searched + n.ready
-  if #outcomes == 6 or not (redis.acl_check_cmd('LPOS', list, id) and redis.acl_check_cmd('LSET', list, '0', '')) then
+  if is_single or not (redis.acl_check_cmd('LPOS', list, id) and redis.acl_check_cmd('LSET', list, '0', '')) then
     return call('LREM', list, 1, id) > 0  -- an ACL from an earlier release lacks those commands
   end
   if not given then

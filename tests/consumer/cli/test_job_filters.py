@@ -12,7 +12,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.cli import app as consumer_app
-from consumer.operations.jobs import cancellation
+from consumer.ledger.operator.actions import OperatorActions
 from outbox import Job
 from tests.support.job_commands import drain_queue, mailer
 from tests.support.waiting import eventually
@@ -64,35 +64,37 @@ def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
     assert list(jobs.lists.bulk.types("mail", "ready")) == [str(ids[0])]
 
 
-def test_a_job_without_a_transaction_that_runs_during_the_cancellation_is_skipped(jobs, monkeypatch):
-    """It starts before the ledger records the cancellation, and is acknowledged before Redis is told."""
-    consumer, started, recorded = Consumer("mailer", queues=["mail"]), threading.Event(), threading.Event()
+def test_a_job_without_a_transaction_that_starts_during_the_cancellation_completes(jobs, monkeypatch):
+    """It starts after it was selected, and before the ledger records its cancellation."""
+    consumer, ran, started, cancelled = Consumer("mailer", queues=["mail"]), [], threading.Event(), threading.Event()
 
     @consumer.job("survey")
     def survey(job):
+        ran.append(job.id)
         started.set()
-        recorded.wait(60)
+        assert cancelled.wait(60)
 
-    worker, record = jobs.worker(consumer), cancellation._record
+    worker, cancel = jobs.worker(consumer), OperatorActions.cancel
     worker.run_once()
-    (job_id,) = surveys(jobs, 1)
+    eventually(lambda: worker.run_once() is not None and not jobs.lists.reports.is_transactional("mailer"))
+    (first,), second = surveys(jobs, 1), surveys(jobs, 1, run_at=timedelta(days=1))[0]
+    with ThreadPoolExecutor(1) as pool:
 
-    def is_acknowledged():
-        worker.run_once()
-        return jobs.lists.job("mail", job_id).status not in ("ready", "running")
-
-    def record_while_it_runs(*arguments):
-        with ThreadPoolExecutor(1) as pool:
-            finished = pool.submit(eventually, is_acknowledged)
+        def start_the_job_first(*arguments, **options):
+            pool.submit(eventually, lambda: worker.run_once() is not None and cancelled.is_set())
             assert started.wait(60)
-            results = record(*arguments)
-            recorded.set()
-            finished.result()
-        return results
+            return cancel(*arguments, **options)
 
-    monkeypatch.setattr(cancellation, "_record", record_while_it_runs)
-    output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
-    assert "0 jobs cancelled, 1 skipped (running)" in output
+        monkeypatch.setattr(OperatorActions, "cancel", start_the_job_first)
+        try:
+            output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
+        finally:
+            cancelled.set()
+    assert "1 job cancelled, 1 skipped (running)" in output
+    eventually(lambda: worker.run_once() is not None and jobs.lists.job("mail", first).status != "running")
+    assert (ran, jobs.lists.job("mail", first).status) == ([first], "completed")
+    outcomes = dict(jobs.db.execute("SELECT event_id, outcome FROM processed_messages").fetchall())
+    assert outcomes == {first: "applied", second: "cancelled"}
 
 
 def test_the_queue_filter_spares_the_other_queues(jobs):

@@ -82,7 +82,7 @@ def test_page_shows_what_blocks_each_key_as_text(database_url, read_only):
     assert ("&lt;i&gt;" in page, "&lt;script&gt;" in page) == (True, True)
     assert not re.search("<i>|<script>|\u202e|\x1b", page)
     assert "version 1, which has not arrived or was discarded" in page
-    assert re.findall(r'aria-label="(\w+: \d+) in the last', page) == ["Applied: 1", "Failed: 1"]
+    assert re.findall(r'aria-label="(\w+: \d+) in the last', page) == ["Applied: 1", "Failures: 1"]
     assert ("/dead/wallet/retry" in page, "/consumers/pause" in page) == (not read_only, not read_only)
 
 

@@ -80,7 +80,7 @@ def test_bad_deploy_with_three_error_classes(browser, shop):
     shop.bugs = {}  # the fix is deployed, but the test orders must not be shipped
     with open_page(browser, shop.url) as page:
         open_consumer(page)
-        page.get_by_role("img", name="Failed: 10 in the last 24 hours").wait_for()
+        page.get_by_role("img", name="Failures: 10 in the last 24 hours").wait_for()
         page.get_by_role("link", name="10 dead").click()
         for error, count in (("KeyError", 5), ("TypeError", 3)):
             page.get_by_role("button", name=f"Requeue: {error}").click()

@@ -169,6 +169,14 @@ def test_an_empty_selection_is_not_the_whole_list(mailer):
     assert (page.status_code, "No job is selected" in page.text) == (400, True)
 
 
+def test_an_action_on_failed_jobs_returns_to_the_list_of_their_task(mailer):
+    _, failed = mailer.enqueue("charge", "charge")
+    mailer.run_until(lambda: mailer.status(failed) == "failed")
+    browser, url = mailer.client(), "/jobs/mail/?status=failed&type=charge"
+    confirmation = browser.get(link(browser.get(url), "Discard all"))
+    assert browser.post("/dead/mailer/discard", data=form(confirmation)).location == url
+
+
 def test_a_reader_gets_no_actions(mailer):
     (job_id,), browser = mailer.enqueue("a"), mailer.client(dashboard_read_only=True)
     for path in ("/jobs/mail/", f"/jobs/mail/{job_id}"):

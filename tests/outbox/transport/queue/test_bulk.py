@@ -11,7 +11,7 @@ import redis
 
 from outbox import Job
 from outbox.embedded import ValkeyServer
-from outbox.transport import ListTransport
+from outbox.transport import ListTransport, Settled
 from outbox.transport.queue import bulk
 
 
@@ -74,6 +74,17 @@ def test_cancellation_removes_exactly_the_given_jobs(lists, share):
     assert list(lists.bulk.types("mail", "ready").items()) == types_of(job for job in jobs[1:] if job.id not in chosen)
     state = lists.inspect("queue/mail")
     assert (state.length, state.missing) == (len(jobs) + 1 - len(chosen), 0)
+
+
+def test_cancelling_many_jobs_does_not_evict_the_state_of_others(redis_url, prefix):
+    with closing(ListTransport.from_url(redis_url, prefix=prefix)) as default:
+        lists = ListTransport(default._servers, prefix, kept=5)
+        lists.open("mailer", ["queue/mail"])
+        waiting, *others = enqueue(lists, 21)
+        lists.ack("mailer", lists.read("mailer", "one", ["queue/mail"], 1, 0), [Settled("waiting")])
+        lists.bulk.cancel("mail", [job.id for job in others])
+        assert lists.job("mail", waiting.id).status == "waiting"
+        assert len(lists.jobs("mail", "cancelled")) == 4
 
 
 def test_cancellation_works_with_a_released_acl_and_full_memory():
