@@ -49,10 +49,10 @@ class Mailer:
             self.during_flaky(job)
             assert job.attempt == 3
 
-        settings = ConsumerSettings(
+        self.settings = ConsumerSettings(
             database_url=database_url, redis_url=redis_url, key_prefix=prefix, block_seconds=0.02, check_seconds=0.02
         )
-        self.worker = Worker(app, settings)
+        self.worker = Worker(app, self.settings)
         self.worker.run_once()
 
     def enqueue(self, *types, **options):
@@ -209,6 +209,22 @@ def test_job_page_leads_with_the_task_its_attempts_and_its_result(mailer):
     assert "alert" not in page.text
     shown = browser.get(link(page, "Show the result")).text
     assert ("&lt;script&gt;alert" in shown, "<script>" in shown, "\u202e" in shown) == (True, False, False)
+
+
+def test_the_last_run_of_a_schedule_is_named(mailer):
+    app = Consumer("reports", queues=["reports"])
+    app.periodic(every=timedelta(days=1), type="nightly")(lambda: None)
+    browser = mailer.client()
+    with closing(Worker(app, mailer.settings)) as worker:
+
+        def find(pattern):
+            worker.run_once()
+            return re.search(pattern, browser.get("/consumers/reports/").text, re.DOTALL)
+
+        eventually(lambda: find("Run now"))
+        browser.post("/consumers/reports/run", data=csrf_field(browser.get("/")) | {"type": "nightly"})
+        found = eventually(lambda: find('href="(/jobs/reports/[^"?]+)".*>completed<'))
+    assert "<h1>nightly " in browser.get(found[1]).text
 
 
 def test_a_running_attempt_cannot_be_cancelled_or_retried(mailer):

@@ -117,6 +117,18 @@ def test_problems_link_to_their_pages_instead_of_naming_commands() -> None:
     assert all("`consumer " in each.do for each in problems(overview(INCIDENT))[1:]), "the commands still name them"
 
 
+def test_a_backlog_of_jobs_links_to_the_workers() -> None:
+    queue = QueueBacklog("mail", "mailer", {"ready": 5, "running": 2, "delayed": 0}, 0, 900.0, 0.0)
+    status = replace(HEALTHY, streams=[stream("queue/mail", "mailer")], queues=[queue])
+    assert targets(problem_list(dashboard(status).get("/").text)) == ["/workers", "/jobs/mail/?status=ready"]
+
+
+def test_counts_in_redis_are_unknown_while_it_is_unavailable() -> None:
+    browser = dashboard(replace(INCIDENT, redis_error="refused", queues=None))
+    assert browser.get("/").text.count("unknown: Redis is unavailable") == 2
+    assert "<dt>Backlog</dt><dd>?</dd>" in browser.get("/consumers/mailer/").text
+
+
 def test_each_queue_with_failures_is_linked() -> None:
     status = replace(HEALTHY, consumers=[failing("mailer", "queue/mail", "queue/sms")])
     found = targets(problem_list(dashboard(status).get("/").text))
