@@ -280,7 +280,7 @@ def test_a_job_that_is_given_up_has_failed(jobs: JobCommands, has_redis: bool, t
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, "1 given up"), result.exception
     assert status() == ("failed" if has_redis else "waiting")
     assert jobs.listed("--status", "failed") == [("failed", job)]
-    assert "already a dead letter" in jobs.run(app, "jobs", "cancel", "mailer", job).output
+    assert "has already failed" in jobs.run(app, "jobs", "cancel", "mailer", job).output
 
 
 def test_list_does_not_say_that_an_event_has_made_zero_attempts(till: Till, database: Database) -> None:
