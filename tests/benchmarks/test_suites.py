@@ -145,7 +145,9 @@ def test_every_dashboard_page_is_measured(bench: Bench, monkeypatch: pytest.Monk
     monkeypatch.setattr(dashboard, "_REQUESTS", 1)
     dashboard.run(bench)
     assert_labels_match_recorded_results(bench, "dashboard")
-    assert all(measurement.details["slowest_ms"] > 0 for measurement in bench.measurements)
+    *pages, cancellation = bench.measurements
+    assert all(page.details["slowest_ms"] > 0 for page in pages)
+    assert (cancellation.events, cancellation.details["slowest_redis_ms"] > 0) == (bench.events // 10, True)
 
 
 def test_tasks_rows(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
