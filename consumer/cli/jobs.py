@@ -35,7 +35,7 @@ from consumer.operations.views import (
     job_summary,
 )
 from outbox.cli import completion
-from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, with_progress
+from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, stop_on_signals, with_progress
 from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.text.counts import format_count
@@ -248,15 +248,22 @@ def _cancel_selections(
     if total and not dry_run:
         if not yes and not confirmed(f"Cancel {format_count(total, 'job')}?"):
             raise typer.Exit(1)
+        stopping = Stop()
+        stop_on_signals(stopping.set)  # an interrupted batch could leave Redis before the ledger has recorded it
         batches = (batch for each in selections for batch in cancel_selected(admin, each))
         for batch in with_progress(batches, "cancelled", total, lambda _: results.total()):
             results.update(batch)
+            if stopping.is_set():
+                break
     if as_json:
         typer.echo(json.dumps({"selected": total, "cancelled": 0, **results}, indent=2))
     elif not total:
         typer.echo(f"no job matches the filter; see: consumer jobs list {selections[0].queue} --counts", err=True)
     else:
         typer.echo(f"{format_count(total, 'job')} would be cancelled" if dry_run else describe_cancellations(results))
+    if not dry_run and results.total() < total:
+        typer.echo(f"stopped after {results.total():,} of {total:,}; run the command again to finish", err=True)
+        raise typer.Exit(1)
     if results["cancelled"] < results.total():
         raise typer.Exit(3)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,8 @@ from consumer import Consumer
 from consumer.cli import app as consumer_app
 from consumer.ledger.operator.actions import OperatorActions
 from outbox import Job
+from outbox.errors import TransportUnavailable
+from outbox.transport.queue.bulk import BulkJobs
 from tests.support.job_commands import drain_queue, mailer
 from tests.support.waiting import eventually
 
@@ -95,6 +98,76 @@ def test_a_job_without_a_transaction_that_starts_during_the_cancellation_complet
     assert (ran, jobs.lists.job("mail", first).status) == ([first], "completed")
     outcomes = dict(jobs.db.execute("SELECT event_id, outcome FROM processed_messages").fetchall())
     assert outcomes == {first: "applied", second: "cancelled"}
+
+
+@pytest.fixture
+def without_transaction(jobs):
+    """A worker whose handler has no transaction, and the IDs of the jobs that it has run."""
+    consumer, ran = Consumer("mailer", queues=["mail"]), []
+    consumer.job("survey")(lambda job: ran.append(job.id))
+    worker = jobs.worker(consumer)
+    eventually(lambda: worker.run_once() is not None and not jobs.lists.reports.is_transactional("mailer"))
+    return worker, ran
+
+
+def after_redis_cancels(monkeypatch, action):
+    """Call `action` once, when Redis has removed jobs and the ledger has not committed their cancellation."""
+    cancel, actions = BulkJobs.cancel, [action]
+
+    def cancel_and_act(*arguments):
+        previous = cancel(*arguments)
+        if actions:
+            actions.pop()()
+        return previous
+
+    monkeypatch.setattr(BulkJobs, "cancel", cancel_and_act)
+
+
+def cancelled_in_ledger(jobs):
+    return {row[0] for row in jobs.db.execute("SELECT event_id FROM processed_messages WHERE outcome = 'cancelled'")}
+
+
+@pytest.mark.usefixtures("without_transaction")
+def test_ctrl_c_stops_between_batches(jobs, monkeypatch):
+    monkeypatch.setattr("consumer.operations.jobs.by_task._BATCH_JOBS", 2)
+    handlers = {signal.SIGINT: signal.default_int_handler}
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    ids = surveys(jobs, 5)
+    after_redis_cancels(monkeypatch, lambda: handlers[signal.SIGINT](signal.SIGINT, None))
+    result = jobs.run(consumer_app, "jobs", "cancel", "mailer", "--type", "survey", "--yes")
+    assert cancelled_in_ledger(jobs) == set(ids[:2])
+    assert (result.exit_code, "stopped after 2 of 5" in result.stderr) == (1, True)
+    assert "3 jobs cancelled" in jobs.output("cancel", "mailer", "--type", "survey", "--yes")
+    assert cancelled_in_ledger(jobs) == set(ids)
+
+
+def test_cancellation_survives_a_lost_reply_and_data_loss(jobs, without_transaction, monkeypatch):
+    def lose_the_reply():
+        raise TransportUnavailable("Redis: no reply", "TimeoutError")
+
+    (worker, ran), ids = without_transaction, surveys(jobs, 3)
+    after_redis_cancels(monkeypatch, lose_the_reply)
+    assert "3 jobs cancelled" in jobs.output("cancel", "mailer", "--type", "survey", "--yes")
+    for job_id in ids:  # Redis forgets the job, and it is published again
+        assert jobs.redis("DEL", f"{jobs.addresses['key_prefix']}{{queue/mail}}:job:{job_id}") == 1
+        assert jobs.lists.enqueue([Job(queue="mail", type="survey", payload={}, id=job_id)]) == [True]
+    later = surveys(jobs, 1)
+    drain_queue(jobs, worker)
+    eventually(lambda: worker.run_once() is not None and ran)
+    assert ran == later
+
+
+@pytest.mark.usefixtures("without_transaction")
+def test_a_crash_before_the_commit_is_repaired_by_cancelling_the_ids(jobs, monkeypatch):
+    def crash():
+        raise SystemExit(1)
+
+    ids = surveys(jobs, 3)
+    after_redis_cancels(monkeypatch, crash)
+    jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=1)
+    assert (counts(jobs), cancelled_in_ledger(jobs)) == ({}, set())
+    jobs.output("cancel", "mailer", *(job_id for _, job_id in jobs.listed("--status", "cancelled")))
+    assert cancelled_in_ledger(jobs) == set(ids)
 
 
 def test_the_queue_filter_spares_the_other_queues(jobs):
