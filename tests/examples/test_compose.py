@@ -114,6 +114,8 @@ class Project:
         try:
             wait_for(partial(self.healthy, *services), message=f"{services} healthy")
         except AssertionError as error:
+            for service in services:  # distinguishes a probe that timed out from a worker that is not ready
+                error.add_note(f"{service}: {self.container(service)['State']['Health']}")
             error.add_note(self.logs())
             raise
 
