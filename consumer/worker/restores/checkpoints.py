@@ -27,7 +27,7 @@ from consumer.ledger.gaps import Cause
 from consumer.ledger.statements import Connection
 from consumer.processing.gateway import Gateway
 from consumer.worker.context import WorkerContext
-from consumer.worker.restores.takeover import Comparison
+from consumer.worker.restores.takeover import Comparison, ForeignActivity
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, DatabaseUnavailable, StaleConsumer, StreamUnusable, TransportError, WrongKeyType
 from outbox.postgres.connections import response_timeout
@@ -35,7 +35,7 @@ from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, batch_number
-from outbox.transport.redis.checkpoints import Checkpoint, CheckpointStore, StreamCheckpoints
+from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
 
 _log = logging.getLogger("consumer.worker")
 
@@ -113,7 +113,7 @@ class Checkpointer:
         self._batches: dict[str, int] = {}  # by `batch_source`, the newest batch whose last entry this worker finished
         self._server = ""  # the PostgreSQL server at the last completed check
         self._reverted = False  # this worker saw its database lose commits, and has not yet taken over
-        self._foreign: list[Checkpoint] | None = None  # at the previous check, if it refused this database
+        self._foreign = ForeignActivity()  # since this database was last admitted
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
         self._touch_timer = Timer()  # saves a second connection while checks keep this worker active
         self._stored_positions: dict[str, Timer] = {}  # by stream, when to refresh the position
@@ -214,7 +214,7 @@ class Checkpointer:
             self._writer, self._reverted = None, True
         comparison = Comparison.of(found.values(), stored, self._takeover_seconds, not (self._writer or self._reverted))
         if not self._reverted:  # a database that lost this worker's own commits was restored, not copied
-            self._admit(comparison)
+            self._admit(comparison, stored)
 
         takes_over = self._reverted or (bool(comparison.foreign) and not comparison.is_contested)
         if takes_over:
@@ -280,15 +280,14 @@ class Checkpointer:
             raise next(iter(failed.values()))
         return found, failed
 
-    def _admit(self, comparison: Comparison) -> None:
+    def _admit(self, comparison: Comparison, stored: StoredCheckpoints) -> None:
         """Raise `StaleConsumer` unless this database may process events."""
-        before, self._foreign = self._foreign, None
         is_blocked = comparison.is_contested and not (self._writer and comparison.has_precedence)
         if not (is_blocked or comparison.is_refused):
+            self._foreign = ForeignActivity()
             return
-        self._writer, self._foreign = None, comparison.foreign
-        # Only new activity proves that the other database is running. Its workers may just have exited.
-        is_copy = before is not None and comparison.has_activity_since(before) and not comparison.has_precedence
+        self._writer = None
+        is_copy = self._foreign.observe(comparison.foreign, stored) and not comparison.has_precedence
         if is_copy:
             if comparison.refusal and not comparison.is_refused:  # that conflict has ended, and this is a new one
                 self._gateway.query(self._queries.clear_refusal)

@@ -52,13 +52,6 @@ class Comparison:
     def is_active(self, checkpoint: Checkpoint) -> bool:
         return checkpoint.idle_seconds < self.takeover_seconds
 
-    def has_activity_since(self, earlier: Iterable[Checkpoint]) -> bool:
-        """Return whether a worker on another database has committed since the `earlier` foreign checkpoints."""
-        latest: dict[uuid.UUID, tuple[int, int]] = {}
-        for each in earlier:
-            latest[each.writer] = max((each.seq, each.seen_ms), latest.get(each.writer, (0, 0)))
-        return any((each.seq, each.seen_ms) > latest.get(each.writer, (0, 0)) for each in self.foreign)
-
     @property
     def is_contested(self) -> bool:
         """Whether a worker on another database is active."""
@@ -82,3 +75,31 @@ class Comparison:
 
     def _first_joined(self, checkpoints: Iterable[Checkpoint]) -> float:
         return min((each.joined_ms for each in checkpoints if self.is_active(each)), default=math.inf)
+
+
+class ForeignActivity:
+    """Follows the foreign checkpoints through the consecutive checks of a waiting worker.
+
+    Only new activity proves that another database is running, because its workers may just have exited.
+    """
+
+    def __init__(self) -> None:
+        self._server: str | None = None
+        self._latest: dict[uuid.UUID, tuple[int, int]] = {}  # by writer: seq and seen_ms
+        self._delayed: set[uuid.UUID] = set()
+
+    def observe(self, foreign: Iterable[Checkpoint], stored: StoredCheckpoints) -> bool:
+        """Return whether a worker has committed on another database since the previous check."""
+        earlier, self._latest = self._latest, {}
+        for each in foreign:
+            self._latest[each.writer] = max((each.seq, each.seen_ms), self._latest.get(each.writer, (0, 0)))
+        if stored.server != self._server:  # any activity may have been on this database's previous server
+            self._server, self._delayed = stored.server, set()
+            return False
+        active = {writer for writer, latest in self._latest.items() if latest > earlier.get(writer, (0, 0))}
+        # One commit of each writer may reach Redis only after this database has restarted.
+        delayed = {
+            writer for writer in active - self._delayed if stored.seqs.get(writer, -1) >= self._latest[writer][0]
+        }
+        self._delayed |= delayed
+        return bool(active - delayed)

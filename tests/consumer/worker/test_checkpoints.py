@@ -9,6 +9,7 @@ from consumer.ledger.checkpoints import Checkpoints
 from outbox.errors import DatabaseUnavailable
 from outbox.telemetry import Paused
 from outbox.transport.redis.acl import users
+from outbox.transport.redis.checkpoints import CheckpointStore
 from tests.support.relay_harness import TOPIC, clerk, ledger
 from tests.support.restores import actions, back_up_then_apply, check, refusal
 
@@ -63,6 +64,59 @@ def test_refused_copy_does_not_take_over_while_production_restarts(scene):
     assert not refusal(scene.worker(copy)).is_permanent
     scene.redis.delete(scene.key)
     refusal(staging)
+
+
+def restart_postgres(monkeypatch, name):
+    monkeypatch.setattr("consumer.ledger.checkpoints._SERVER", f"'{name}'::text")
+
+
+@pytest.mark.parametrize("has_lost_commits", [False, True], ids=["restart", "failover"])
+def test_second_restart_between_the_checks_of_a_new_worker_is_no_copy(scene, monkeypatch, caplog, has_lost_commits):
+    old, new = scene.worker(), scene.worker()
+    scene.apply(old, 1)
+    restart_postgres(monkeypatch, "second")
+    refusal(new)
+    backup = scene.production.backup()
+    scene.apply(old, 1)
+    restart_postgres(monkeypatch, "third")
+    if has_lost_commits:
+        scene.production.restore(backup)
+    assert not refusal(new).is_copy
+    check(old)
+    scene.apply(new, 1)
+    assert "copy_refused" not in actions(caplog)
+
+
+def test_checkpoints_that_reach_redis_after_a_restart_are_no_copy(scene, monkeypatch, caplog):
+    *old, new = (scene.worker() for _ in range(3))
+    late, save = [], CheckpointStore.save_verified
+    for worker in old:
+        check(worker)
+    with monkeypatch.context() as patch:
+        patch.setattr(CheckpointStore, "save_verified", lambda *args: late.append(args) or {})
+        for worker in old:
+            check(worker)
+    restart_postgres(monkeypatch, "second")
+    refusal(new)
+    assert len(late) == len(old)
+    for args in late:
+        save(*args)
+        assert not refusal(new).is_copy
+    for worker in old:
+        check(worker)
+    scene.apply(new, 1)
+    assert actions(caplog) == set()
+
+
+def test_complete_copy_is_refused_while_production_runs_a_slow_handler(scene):
+    check(production := scene.worker())
+    staging = scene.worker(scene.database(scene.production.backup()))
+    refusal(staging)
+    for _ in range(2):
+        production._checkpointer._touch_timer.trigger()
+        production._checkpointer.touch()
+        error = refusal(staging)
+    assert error.is_copy
 
 
 @pytest.mark.core
