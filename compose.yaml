@@ -26,7 +26,7 @@ x-worker: &worker
     # Orchestrators that do should probe /livez, which fails only when a restart helps.
     test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:9464/readyz', timeout=4)"]
     interval: 10s
-    timeout: 5s
+    timeout: 30s  # includes starting Python, which can take seconds on a busy host; the request has its own limit
     retries: 3
     start_period: 15s
   restart: unless-stopped
@@ -106,7 +106,7 @@ services:
     healthcheck:
       test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8650/login', timeout=4)"]
       interval: 10s
-      timeout: 5s
+      timeout: 30s
       start_period: 15s
 
   demo:
