@@ -97,7 +97,7 @@ class ForeignActivity:
             self._server, self._delayed = stored.server, set()
             return False
         active = {writer for writer, latest in self._latest.items() if latest > earlier.get(writer, (0, 0))}
-        # One commit of each writer may reach Redis only after this database has restarted.
+        # A write to Redis can arrive after this database has restarted, so a writer's first proves nothing.
         delayed = {
             writer for writer in active - self._delayed if stored.seqs.get(writer, -1) >= self._latest[writer][0]
         }
