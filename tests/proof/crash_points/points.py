@@ -22,12 +22,14 @@ class Point:
 
     Attributes:
         again: The exchange of the restart at which to kill the process again; 0 for none.
+        remaining: How many exchanges followed it in the fault-free run, if known.
     """
 
     scenario: str
     number: int
     fate: Fault
     again: int = 0
+    remaining: int | None = None
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -85,6 +87,9 @@ def attempt(world: World, point: Point) -> Verdict:
     _begin(world, scenario)
     result = world.run(scenario.act, point.number, point.fate)
     if not result.reached:
+        # A slower run polls more often. This one had fewer exchanges than the fault-free run, so count from its end.
+        if not result.failure and point.remaining is not None and 0 <= point.remaining < len(result.exchanges):
+            return attempt(world, replace(point, number=len(result.exchanges) - point.remaining))
         return Verdict(point, "", [f"undisturbed: {result.failure}"] if result.failure else [], result.log)
     at, log = result.exchanges[-1 if point.fate.kills_process else point.number - 1], result.log
     if point.again:
@@ -107,11 +112,15 @@ def singles(name: str, result: ProcessResult, known: set[str], quick: bool) -> l
         known: Sequences of three requests that other scenarios cover. This scenario's sequences are added.
         quick: Only kill the process, or PostgreSQL around the last barrier.
     """
+
+    def point(number: int, fate: Fault) -> Point:
+        return Point(name, number, fate, remaining=len(result.exchanges) - number)
+
     if SCENARIOS[name].kills_postgres:
         # From the first read, or the last commit, barrier and checkpoint, to the exchange after the acknowledgement.
         first = next(number for number, at in enumerate(result.exchanges, 1) if "XREADGROUP" in at)
         last = max(number for number, at in enumerate(result.exchanges, 1) if "XACK" in at) + 1
-        return [Point(name, number, Fault.CRASH) for number in range(last - 6 if quick else first, last + 1)]
+        return [point(number, Fault.CRASH) for number in range(last - 6 if quick else first, last + 1)]
     output = ["", "", *(_VALUES.sub("", each) for each in result.exchanges)]
     places = {number: " / ".join(output[number - 1 : number + 2]) for number in range(1, len(result.exchanges) + 1)}
     new = [number for number, place in places.items() if place not in known]
@@ -124,7 +133,7 @@ def singles(name: str, result: ProcessResult, known: set[str], quick: bool) -> l
         # Manual commands need not reconnect, and are not repeated while the previous attempt is still connected.
         if not SCENARIOS[name].manual:
             fates |= {Fault.LOST: [number for number in result.open if number in new], Fault.CUT: new}
-    return [Point(name, number, fate) for fate, numbers in fates.items() for number in numbers]
+    return [point(number, fate) for fate, numbers in fates.items() for number in numbers]
 
 
 def second_crashes(world: World, first: Point) -> list[Point]:
