@@ -90,22 +90,35 @@ def test_second_restart_between_the_checks_of_a_new_worker_is_no_copy(scene, mon
 def test_checkpoints_that_reach_redis_after_a_restart_are_no_copy(scene, monkeypatch, caplog):
     *old, new = (scene.worker() for _ in range(3))
     late, save = [], CheckpointStore.save_verified
-    for worker in old:
-        check(worker)
-    with monkeypatch.context() as patch:
-        patch.setattr(CheckpointStore, "save_verified", lambda *args: late.append(args) or {})
+    for server in ("second", "third"):
         for worker in old:
             check(worker)
-    restart_postgres(monkeypatch, "second")
-    refusal(new)
-    assert len(late) == len(old)
-    for args in late:
-        save(*args)
-        assert not refusal(new).is_copy
+        with monkeypatch.context() as patch:
+            patch.setattr(CheckpointStore, "save_verified", lambda *args: late.append(args) or {})
+            for worker in old:
+                check(worker)
+        restart_postgres(monkeypatch, server)
+        refusal(new)
+        assert len(late) == len(old)
+        while late:
+            save(*late.pop())
+            assert not refusal(new).is_copy
     for worker in old:
         check(worker)
     scene.apply(new, 1)
     assert actions(caplog) == set()
+
+
+def test_earlier_wait_does_not_count_toward_a_later_refusal(scene, monkeypatch):
+    old, new = scene.worker(), scene.worker()
+    check(old)
+    restart_postgres(monkeypatch, "second")
+    refusal(new)
+    check(old)
+    check(new)
+    now_ms = scene.redis.time()[0] * 1000
+    scene.redis.hset(scene.key, "f" * 32, f"1:1:{now_ms}")  # a foreign writer that joined first, and may have exited
+    assert not refusal(new).is_copy
 
 
 def test_complete_copy_is_refused_while_production_runs_a_slow_handler(scene):
