@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from outbox.embedded import ValkeyServer
+from tests.faults.job_pipeline import JobPipeline
 from tests.support.consumer_harness import QueueHarness
 from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_timeouts
-from tests.support.job_pipeline import JobPipeline
 from tests.support.relay_harness import RelayHarness
 
 

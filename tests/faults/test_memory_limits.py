@@ -15,7 +15,7 @@ import redis
 from outbox import InvalidEvent, record
 from outbox.embedded import ValkeyServer
 from outbox.operations import status
-from tests.support.outages import (
+from tests.faults.outages import (
     CONSUMER,
     SHORT_INTERVALS,
     open_harness,

@@ -26,7 +26,7 @@ from outbox.operations import opened, status
 from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
 from outbox.operations.replay import Selection, replay
 from outbox.telemetry import StreamFailed
-from tests.support.outages import (
+from tests.faults.outages import (
     CONSUMER,
     RESUMED,
     RETRYING,

@@ -33,15 +33,15 @@ from outbox import operations, record
 from outbox.errors import SettingsError
 from outbox.postgres import poolers
 from outbox.postgres import schema as schemas
-from tests.support import forkserver
-from tests.support.bouncer import Bouncer
-from tests.support.cached_cli import invoke
-from tests.support.commands import APPS
-from tests.support.outages import (
+from tests.faults.outages import (
     CONSUMER,
     RETRYING,
     SHORT_INTERVALS,
 )
+from tests.support import forkserver
+from tests.support.bouncer import Bouncer
+from tests.support.cached_cli import invoke
+from tests.support.commands import APPS
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, RelayHarness, ledger, note
 from tests.support.waiting import eventually

@@ -15,7 +15,7 @@ from outbox.doctor import examine
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
-from tests.support.outages import (
+from tests.faults.outages import (
     CONSUMER,
     open_harness,
     start_logged,

@@ -14,8 +14,8 @@ from consumer import Envelope
 from consumer.ledger import Operations
 from consumer.operations.jobs import Cancelled, cancel
 from outbox import Job
+from tests.faults.job_pipeline import STREAM, JobPipeline, recording_consumer
 from tests.support.consumer_harness import QueueHarness, job
-from tests.support.job_pipeline import STREAM, JobPipeline, recording_consumer
 from tests.support.waiting import eventually
 
 

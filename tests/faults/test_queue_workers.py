@@ -18,8 +18,8 @@ from consumer import Consumer, Envelope, Reject, Retry
 from outbox import Job
 from outbox.errors import StreamUnusable
 from outbox.telemetry import Paused
+from tests.faults.job_pipeline import STREAM, JobPipeline
 from tests.support.consumer_harness import QueueHarness, job
-from tests.support.job_pipeline import STREAM, JobPipeline
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually, fault_seconds
 

@@ -17,8 +17,8 @@ import pytest
 from consumer import Consumer, Envelope, Retry
 from outbox import InvalidEvent, Job, jobs
 from outbox.transport import Router, Settled
+from tests.faults.job_pipeline import STREAM, JobPipeline, recording_consumer
 from tests.support.consumer_harness import job
-from tests.support.job_pipeline import STREAM, JobPipeline, recording_consumer
 from tests.support.time_zones import process_time_zone  # noqa: F401 - fixture
 from tests.support.waiting import eventually, fault_seconds
 

@@ -17,7 +17,7 @@ import redis
 from outbox.embedded import ValkeyServer, redis_servers
 from outbox.operations import status
 from pytest_outbox import missing
-from tests.support.outages import CONSUMER, RELAY, RETRYING, SHORT_TIMEOUTS, start_logged
+from tests.faults.outages import CONSUMER, RELAY, RETRYING, SHORT_TIMEOUTS, start_logged
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually

@@ -35,7 +35,7 @@ HARMLESS = re.compile(
 )
 
 
-class Site:
+class SingleDatabase:
     """An outbox and a consumer in one database."""
 
     def __init__(self, harness, programs, folder):
@@ -89,7 +89,7 @@ def site(own_postgres, own_valkey, tmp_path):
         schemas.upgrade(server.url, branch)
     with RelayHarness(server.url, own_valkey().url) as harness:
         harness.make_tables()
-        yield Site(harness, programs, tmp_path)
+        yield SingleDatabase(harness, programs, tmp_path)
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 `released/api.txt` lists each public callable with its parameters and each command with its options. Add to it with each
 new public name, because the API reference is generated from it.
 `released/names.json` lists the other released names. Add to it at each release. Never remove an entry from either file.
-Its Redis keys and JSON fields come from running `tests.support.released_scenario` with the release's packages.
+Its Redis keys and JSON fields come from running `tests.project.released_scenario` with the release's packages.
 """
 
 import ast
@@ -23,9 +23,9 @@ from consumer.dashboard.app import create_app
 from consumer.settings import ConsumerSettings
 from outbox.metrics import METRICS
 from outbox.settings import DashboardSettings
+from tests.project.released_scenario import Scenario
 from tests.support import cached_cli
 from tests.support.paths import ROOT
-from tests.support.released_scenario import Scenario
 
 RELEASED = Path(__file__).with_name("released")
 NAMES = json.loads((RELEASED / "names.json").read_text())

@@ -36,10 +36,10 @@ class Guard(NamedTuple):
     assertion: str
 
 
-_BARRIER, _OUTCOMES = "consumer/processing/test_barrier.py", "consumer/processing/test_outcomes.py"
+_BARRIER, _OUTCOMES = "consumer/processing/test_barrier.py", "consumer/processing/outcomes/test_outcomes.py"
 _JOINED, _KEY_ORDER = "consumer/processing/joined", "consumer/worker/key_order"
 _DELIVERIES = "consumer/worker/test_deliveries.py"
-_CATCH_UP, _SEALER = "outbox/relay/test_catch_up.py", "outbox/relay/test_sealer.py"
+_CATCH_UP, _SEALER = "outbox/relay/recovery/test_catch_up.py", "outbox/relay/test_sealer.py"
 _APPLIED_ONCE = Guard(_OUTCOMES, "test_event_is_applied_once_per_consumer_name", "== [DUPLICATE, DUPLICATE]")
 _NEWEST_WINS = Guard(_OUTCOMES, "test_o_06_an_older_or_unversioned_event_does_not_overwrite", "assert outcomes ==")
 
@@ -55,17 +55,19 @@ GUARDS = {
     "skips-barrier": Guard(_BARRIER, "test_acknowledged_events_survive_a_crash", "assert [] == [1, 2, 3]"),
     "skips-row-check": Guard(_BARRIER, "test_commits_lost_before_the_barrier_run_again", "assert ([3], [1, 2, 3]) =="),
     "skips-checkpoint-check": Guard(
-        "consumer/worker/test_checkpoints.py",
+        "consumer/worker/restores/test_checkpoints.py",
         "test_restored_database_does_not_wait_for_a_worker_that_has_stopped",
         "the missing events are requested",
     ),
     "publishes-before-it-seals": Guard(_CATCH_UP, "test_sealed_but_unpublished_batch_is_recovered", "assert None == 5"),
     "ignores-markers": Guard(_CATCH_UP, "test_publish_detects_a_lost_stream", "harness.ids() == harness.outbox()"),
     "ignores-epochs": Guard(
-        "outbox/relay/test_failover.py", "test_a_standby_that_was_behind_is_promoted", "set(after_elsewhere) <="
+        "outbox/relay/recovery/test_failover.py",
+        "test_a_standby_that_was_behind_is_promoted",
+        "set(after_elsewhere) <=",
     ),
     "ignores-lease": Guard(
-        "outbox/relay/test_lease.py", "test_copy_writes_nothing_and_idle_production_continues", "DID NOT RAISE"
+        "outbox/relay/recovery/test_lease.py", "test_copy_writes_nothing_and_idle_production_continues", "DID NOT RAISE"
     ),
     "ignores-deletions": Guard(
         "outbox/relay/test_inspection.py", "test_externally_deleted_entries_are_republished", "repaired: 0 != 6"

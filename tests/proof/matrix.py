@@ -41,11 +41,11 @@ from tests.support.paths import ROOT
 WORK = ROOT / "build/matrix"
 #: Test paths by Redis topology.
 TESTS = {
-    "single": ["tests/outbox/store", "tests/consumer/processing/test_outcomes.py"],
-    "sentinel": ["tests/outbox/transport/test_sentinel.py"],
+    "single": ["tests/outbox/store", "tests/consumer/processing/outcomes/test_outcomes.py"],
+    "sentinel": ["tests/outbox/transport/redis/test_sentinel.py"],
     "cluster": [
-        "tests/outbox/transport/test_cluster.py",
-        "tests/outbox/transport/test_cluster_nodes.py",
+        "tests/outbox/transport/redis/test_cluster.py",
+        "tests/outbox/transport/redis/test_cluster_nodes.py",
         "tests/outbox/transport/contract",
     ],
 }
@@ -64,13 +64,13 @@ FEATURE_TESTS = (
     "tests/outbox/operations",
     "tests/outbox/postgres",
     "tests/outbox/relay",
-    "tests/outbox/transport/test_acl.py",
+    "tests/outbox/transport/redis/test_acl.py",
     "tests/outbox/writer",
     # The oldest packages lack type annotations.
     "--deselect=tests/outbox/writer/test_drivers.py::test_mypy_strict_accepts_every_connection",
 )
 #: The code that reads CPython's frames.
-PYTHON_TESTS = ("tests/consumer/processing/test_child_processes.py",)
+PYTHON_TESTS = ("tests/consumer/processing/containment/test_child_processes.py",)
 #: A soak test that injects each selected fault once.
 SOAK = """
 import sys

@@ -14,7 +14,7 @@ import psycopg
 import pytest
 from playwright.sync_api import Browser
 
-from tests.support import dashboard_example as example
+from tests.consumer.dashboard import example
 from tests.support.browser import PHONE, open_page, serve
 from tests.support.browser import browser as browser
 from tests.support.dashboard import TOKEN, failure_counts

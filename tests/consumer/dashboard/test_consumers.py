@@ -16,7 +16,7 @@ from consumer.dashboard import consumers
 from consumer.dashboard.charts import bar_chart
 from consumer.ledger.pauses import list_pauses
 from outbox import Event, record
-from tests.support import dashboard_example as example
+from tests.consumer.dashboard import example
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
 
 

@@ -25,10 +25,10 @@ from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import BY_HARM, problems
 from outbox.operations.rates import StatusSnapshot
 from outbox.transport.reports import LOST_APPLIED, ConsumerStatus, FailureSummary
+from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser
 from tests.support.browser import open_page, serve
 from tests.support.dashboard import client, csrf_field, empty_trace, events_by_key, log_in
-from tests.support.dashboard_example import group
 
 HEALTHY = Status(1, 1, 5, None, None, {}, [], [], queues=[])
 

@@ -23,9 +23,9 @@ from outbox.transport import Router
 from outbox.transport.redis import acl
 from outbox.transport.reports import REPORTS_KEY
 from outbox.transport.workers import RunningCall, WorkerReport
+from tests.consumer.dashboard.example import SOURCES
 from tests.support.consumer_harness import ConsumerHarness
 from tests.support.dashboard import UNSAFE_TEXT, client, log_in
-from tests.support.dashboard_example import SOURCES
 from tests.support.probing import refusing_port
 from tests.support.waiting import eventually
 

@@ -25,7 +25,7 @@ NOW = timedelta(0)
 FINISHED = "completed", "cancelled"
 
 
-class Site:
+class RecordingTask:
     """A task that notes its calls, and then runs `during`."""
 
     def __init__(self, jobs, **options):
@@ -79,12 +79,12 @@ def site(request, jobs, database_url):
     engine = sqlalchemy.create_engine(dialect(database_url))
     jobs.stack.callback(engine.dispose)
     database = engine if request.param == "database" else None
-    return Site(jobs, transaction=request.param != "no transaction", database=database)
+    return RecordingTask(jobs, transaction=request.param != "no transaction", database=database)
 
 
 @pytest.fixture
 def plain(jobs):
-    return Site(jobs)
+    return RecordingTask(jobs)
 
 
 def actions(caplog, action):
@@ -164,7 +164,7 @@ def test_call_that_started_before_a_crash_runs_without_replacing_later_ones(site
 @pytest.mark.long
 def test_lost_reply_of_the_admission_loses_no_call(jobs, database_url):
     with Proxy(port_of(database_url)) as proxy:
-        site = Site(jobs, transaction=True)
+        site = RecordingTask(jobs, transaction=True)
         proxy.cut_at(b"WITH waiting AS NOT MATERIALIZED", lambda number: "after" if number == 1 else None)
         addresses = jobs.addresses | {"database_url": through(proxy, database_url)}
         ids = site.call(1), site.call(2)

@@ -17,9 +17,9 @@ import pytest
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Retry
+from tests.consumer.operations.shop import NAME, Shop
+from tests.consumer.operations.shop import shop as shop
 from tests.support.relay_harness import TOPIC, drain
-from tests.support.shop import NAME, Shop
-from tests.support.shop import shop as shop
 from tests.support.time_zones import process_time_zone as process_time_zone
 
 

@@ -23,11 +23,11 @@ from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, discard, requeue
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from tests.consumer.operations.shop import NAME, Shop
+from tests.consumer.operations.shop import shop as shop
 from tests.support import forkserver
 from tests.support.cached_cli import invoke
 from tests.support.relay_harness import ROOT, TOPIC, drain, note
-from tests.support.shop import NAME, Shop
-from tests.support.shop import shop as shop
 from tests.support.waiting import eventually
 
 

@@ -5,8 +5,8 @@ import pytest
 
 from consumer.processing.containment import timeouts
 from consumer.worker import batch_size
+from tests.consumer.processing.handler_clock import HandlerClock
 from tests.support.bank import Bank
-from tests.support.handler_clock import HandlerClock
 
 
 @pytest.fixture(autouse=True)

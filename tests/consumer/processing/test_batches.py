@@ -16,7 +16,7 @@ from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import SettingsError
 from outbox.transport.memory import MemoryTransport
-from tests.support.retries import (
+from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
     DUPLICATE,
@@ -26,7 +26,7 @@ from tests.support.retries import (
     failing,
     fails,
 )
-from tests.support.retries import start as start
+from tests.consumer.processing.outcomes.retries import start as start
 from tests.support.waiting import eventually
 from tests.support.wallet import (
     SOON,

@@ -13,7 +13,7 @@ from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import ProcessingLimits, decode
 from consumer.processing.own.transactions import OwnTransactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
-from tests.support.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
+from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 from tests.support.bank import ADD_NOTE, delivery
 from tests.support.waiting import eventually
 

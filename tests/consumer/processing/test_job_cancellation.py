@@ -21,10 +21,10 @@ from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import Settled
-from tests.support.recording_queue import RecordingQueue, drain, mailer, outcome, put_in_ledger
-from tests.support.recording_queue import db as db
-from tests.support.recording_queue import queue as queue
-from tests.support.recording_queue import start as start
+from tests.consumer.processing.recording_queue import RecordingQueue, drain, mailer, outcome, put_in_ledger
+from tests.consumer.processing.recording_queue import db as db
+from tests.consumer.processing.recording_queue import queue as queue
+from tests.consumer.processing.recording_queue import start as start
 from tests.support.waiting import eventually
 
 

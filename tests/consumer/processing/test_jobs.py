@@ -21,10 +21,10 @@ from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable, TransportUnavailable
 from outbox.postgres import connections
 from outbox.transport import Delivery, Settled
-from tests.support.recording_queue import QUEUE, SOON, RecordingQueue, drain, mailer, outcome, put_in_ledger
-from tests.support.recording_queue import db as db
-from tests.support.recording_queue import queue as queue
-from tests.support.recording_queue import start as start
+from tests.consumer.processing.recording_queue import QUEUE, SOON, RecordingQueue, drain, mailer, outcome, put_in_ledger
+from tests.consumer.processing.recording_queue import db as db
+from tests.consumer.processing.recording_queue import queue as queue
+from tests.consumer.processing.recording_queue import start as start
 from tests.support.waiting import eventually
 
 # --- outcomes --------------------------------------------------------------------------------------------------------

@@ -15,11 +15,11 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from tests.support.invocation import (
+from tests.consumer.processing.invocation import (
     Failures,
     delivery,
 )
-from tests.support.invocation import engine as engine
+from tests.consumer.processing.invocation import engine as engine
 
 
 @dataclass

@@ -21,8 +21,8 @@ from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job
 from outbox.errors import HandlerTimeout, SettingsError
-from tests.support.invocation import Account, Failures, balance, credit, delivery
-from tests.support.invocation import engine as engine
+from tests.consumer.processing.invocation import Account, Failures, balance, credit, delivery
+from tests.consumer.processing.invocation import engine as engine
 
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
 SETTING = "SELECT current_setting('app.tenant')"

@@ -37,7 +37,7 @@ def slow(event, session):
 """
 
 
-class Site(ExitStack):
+class WorkerWithRelay(ExitStack):
     def __init__(self, folder, database_url, redis_url, prefix):
         super().__init__()
         self.folder, self.ids = folder, []
@@ -94,7 +94,7 @@ def have_ended(processes):
 
 @pytest.fixture
 def site(tmp_path, database_url, redis_url, prefix):
-    with Site(tmp_path, database_url, redis_url, prefix) as site:
+    with WorkerWithRelay(tmp_path, database_url, redis_url, prefix) as site:
         yield site
 
 

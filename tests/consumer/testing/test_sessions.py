@@ -18,9 +18,9 @@ from consumer.testing import Rehearsal
 from outbox import Event, NoTransaction, SettingsError, record
 from outbox.errors import HandlerMisuse
 from outbox.postgres.drivers import refuse_autocommit
-from tests.support.rehearsals import add, effects, event
-from tests.support.rehearsals import engine as engine
-from tests.support.rehearsals import wallet as wallet
+from tests.consumer.testing.rehearsals import add, effects, event
+from tests.consumer.testing.rehearsals import engine as engine
+from tests.consumer.testing.rehearsals import wallet as wallet
 
 
 @pytest.mark.parametrize("is_joined", [False, True])

@@ -19,9 +19,9 @@ from consumer import Consumer, Envelope, Order, Reject, Retry
 from consumer.testing import Rehearsal, envelope
 from outbox import Event, Job, record, record_async
 from outbox.errors import HandlerTimeout, PayloadMismatch
-from tests.support.rehearsals import effects, event
-from tests.support.rehearsals import engine as engine
-from tests.support.rehearsals import wallet as wallet
+from tests.consumer.testing.rehearsals import effects, event
+from tests.consumer.testing.rehearsals import engine as engine
+from tests.consumer.testing.rehearsals import wallet as wallet
 
 
 @dataclass

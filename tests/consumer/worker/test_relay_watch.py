@@ -20,7 +20,7 @@ shop = Consumer("shop", topics=["orders"])
 shop.ignore("placed")
 
 
-class Site:
+class WatchedOutbox:
     def __init__(self, connection, database_url, redis_url, prefix, caplog):
         self.db, self.url, self._caplog = connection, database_url, caplog
         self._settings = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
@@ -54,7 +54,7 @@ class Site:
 def site(database_url, redis_url, prefix, caplog, monkeypatch):
     monkeypatch.setattr(relay_watch, "_TIMEOUT_SECONDS", 60)  # a check that times out delays the warning
     with psycopg.connect(database_url, autocommit=True) as connection:
-        yield (site := Site(connection, database_url, redis_url, prefix, caplog))
+        yield (site := WatchedOutbox(connection, database_url, redis_url, prefix, caplog))
         site.worker.close()
 
 

@@ -24,7 +24,7 @@ from outbox.envelope import (
     is_json,
 )
 from outbox.errors import InvalidEvent
-from tests.support.envelopes import NAIVE, event, received
+from tests.outbox.envelope.envelopes import NAIVE, event, received
 
 REFUSALS = [
     ("topic", {"topic": ""}, "must match"),

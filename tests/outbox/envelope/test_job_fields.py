@@ -15,7 +15,7 @@ from outbox.envelope import (
     decode,
 )
 from outbox.errors import InvalidEvent, UndecodableEntry
-from tests.support.envelopes import NAIVE, entry, event
+from tests.outbox.envelope.envelopes import NAIVE, entry, event
 
 
 def test_a_job_is_an_event_whose_topic_is_its_queue() -> None:

@@ -11,7 +11,7 @@ from outbox.envelope import (
     decode,
 )
 from outbox.errors import UndecodableEntry
-from tests.support.envelopes import entry, event
+from tests.outbox.envelope.envelopes import entry, event
 from tests.support.paths import ROOT
 
 _MODULES_THAT_RUN_CODE = {

@@ -15,7 +15,7 @@ from cloudevents.core.formats.json import JSONFormat
 from cloudevents.core.v1.event import CloudEvent
 
 from outbox import Event, record
-from tests.support.envelopes import entry, received
+from tests.outbox.envelope.envelopes import entry, received
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs/reference/wire.md").read_text()

@@ -24,7 +24,7 @@ from outbox.envelope import (
 )
 from outbox.errors import InvalidEvent, UndecodableEntry
 from outbox.transport import Delivery, decode_ahead
-from tests.support.envelopes import as_row, entry, event, received
+from tests.outbox.envelope.envelopes import as_row, entry, event, received
 
 
 class _Zone(tzinfo):

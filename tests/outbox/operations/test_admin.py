@@ -11,7 +11,7 @@ import pytest
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError, TransportError
 from outbox.operations import drop_group
-from tests.support.outbox_status import GROUP, command, publish_and_persist
+from tests.outbox.operations.status import GROUP, command, publish_and_persist
 from tests.support.relay_harness import TOPIC, RelayHarness
 
 

@@ -32,7 +32,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-class Site:
+class NamedOutboxes:
     """Three outboxes on one Redis. The consumer's tables are in the database of ``eu``."""
 
     def __init__(self, stack: ExitStack, eu: RelayHarness, new_database_url: Callable[[], str]) -> None:
@@ -75,9 +75,9 @@ class Site:
 
 
 @pytest.fixture
-def site(harness: RelayHarness, new_database_url: Callable[[], str]) -> Iterator[Site]:
+def site(harness: RelayHarness, new_database_url: Callable[[], str]) -> Iterator[NamedOutboxes]:
     with ExitStack() as stack:
-        yield Site(stack, harness, new_database_url)
+        yield NamedOutboxes(stack, harness, new_database_url)
 
 
 def urls(harness: RelayHarness) -> dict[str, Any]:
@@ -106,7 +106,7 @@ def add_job(harness: RelayHarness) -> str:
     return str(job.id)
 
 
-def test_healthy_outboxes_have_no_problems(site: Site) -> None:
+def test_healthy_outboxes_have_no_problems(site: NamedOutboxes) -> None:
     for harness in (site.eu, site.us, site.unnamed):
         harness.write()
     site.us.write(topic="us-only")
@@ -123,7 +123,7 @@ def test_healthy_outboxes_have_no_problems(site: Site) -> None:
         assert transport.streams.scan_topics() == {TOPIC, "us-only", "unnamed-only", "queue/mail"}
 
 
-def test_failures_belong_to_their_outbox(site: Site) -> None:
+def test_failures_belong_to_their_outbox(site: NamedOutboxes) -> None:
     site.eu.write(type="rejected")
     foreign, _ = site.us.write(2, type="rejected")
     site.us.write(type="failing")
@@ -140,7 +140,7 @@ def test_failures_belong_to_their_outbox(site: Site) -> None:
     assert trace(site.eu.settings(), uuid.UUID(foreign)).steps[0].text == "recorded in outbox us"
 
 
-def test_gaps_and_absent_outboxes(site: Site) -> None:
+def test_gaps_and_absent_outboxes(site: NamedOutboxes) -> None:
     (event,) = site.us.write()
     site.unnamed.write()
     site.start_relays()
@@ -155,7 +155,7 @@ def test_gaps_and_absent_outboxes(site: Site) -> None:
     assert [group.state for group in trace(site.us.settings(), uuid.UUID(event)).groups] == ["skipped"]
 
 
-def test_output_names_the_outbox(site: Site) -> None:
+def test_output_names_the_outbox(site: NamedOutboxes) -> None:
     (event,) = site.eu.write()
     (foreign,) = site.us.write()
     job = add_job(site.eu)
@@ -182,7 +182,7 @@ def test_output_names_the_outbox(site: Site) -> None:
 
 
 @pytest.mark.parametrize("arguments", [(), ("--group", "wallet")])
-def test_replay(site: Site, arguments: tuple[str, ...]) -> None:
+def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
     site.us.write(2)
     site.eu.write()
     worker = site.worker()
@@ -199,7 +199,7 @@ def test_replay(site: Site, arguments: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("topic", [TOPIC, "queue/mail"])
 @pytest.mark.parametrize("has_report", [True, False])
-def test_outdated_consumer(site: Site, topic: str, has_report: bool) -> None:
+def test_outdated_consumer(site: NamedOutboxes, topic: str, has_report: bool) -> None:
     for harness in (site.us, site.unnamed):
         harness.write() if topic == TOPIC else add_job(harness)
     if has_report:
@@ -220,7 +220,7 @@ def test_outdated_consumer(site: Site, topic: str, has_report: bool) -> None:
     assert codes(site.us) == []
 
 
-def test_doctor_checks_the_name(site: Site) -> None:
+def test_doctor_checks_the_name(site: NamedOutboxes) -> None:
     site.unnamed.write()
     site.start_relays()
     assert doctor_codes(site.eu, name="eu") == set()

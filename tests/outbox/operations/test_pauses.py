@@ -10,7 +10,7 @@ import pytest
 
 from outbox.embedded import ValkeyServer
 from outbox.operations import StreamStatus, status
-from tests.support.outbox_status import GROUP, command
+from tests.outbox.operations.status import GROUP, command
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 

@@ -18,9 +18,9 @@ from outbox.operations import opened
 from outbox.operations.replay import EVENTS_PER_SECOND, Selection, replay, survey
 from outbox.store import Store
 from outbox.transport import replay_stream
+from tests.outbox.operations.stops import RecordedWaits
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import run_replay
-from tests.support.stops import RecordedWaits
 
 
 @pytest.mark.long

@@ -23,11 +23,11 @@ from outbox.errors import TransportError
 from outbox.operations import opened
 from outbox.operations.replay import Selection, Step, replay
 from outbox.transport import Marker, Part, StreamTransport, replay_stream
+from tests.outbox.operations.stops import ShortWaits
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import command, run_replay, server_urls, start_process
-from tests.support.stops import ShortWaits
 from tests.support.waiting import eventually
 
 

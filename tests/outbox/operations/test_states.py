@@ -33,7 +33,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
-class Site:
+class OutboxAndConsumer:
     """An outbox and the consumer ``wallet``, which reads a topic or a queue."""
 
     def __init__(self, harness: RelayHarness, stack: ExitStack, url: str, jobs: bool) -> None:
@@ -99,12 +99,12 @@ class Site:
 
 
 @pytest.fixture
-def site(harness: RelayHarness, request: pytest.FixtureRequest) -> Iterator[Site]:
+def site(harness: RelayHarness, request: pytest.FixtureRequest) -> Iterator[OutboxAndConsumer]:
     variant, url = getattr(request, "param", "topic"), harness.database_url
     if "own database" in variant:
         schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
     with ExitStack() as stack:
-        yield Site(harness, stack, url, "queue" in variant)
+        yield OutboxAndConsumer(harness, stack, url, "queue" in variant)
 
 
 everywhere = pytest.mark.parametrize("site", ["topic", "queue, own database"], indirect=True)
@@ -119,7 +119,7 @@ def raising(error: Exception) -> Callable[[], None]:
 
 
 @contextmanager
-def in_slow_handler(site: Site, after: int, count: int) -> Iterator[None]:
+def in_slow_handler(site: OutboxAndConsumer, after: int, count: int) -> Iterator[None]:
     """Publish `count` old events, and keep a worker in the handler call that follows the first `after`."""
     calls, entered, released = iter(range(count)), threading.Event(), threading.Event()
 
@@ -142,7 +142,7 @@ def in_slow_handler(site: Site, after: int, count: int) -> Iterator[None]:
 
 
 @everywhere
-def test_healthy_consumer_is_running_until_its_workers_stop(site: Site) -> None:
+def test_healthy_consumer_is_running_until_its_workers_stop(site: OutboxAndConsumer) -> None:
     site.publish(3)
     first, second = site.worker(takeover_seconds=0.15), site.worker(takeover_seconds=0.15)
     running = ConsumerState("wallet", "running", "No backlog.", 2, 0, 0, 0, 0)
@@ -157,7 +157,7 @@ def test_healthy_consumer_is_running_until_its_workers_stop(site: Site) -> None:
     assert json.loads(site.consumer("status", "--json"))["wallet"]["state"] == "absent"
 
 
-def test_worker_that_changes_its_writer_counts_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_that_changes_its_writer_counts_once(site: OutboxAndConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.worker.restores.checkpoints._CHECKPOINTS_PER_WRITER", 1)
     worker = site.worker(takeover_seconds=3)
     key = f"{site.harness.prefix}{{{TOPIC}}}:checkpoints:wallet"
@@ -166,7 +166,9 @@ def test_worker_that_changes_its_writer_counts_once(site: Site, monkeypatch: pyt
 
 
 @everywhere
-def test_pause_names_the_operator_and_outlasts_the_workers(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pause_names_the_operator_and_outlasts_the_workers(
+    site: OutboxAndConsumer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("LOGNAME", "deploy")
     worker = site.worker()
     site.consumer("pause", "wallet", "--reason", "the bank\nis down")
@@ -190,7 +192,7 @@ def test_pause_names_the_operator_and_outlasts_the_workers(site: Site, monkeypat
     assert ("last reported" in found["operator-pause"]) == ("consumer-absent" in found) == site.jobs
 
 
-def test_pause_of_an_earlier_version_is_shown(site: Site) -> None:
+def test_pause_of_an_earlier_version_is_shown(site: OutboxAndConsumer) -> None:
     site.harness.db.execute("ALTER TABLE public.consumer_pauses DROP COLUMN paused_by, DROP COLUMN reason")
     site.harness.db.execute("INSERT INTO public.consumer_pauses VALUES ('wallet', '2020-01-02 03:04:05Z')")
     assert site.state().detail == "Paused by an operator since 2020-01-02T03:04:05Z."
@@ -202,7 +204,7 @@ def test_pause_of_an_earlier_version_is_shown(site: Site) -> None:
     [(Reject("no"), "dead_letter_limit"), (TimeoutError(), "max_waiting")],
     ids=["dead", "waiting"],
 )
-def test_pause_by_a_limit_names_it(site: Site, error: Exception, setting: str) -> None:
+def test_pause_by_a_limit_names_it(site: OutboxAndConsumer, error: Exception, setting: str) -> None:
     site.publish(2)
     worker = site.worker(raising(error), **{setting: 2})
     found = site.run_until(worker, "paused")
@@ -212,7 +214,7 @@ def test_pause_by_a_limit_names_it(site: Site, error: Exception, setting: str) -
 
 
 @everywhere
-def test_consumer_that_is_busy_with_retries_is_failing(site: Site) -> None:
+def test_consumer_that_is_busy_with_retries_is_failing(site: OutboxAndConsumer) -> None:
     site.publish(12)
     found = site.run_until(site.worker(raising(TimeoutError())), "failing")
     assert found.detail.startswith("Failing with TimeoutError: 1")
@@ -220,7 +222,7 @@ def test_consumer_that_is_busy_with_retries_is_failing(site: Site) -> None:
     assert "consumer-absent" not in site.problems(max_age_seconds=0.001)
 
 
-def test_slow_handler_is_never_absent(site: Site) -> None:
+def test_slow_handler_is_never_absent(site: OutboxAndConsumer) -> None:
     with in_slow_handler(site, after=0, count=3):
         assert site.state().state == "catching up"
         site.age_report(300)
@@ -228,7 +230,7 @@ def test_slow_handler_is_never_absent(site: Site) -> None:
         assert site.problems(max_age_seconds=0.001).keys() == {"consumer-stalled"}
 
 
-def test_every_view_shows_the_same_backlog(site: Site) -> None:
+def test_every_view_shows_the_same_backlog(site: OutboxAndConsumer) -> None:
     with in_slow_handler(site, after=30, count=47):
         assert status(site.harness.settings()).streams[0].groups[0].unacknowledged == 17, "the batch has 47"
         assert site.state().backlog == 17
@@ -240,7 +242,7 @@ def test_every_view_shows_the_same_backlog(site: Site) -> None:
 
 
 @own_database
-def test_backfill_explains_an_unread_stream(site: Site) -> None:
+def test_backfill_explains_an_unread_stream(site: OutboxAndConsumer) -> None:
     site.worker()
     site.publish(2, "5 min")
     gap = GapSummary(TOPIC, "backfilling", "consumer wallet is running a backfill", "")
@@ -249,7 +251,7 @@ def test_backfill_explains_an_unread_stream(site: Site) -> None:
     assert site.problems(max_age_seconds=0.001).keys() == {"consumer-gap"}
 
 
-def test_refused_copy_is_failing(site: Site) -> None:
+def test_refused_copy_is_failing(site: OutboxAndConsumer) -> None:
     site.worker().close()
     site.publish(2, "5 min")
     assert "outbox drop-group wallet" in site.problems()["consumer-absent"]
@@ -258,7 +260,7 @@ def test_refused_copy_is_failing(site: Site) -> None:
     assert "drop-group" not in str(site.problems())
 
 
-def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: Site) -> None:
+def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: OutboxAndConsumer) -> None:
     site.worker().close()
     site.publish(2, "5 min")
     site.worker(topic="other")
@@ -267,7 +269,7 @@ def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: Site) -> 
     assert (site.state().state, "topic-unknown" in found, "drop-group" in str(found)) == ("running", True, False)
 
 
-def test_killed_worker_is_not_catching_up(site: Site) -> None:
+def test_killed_worker_is_not_catching_up(site: OutboxAndConsumer) -> None:
     site.worker()
     site.publish(3, "30 s")
     found = status(site.harness.settings())
@@ -283,7 +285,7 @@ def test_killed_worker_is_not_catching_up(site: Site) -> None:
     assert list(check_lines([], states)) == ["ok    no errors, but consumer wallet is failing"]
 
 
-def test_stopped_consumer_has_failed_but_is_not_failing(site: Site) -> None:
+def test_stopped_consumer_has_failed_but_is_not_failing(site: OutboxAndConsumer) -> None:
     site.publish(12)
     site.run_until(worker := site.worker(raising(TimeoutError())), "failing")
     assert "is failing with TimeoutError" in site.problems()["consumer-failing"]
@@ -291,14 +293,14 @@ def test_stopped_consumer_has_failed_but_is_not_failing(site: Site) -> None:
     assert (site.state().state, "has failed with" in site.problems()["consumer-failing"]) == ("absent", True)
 
 
-def test_running_consumer_mentions_its_dead_letters(site: Site) -> None:
+def test_running_consumer_mentions_its_dead_letters(site: OutboxAndConsumer) -> None:
     site.publish(1)
     worker = site.worker(raising(Reject("no")))
     eventually(lambda: worker.run_once() is not None and site.state().detail == "No backlog; 1 dead letter.")
 
 
 @own_database
-def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: Site) -> None:
+def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: OutboxAndConsumer) -> None:
     site.worker()
     site.url = site.harness.database_url
     (line,) = site.consumer("status", "wallet").splitlines()

@@ -16,10 +16,10 @@ import pytest
 from outbox.operations import opened, status
 from outbox.operations.replay import Selection, replay
 from outbox.transport import StreamTransport, replay_stream
-from tests.support.outbox_status import GROUP, command, publish_and_persist
+from tests.outbox.operations.status import GROUP, command, publish_and_persist
+from tests.outbox.operations.stops import RecordedWaits
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
-from tests.support.stops import RecordedWaits
 
 
 def test_status_counts_unsealed_events_before_any_relay_runs(harness: RelayHarness) -> None:

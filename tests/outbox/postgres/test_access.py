@@ -21,7 +21,7 @@ from outbox.settings import RelaySettings
 from tests.support import cached_cli
 
 
-class Site:
+class DatabaseWithRoles:
     """An empty database, with roles whose names start with `prefix`."""
 
     def __init__(self, url: str, connection: psycopg.Connection[Any]) -> None:
@@ -70,9 +70,9 @@ class Site:
 
 
 @pytest.fixture
-def site(empty_database_url: str) -> Iterator[Site]:
+def site(empty_database_url: str) -> Iterator[DatabaseWithRoles]:
     with psycopg.connect(empty_database_url, autocommit=True) as connection:
-        site = Site(empty_database_url, connection)
+        site = DatabaseWithRoles(empty_database_url, connection)
         yield site
         created = "SELECT oid::regrole::text FROM pg_roles WHERE starts_with(rolname, %s)"
         for (name,) in connection.execute(created, (site.prefix,)).fetchall():
@@ -81,7 +81,7 @@ def site(empty_database_url: str) -> Iterator[Site]:
 
 
 @pytest.mark.long
-def test_anonymous_role_is_reported_and_revoked(site: Site, redis_url: str, prefix: str) -> None:
+def test_anonymous_role_is_reported_and_revoked(site: DatabaseWithRoles, redis_url: str, prefix: str) -> None:
     def warnings() -> list[str]:
         given: Any = {"database_url": site.url, "redis_url": redis_url, "key_prefix": prefix}
         findings = doctor.examine(RelaySettings(**given))
@@ -105,7 +105,7 @@ def test_anonymous_role_is_reported_and_revoked(site: Site, redis_url: str, pref
 
 @pytest.mark.long
 @pytest.mark.parametrize("through_group", [False, True])
-def test_application_keeps_its_access_until_an_operator_decides(site: Site, through_group: bool) -> None:
+def test_application_keeps_its_access_until_an_operator_decides(site: DatabaseWithRoles, through_group: bool) -> None:
     role = site.role("app", "" if through_group else "LOGIN")
     if through_group:
         site.role("login", f"LOGIN IN ROLE {role}")
@@ -121,7 +121,7 @@ def test_application_keeps_its_access_until_an_operator_decides(site: Site, thro
     assert site.accessible(role) == set()
 
 
-def test_grants_that_outlive_their_default_privileges_are_found(site: Site) -> None:
+def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWithRoles) -> None:
     anon, analyst = site.role("anon"), site.role("analyst")
     site.grant_by_default(anon)
     site.db.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO PUBLIC")

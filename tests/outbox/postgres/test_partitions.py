@@ -24,9 +24,9 @@ from outbox.postgres import schema
 from outbox.postgres.partitioned_table import Partition, PartitionedTable
 from outbox.postgres.partitions import Partitions
 from outbox.store import Store
+from tests.outbox.postgres.partitions import age, relay
 from tests.support.catalog import existing_partitions
 from tests.support.clocks import advance_clock
-from tests.support.partitions import age, relay
 from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 

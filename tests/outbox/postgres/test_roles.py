@@ -28,8 +28,8 @@ from outbox.embedded import PostgresServer, postgres_servers
 from outbox.metrics import Metrics
 from outbox.postgres import schema
 from outbox.store import Store
+from tests.outbox.postgres.partitions import age, relay
 from tests.support import cached_cli
-from tests.support.partitions import age, relay
 from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, clerk, drain, ledger
 
 KINDS = ("writer", "relay", "consumer", "operator", "monitor")

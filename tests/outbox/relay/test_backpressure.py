@@ -10,7 +10,7 @@ from outbox.embedded import ValkeyServer
 from outbox.relay import Counts
 from outbox.telemetry import Measurement, StreamPaused
 from outbox.transport import StreamTransport
-from tests.support.relay_groups import ManualGroup, acked, eager_relay
+from tests.outbox.relay.groups import ManualGroup, acked, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.long
 QUEUE, SLOW = "queue/mial", "slow"
 
 
-class Site(BackfillHarness):
+class TopicBacklogs(BackfillHarness):
     def add(self, *topics: str, each: int = 1) -> None:
         """Record `each` events per topic in one transaction, interleaved."""
         self.db.execute(
@@ -66,26 +66,26 @@ class Site(BackfillHarness):
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[TopicBacklogs]:
     monkeypatch.setattr("outbox.relay.retention._LIMIT", 200)
     monkeypatch.setattr("outbox.store.retention._SCANNED_POSITIONS", 600)
     for name, value in (("DATABASE_URL", database_url), ("REDIS_URL", redis_url), ("OUTBOX_KEY_PREFIX", prefix)):
         monkeypatch.setenv(name, value)
-    with Site(database_url, redis_url, prefix) as created:
+    with TopicBacklogs(database_url, redis_url, prefix) as created:
         yield created
 
 
 @pytest.fixture
-def partitioned(site: Site) -> Site:
+def partitioned(site: TopicBacklogs) -> TopicBacklogs:
     Store().partitions.create(site.db, 1000, 4)
     return site
 
 
-def is_unread(site: Site) -> bool:
+def is_unread(site: TopicBacklogs) -> bool:
     return any(each.code == "topic-unread" and QUEUE in each.what for each in examine(site.settings()))
 
 
-def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(partitioned: Site) -> None:
+def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(partitioned: TopicBacklogs) -> None:
     site = partitioned
     site.add(QUEUE), site.add(TOPIC, each=2999)
     site.settle()
@@ -103,7 +103,7 @@ def test_job_in_a_misspelt_queue_retains_only_itself_until_it_is_cancelled(parti
 
 
 @pytest.mark.parametrize("cause", ["stopped group", "unusable stream", "paused stream", "pending gap"])
-def test_backlog_retains_only_its_topic(partitioned: Site, cause: str) -> None:
+def test_backlog_retains_only_its_topic(partitioned: TopicBacklogs, cause: str) -> None:
     site, options = partitioned, {"max_stream_length": 1000} if cause == "paused stream" else {}
     others = ["a", "b"]  # each stays below the length limit
     if cause == "unusable stream":
@@ -121,7 +121,7 @@ def test_backlog_retains_only_its_topic(partitioned: Site, cause: str) -> None:
 
 
 def test_default_partition_keeps_exactly_the_unacknowledged_batches(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: TopicBacklogs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.maintenance.OutboxMaintenance.create_partitions", lambda *_: None)
     site.router.open("reader", [SLOW])
@@ -137,14 +137,16 @@ def test_default_partition_keeps_exactly_the_unacknowledged_batches(
     assert (site.outbox(SLOW), site.outbox(TOPIC)) == (ids[-pending:], [])
 
 
-def test_partitions_within_a_backlog_are_dropped_once_they_are_empty(partitioned: Site) -> None:
+def test_partitions_within_a_backlog_are_dropped_once_they_are_empty(partitioned: TopicBacklogs) -> None:
     site = partitioned
     site.add(QUEUE), site.add(TOPIC, each=2998), site.add(QUEUE)
     assert site.expire() == {QUEUE: 2}
     assert site.partitions()[:2] == ["outbox_0_1000", "outbox_3000_4000"]
 
 
-def test_lost_backlog_is_republished_without_an_alarm(partitioned: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_lost_backlog_is_republished_without_an_alarm(
+    partitioned: TopicBacklogs, caplog: pytest.LogCaptureFixture
+) -> None:
     site = partitioned
     site.router.open("reader", [SLOW])
     site.add(SLOW, TOPIC, each=1100)
@@ -157,7 +159,7 @@ def test_lost_backlog_is_republished_without_an_alarm(partitioned: Site, caplog:
 
 @pytest.mark.parametrize("lanes", [1, 3])
 def test_retained_job_does_not_hide_that_a_topic_has_expired(
-    site: Site, monkeypatch: pytest.MonkeyPatch, lanes: int
+    site: TopicBacklogs, monkeypatch: pytest.MonkeyPatch, lanes: int
 ) -> None:
     monkeypatch.setattr("outbox.relay.maintenance.OutboxMaintenance.create_partitions", lambda *_: None)
     options = {"lanes": {TOPIC: lanes}}

@@ -30,7 +30,7 @@ QUEUE = f"queue/{TOPIC}"
 CLERK = handlers(queues=[TOPIC])
 
 
-class Site(BackfillHarness):
+class DelayedQueue(BackfillHarness):
     """A queue whose passage of time is simulated by changing the stored timestamps."""
 
     def record(self, days: float = 90, **options: Any) -> uuid.UUID:
@@ -89,13 +89,13 @@ class Site(BackfillHarness):
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str) -> Iterator[Site]:
-    with Site(database_url, redis_url, prefix) as created:
+def site(database_url: str, redis_url: str, prefix: str) -> Iterator[DelayedQueue]:
+    with DelayedQueue(database_url, redis_url, prefix) as created:
         created.router.open("ledger", [QUEUE])
         yield created
 
 
-def stored(site: Site, **options: Any) -> uuid.UUID:
+def stored(site: DelayedQueue, **options: Any) -> uuid.UUID:
     """Record a long-delayed job and let its outbox row expire."""
     job_id = site.record(**options)
     site.settle()
@@ -107,7 +107,7 @@ def stored(site: Site, **options: Any) -> uuid.UUID:
 
 
 @pytest.mark.long
-def test_job_blocks_no_cleanup_and_stays_visible(site: Site) -> None:
+def test_job_blocks_no_cleanup_and_stays_visible(site: DelayedQueue) -> None:
     job_id = stored(site)
     assert site.outbox("other") == []
     assert site.status(job_id) == "delayed"
@@ -126,7 +126,7 @@ def test_job_blocks_no_cleanup_and_stays_visible(site: Site) -> None:
     ("lost", "released"),
     [(None, True), ("*", True), ("*", False), ("delayed", False), ("job:*", False), ("relay", False)],
 )
-def test_job_runs_once_when_due_despite_data_loss(site: Site, lost: str | None, released: bool) -> None:
+def test_job_runs_once_when_due_despite_data_loss(site: DelayedQueue, lost: str | None, released: bool) -> None:
     job_id = stored(site, priority="high", key="k")
     if released:
         site.make_due(job_id, 300)
@@ -150,7 +150,7 @@ def test_job_runs_once_when_due_despite_data_loss(site: Site, lost: str | None, 
 
 
 def test_jobs_from_sql_are_copied_in_pages_and_a_short_delay_is_not(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: DelayedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("outbox.relay.delayed_jobs._PAGE", 2)
     call = "SELECT public.outbox_record(%s, 'credited', '{}', p_headers => '{\"runat\": \"9999-12-31 23:59:59-02\"}')"
@@ -177,7 +177,7 @@ def test_jobs_from_sql_are_copied_in_pages_and_a_short_delay_is_not(
     ],
 )
 def test_crash_with_data_loss_at_each_step(
-    site: Site, owner: type, step: str, reply_lost: bool, monkeypatch: pytest.MonkeyPatch
+    site: DelayedQueue, owner: type, step: str, reply_lost: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     original, armed = getattr(owner, step), []
 
@@ -207,7 +207,7 @@ def test_crash_with_data_loss_at_each_step(
 
 
 @pytest.mark.long
-def test_two_relays_release_a_job_once(site: Site) -> None:
+def test_two_relays_release_a_job_once(site: DelayedQueue) -> None:
     relays = [site.new_relay(), site.new_relay()]
     job_id = site.record()
     for relay in relays:
@@ -222,7 +222,7 @@ def test_two_relays_release_a_job_once(site: Site) -> None:
 
 
 @pytest.mark.parametrize("new_epoch", [False, True])
-def test_copy_lost_in_a_restore_is_made_again(site: Site, new_epoch: bool) -> None:
+def test_copy_lost_in_a_restore_is_made_again(site: DelayedQueue, new_epoch: bool) -> None:
     job_id = site.record()
     site.settle()
     site.db.execute("DELETE FROM public.outbox_delayed; UPDATE public.outbox_group SET acked = 0")
@@ -233,7 +233,7 @@ def test_copy_lost_in_a_restore_is_made_again(site: Site, new_epoch: bool) -> No
 
 
 @pytest.mark.long
-def test_older_redis_dump_regains_the_job(site: Site) -> None:
+def test_older_redis_dump_regains_the_job(site: DelayedQueue) -> None:
     stored(site)
     dump = {key: site.redis.dump(key) for key in site.redis.scan_iter(f"{site.key(QUEUE)}:*", count=1000)}
     later = site.record()
@@ -246,7 +246,7 @@ def test_older_redis_dump_regains_the_job(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_repeated_id_keeps_the_first_job(site: Site) -> None:
+def test_repeated_id_keeps_the_first_job(site: DelayedQueue) -> None:
     job_id = stored(site, key="first")
     site.record(days=0, id=job_id, key="second")
     site.settle()
@@ -257,7 +257,7 @@ def test_repeated_id_keeps_the_first_job(site: Site) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("redis_lost", "partitioned"), [(False, False), (True, False), (True, True)])
-def test_cancellation_outlasts_the_ledger_retention(site: Site, redis_lost: bool, partitioned: bool) -> None:
+def test_cancellation_outlasts_the_ledger_retention(site: DelayedQueue, redis_lost: bool, partitioned: bool) -> None:
     job_id = stored(site, id=aged_id(90))
     partition = create_partition(site, 91, 89) if partitioned else None
     assert cancel(site.db, Operations("ledger"), site.router.lists, TOPIC, job_id).before == "delayed"
@@ -274,7 +274,7 @@ def test_cancellation_outlasts_the_ledger_retention(site: Site, redis_lost: bool
 
 
 @pytest.mark.long
-def test_job_with_an_old_id_does_not_hold_its_ledger_partition(site: Site) -> None:
+def test_job_with_an_old_id_does_not_hold_its_ledger_partition(site: DelayedQueue) -> None:
     job_id = stored(site, id=aged_id(90))
     site.make_due(job_id)
     site.settle()
@@ -287,7 +287,9 @@ def test_job_with_an_old_id_does_not_hold_its_ledger_partition(site: Site) -> No
 
 
 @pytest.mark.long
-def test_backfill_does_not_mistake_a_lost_job_for_a_finished_one(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backfill_does_not_mistake_a_lost_job_for_a_finished_one(
+    site: DelayedQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
     job_id = site.record()
     site.settle()
     site.lose_redis()
@@ -300,7 +302,7 @@ def test_backfill_does_not_mistake_a_lost_job_for_a_finished_one(site: Site, mon
 
 
 def test_role_without_the_new_privileges_keeps_the_job_in_the_outbox(
-    site: Site, caplog: pytest.LogCaptureFixture
+    site: DelayedQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
     role = f"relay_{uuid.uuid4().hex}"
     site.db.execute(f"""

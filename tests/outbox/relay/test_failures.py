@@ -14,7 +14,7 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import StreamUnusable
 from outbox.telemetry import Measurement, StreamBehind, StreamFailed
 from outbox.transport import StreamTransport
-from tests.support.relay_groups import eager_relay
+from tests.outbox.relay.groups import eager_relay
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 

@@ -13,7 +13,7 @@ from outbox.errors import TransportUnavailable
 from outbox.operations import opened
 from outbox.operations.replay import Selection, replay
 from outbox.relay import Counts
-from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
+from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 

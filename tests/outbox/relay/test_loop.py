@@ -18,7 +18,7 @@ from outbox.embedded import ValkeyServer
 from outbox.errors import NotYetSafe, SchemaError, TransportUnavailable
 from outbox.relay import Counts, Relay
 from outbox.telemetry import Measurement, Published, ReplicaWaitTimedOut, RoundFailed, StandBy
-from tests.support.relay_groups import assert_all_applied
+from tests.outbox.relay.groups import assert_all_applied
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 

@@ -31,7 +31,7 @@ ROWS, SLOW = 1000, "slow"
 EXPIRED, OVERDUE = 7.5, 7.9
 
 
-class Site(BackfillHarness):
+class AgingOutbox(BackfillHarness):
     def new_relay(self, **options: Any) -> Relay:
         return self.relay(**({"batch_rows": 100, "partition_rows": ROWS, "stream_keep_seconds": 0} | options))
 
@@ -67,10 +67,10 @@ def database_template(_outbox_template: str) -> str:
 
 
 @pytest.fixture
-def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgingOutbox]:
     monkeypatch.setattr("outbox.relay.retention._LIMIT", 70)
     monkeypatch.setattr("outbox.store.retention._SCANNED_POSITIONS", 200)
-    with Site(database_url, redis_url, prefix) as created:
+    with AgingOutbox(database_url, redis_url, prefix) as created:
         Store().partitions.create(created.db, ROWS, 3)
         yield created
 
@@ -79,7 +79,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [getattr(each, "action", each.message) for each in caplog.records if each.levelno >= logging.WARNING]
 
 
-def test_a_slowly_filling_partition_loses_exactly_its_expired_rows(site: Site) -> None:
+def test_a_slowly_filling_partition_loses_exactly_its_expired_rows(site: AgingOutbox) -> None:
     site.fill(500)
     site.pass_days(OVERDUE - 6.99)
     unexpired = site.write(3)
@@ -88,7 +88,7 @@ def test_a_slowly_filling_partition_loses_exactly_its_expired_rows(site: Site) -
     assert site.partitions()[0] == "outbox_0_1000"
 
 
-def test_a_busy_outbox_only_drops_partitions(site: Site) -> None:
+def test_a_busy_outbox_only_drops_partitions(site: AgingOutbox) -> None:
     """Each partition fills in 18 hours."""
     site.fill(3500)
     site.settle()
@@ -101,7 +101,7 @@ def test_a_busy_outbox_only_drops_partitions(site: Site) -> None:
     assert oldest == {1, 1000, 2000, 3000}
 
 
-def test_a_blocked_drop_does_not_turn_into_row_deletion(site: Site) -> None:
+def test_a_blocked_drop_does_not_turn_into_row_deletion(site: AgingOutbox) -> None:
     site.fill(1500)
     site.settle()
     with site.connect() as reader:
@@ -110,7 +110,7 @@ def test_a_blocked_drop_does_not_turn_into_row_deletion(site: Site) -> None:
         assert site.one("SELECT min(position), max(position), count(*) FROM public.outbox") == (1, 999, 999)
 
 
-def test_a_backlog_keeps_its_rows_until_it_is_acknowledged(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backlog_keeps_its_rows_until_it_is_acknowledged(site: AgingOutbox, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(time=lambda: 0)
     monkeypatch.setattr("outbox.store.retention.time", clock)
     site.router.open("reader", [SLOW])
@@ -128,7 +128,7 @@ def test_a_backlog_keeps_its_rows_until_it_is_acknowledged(site: Site, monkeypat
     assert site.outbox(SLOW) == []
 
 
-def test_an_overdue_row_stays_until_it_is_sealed(site: Site) -> None:
+def test_an_overdue_row_stays_until_it_is_sealed(site: AgingOutbox) -> None:
     with site.connect() as late:
         unsealed = site.write(1, late)
         site.write(5)
@@ -140,7 +140,7 @@ def test_an_overdue_row_stays_until_it_is_sealed(site: Site) -> None:
     assert site.outbox() == unsealed
 
 
-def test_the_check_reads_few_rows_while_none_is_overdue(site: Site) -> None:
+def test_the_check_reads_few_rows_while_none_is_overdue(site: AgingOutbox) -> None:
     site.fill(900)
     site.pass_days(EXPIRED)
     store = Store()
@@ -155,7 +155,9 @@ def test_the_check_reads_few_rows_while_none_is_overdue(site: Site) -> None:
         assert site.one(read) - before < 10
 
 
-def test_an_emptied_outbox_publishes_again_without_a_warning(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_emptied_outbox_publishes_again_without_a_warning(
+    site: AgingOutbox, caplog: pytest.LogCaptureFixture
+) -> None:
     site.db.execute("SELECT setval(pg_get_serial_sequence('public.outbox', 'position'), 2500)")
     for name in ("outbox_0_1000", "outbox_1000_2000"):
         site.db.execute(f"DROP TABLE public.{name}")
@@ -181,7 +183,7 @@ def test_an_emptied_outbox_publishes_again_without_a_warning(site: Site, caplog:
     assert warnings(caplog) == []
 
 
-def test_reconcile_tells_expired_from_lost_events_in_an_emptied_outbox(site: Site) -> None:
+def test_reconcile_tells_expired_from_lost_events_in_an_emptied_outbox(site: AgingOutbox) -> None:
     relay = site.start_relay(partition_rows=ROWS)
     site.deliver(1, id=aged_id(OVERDUE)), site.deliver(1, id=aged_id(OVERDUE - 0.01))
     site.stop(relay)
@@ -192,7 +194,7 @@ def test_reconcile_tells_expired_from_lost_events_in_an_emptied_outbox(site: Sit
 
 
 def test_a_relay_that_does_not_own_the_partitions_warns_and_continues(
-    site: Site, caplog: pytest.LogCaptureFixture
+    site: AgingOutbox, caplog: pytest.LogCaptureFixture
 ) -> None:
     role, parts = f"relay_{secrets.token_hex(4)}", urlsplit(site.database_url)
     url = parts._replace(netloc=f"{role}:{role}@{parts.hostname}:{parts.port}").geturl()

@@ -16,7 +16,7 @@ from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts
 from outbox.store import Store, Window
-from tests.support.relay_groups import assert_all_applied
+from tests.outbox.relay.groups import assert_all_applied
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually, flush_statistics
 

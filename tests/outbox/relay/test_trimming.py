@@ -16,7 +16,7 @@ from outbox.relay import Counts
 from outbox.store import Group, Store
 from outbox.store.groups import GroupQueries
 from outbox.telemetry import Measurement, Trimmed
-from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
+from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 

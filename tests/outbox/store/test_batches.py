@@ -6,8 +6,8 @@ import pytest
 
 from outbox.errors import AlreadySealed
 from outbox.store import Batch, Store, StreamPart
+from tests.outbox.store.window_reader import START
 from tests.support.relay_harness import TOPIC, RelayHarness
-from tests.support.window_reader import START
 
 
 def test_batch_number_is_sealed_only_once(harness: RelayHarness) -> None:

@@ -7,10 +7,10 @@ import threading
 import psycopg
 
 from outbox.store import Store
+from tests.outbox.store.window_reader import Reader
 from tests.support.catalog import existing_partitions
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
-from tests.support.window_reader import Reader
 
 
 def partitions(harness: RelayHarness) -> list[str]:

@@ -10,8 +10,8 @@ import pytest
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.store import Connection, Store
+from tests.outbox.store.window_reader import Reader
 from tests.support.relay_harness import TOPIC, RelayHarness
-from tests.support.window_reader import Reader
 
 
 class ExplainingConnection:

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.support.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
+from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 
 
 @pytest.fixture(params=[*SYNC_DRIVERS, *ASYNC_DRIVERS])

@@ -11,7 +11,7 @@ from sqlalchemy import text
 from consumer import Order
 from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY, STALE
 from consumer.processing.processor import Processor
-from tests.support.application import Application
+from tests.consumer.processing.application import Application
 from tests.support.bank import delivery
 
 PREPARED = text(r"SELECT count(*) FROM pg_prepared_statements WHERE name LIKE 'consumer\_%'")

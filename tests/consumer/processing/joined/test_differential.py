@@ -9,8 +9,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.support.differential import compare
-from tests.support.differential_sqlalchemy import SqlalchemyApplication
+from tests.consumer.processing.joined.differential import compare
+from tests.consumer.processing.joined.differential_sqlalchemy import SqlalchemyApplication
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # programs misuse failed sessions
@@ -32,4 +32,6 @@ def test_sqlalchemy(bank, driver, seeds):
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_django(database_url, driver, seeds):
     arguments = [database_url, driver, str(seeds.start), str(seeds.stop)]
-    subprocess.run([sys.executable, "-m", "tests.support.differential_django", *arguments], cwd=ROOT, check=True)
+    subprocess.run(
+        [sys.executable, "-m", "tests.consumer.processing.joined.differential_django", *arguments], cwd=ROOT, check=True
+    )

@@ -16,7 +16,7 @@ from consumer.processing.joined import database
 from consumer.processing.joined.adapters.django_alias import DjangoDatabase
 from consumer.testing import Rehearsal
 from outbox import Event, record
-from tests.support.application import error, run
+from tests.consumer.processing.application import error, run
 
 pytestmark = pytest.mark.usefixtures("django_database_url")
 FIELDS = {"amount_cents": 1, "last_order_at": datetime.datetime(2026, 7, 1, tzinfo=datetime.UTC)}

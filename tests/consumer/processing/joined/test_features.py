@@ -19,7 +19,7 @@ from consumer.worker import Worker
 from outbox import Event, record
 from outbox.errors import DatabaseUnavailable
 from outbox.transport import MemoryTransport
-from tests.support.application import Application, error, processor, run
+from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, ADD_ORPHAN, CREDIT, Note, delivery
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ from sqlalchemy.exc import IntegrityError
 from consumer import Consumer, separate_transaction
 from consumer.flask import init_app
 from outbox.errors import SettingsError
-from tests.support.application import error, run
+from tests.consumer.processing.application import error, run
 from tests.support.bank import ADD_NOTE, Note, Wallet
 
 

@@ -11,7 +11,7 @@ from consumer import Consumer
 from consumer.processing.joined import loan
 from consumer.testing import Rehearsal
 from outbox import Event
-from tests.support.application import Application, error, run
+from tests.consumer.processing.application import Application, error, run
 from tests.support.bank import ADD_NOTE
 
 HIDDEN, READ = text("SELECT * FROM audited"), text("SELECT * FROM wallets")

@@ -9,7 +9,7 @@ from sqlalchemy.orm import scoped_session
 
 from consumer import Reject, separate_transaction
 from consumer.processing.joined import database
-from tests.support.application import Application, error, run
+from tests.consumer.processing.application import Application, error, run
 from tests.support.bank import ADD_NOTE, CREDIT, Note, Wallet
 
 DUPLICATE = text("INSERT INTO wallets VALUES (1, 0)")

@@ -12,7 +12,7 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session
 
-from tests.support.application import Application
+from tests.consumer.processing.application import Application
 
 
 def test_asyncpg_adapter_used_by_drivers(bank):

@@ -11,7 +11,7 @@ from sqlalchemy.orm import scoped_session
 from consumer import separate_transaction
 from consumer.processing.joined import database
 from consumer.processing.joined.startup import open_database
-from tests.support.application import Application, error, processor, run
+from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, CREDIT, Note, delivery
 
 

@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
-from tests.support.application import Application, error, processor, run
+from tests.consumer.processing.application import Application, error, processor, run
 from tests.support.bank import ADD_NOTE, Note, Wallet, delivery
 
 DUPLICATE = text("INSERT INTO wallets VALUES (1, 0)")

@@ -16,7 +16,7 @@ from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.settings import database_address
 from outbox.transport import MemoryTransport
-from tests.support.application import Application
+from tests.consumer.processing.application import Application
 from tests.support.bank import delivery
 from tests.support.consumer_harness import site  # noqa: F401 - a fixture
 

@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import func, select
 
 from consumer.processing.joined import turns
-from tests.support.application import error, run
+from tests.consumer.processing.application import error, run
 from tests.support.bank import ADD_NOTE, Wallet
 
 

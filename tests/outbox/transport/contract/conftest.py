@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster
-from tests.support.transport_contract import QUEUES, REDIS_STREAMS, STREAMS, Memory
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import QUEUES, REDIS_STREAMS, STREAMS, Memory
+from tests.outbox.transport.transports import (
     Queue,
     Server,
     create_backend,
 )
+from tests.support.cluster import Cluster
 
 
 @pytest.fixture(params=[*STREAMS, *QUEUES])

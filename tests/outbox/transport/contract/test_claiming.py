@@ -13,8 +13,8 @@ from outbox.errors import GroupLost
 from outbox.transport import (
     Delivery,
 )
-from tests.support.transport_contract import Memory, data, published, released
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import Memory, data, published, released
+from tests.outbox.transport.transports import (
     GROUP,
     Server,
     names,

@@ -15,8 +15,8 @@ from outbox.transport import (
     StreamInfo,
     StreamState,
 )
-from tests.support.transport_contract import batch, group_of, only_streams, progress, publish_batches, trim
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import batch, group_of, only_streams, progress, publish_batches, trim
+from tests.outbox.transport.transports import (
     GROUP,
     Server,
     label,

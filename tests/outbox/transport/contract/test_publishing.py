@@ -17,8 +17,8 @@ from outbox.transport import (
     Part,
     Wait,
 )
-from tests.support.transport_contract import ALL_CLIENTS, BINARY, in_stream, published
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import ALL_CLIENTS, BINARY, in_stream, published
+from tests.outbox.transport.transports import (
     GROUP,
     Server,
     marker,

@@ -17,7 +17,7 @@ from outbox.transport import (
     ListTransport,
     Part,
 )
-from tests.support.transports import (
+from tests.outbox.transport.transports import (
     GROUP,
     Queue,
     label,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from tests.support.transport_contract import data, published
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import data, published
+from tests.outbox.transport.transports import (
     GROUP,
     part,
 )

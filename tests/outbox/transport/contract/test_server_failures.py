@@ -15,8 +15,8 @@ from outbox.transport import (
     Delivery,
     StreamTransport,
 )
-from tests.support.transport_contract import data, in_stream, is_blocked
-from tests.support.transports import (
+from tests.outbox.transport.contract.harness import data, in_stream, is_blocked
+from tests.outbox.transport.transports import (
     GROUP,
     SERVERS,
     Server,

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from outbox.embedded import ValkeyServer
+from tests.outbox.transport.queue.harness import BACKENDS
+from tests.outbox.transport.transports import Queue, create_backend
 from tests.support.cluster import Cluster
-from tests.support.queue_harness import BACKENDS
-from tests.support.transports import Queue, create_backend
 
 
 @pytest.fixture(params=BACKENDS)

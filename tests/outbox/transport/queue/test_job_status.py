@@ -11,7 +11,7 @@ import pytest
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.transport import ListTransport, Part
-from tests.support.queue_harness import (
+from tests.outbox.transport.queue.harness import (
     BACKENDS,
     COMPLETED,
     FAILED,
@@ -29,7 +29,7 @@ from tests.support.queue_harness import (
     where,
     where_running,
 )
-from tests.support.transports import Queue, marker
+from tests.outbox.transport.transports import Queue, marker
 from tests.support.waiting import eventually
 
 

@@ -11,8 +11,20 @@ from datetime import UTC, datetime, timedelta
 from outbox.envelope import uuid7, wire
 from outbox.transport import Delivery, ListTransport, MemoryTransport, Part
 from outbox.transport.types import Settled
-from tests.support.queue_harness import COMPLETED, FAILED, GROUP, MAIL, add, batch, ids, job, keys, overdue, take
-from tests.support.transports import SERVERS, Queue, label, marker
+from tests.outbox.transport.queue.harness import (
+    COMPLETED,
+    FAILED,
+    GROUP,
+    MAIL,
+    add,
+    batch,
+    ids,
+    job,
+    keys,
+    overdue,
+    take,
+)
+from tests.outbox.transport.transports import SERVERS, Queue, label, marker
 from tests.support.waiting import eventually
 
 

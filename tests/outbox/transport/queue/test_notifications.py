@@ -13,9 +13,9 @@ import redis
 from outbox.transport import Delivery, ListTransport
 from outbox.transport.redis.acl import users
 from outbox.transport.redis.servers import Listener
+from tests.outbox.transport.queue.harness import COMPLETED, FAILED, GROUP, MAIL, WAITING, add, batch, job, overdue, take
+from tests.outbox.transport.transports import SERVERS, Queue, marker, names
 from tests.support.proxy import Proxy, port_of, through
-from tests.support.queue_harness import COMPLETED, FAILED, GROUP, MAIL, WAITING, add, batch, job, overdue, take
-from tests.support.transports import SERVERS, Queue, marker, names
 from tests.support.waiting import eventually
 
 HOUR = 3600

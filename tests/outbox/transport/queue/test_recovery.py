@@ -10,7 +10,7 @@ import pytest
 
 from outbox.errors import GroupLost, StreamUnusable, TransportUnavailable
 from outbox.transport import Delivery, ListTransport
-from tests.support.queue_harness import (
+from tests.outbox.transport.queue.harness import (
     COMPLETED,
     GROUP,
     KEYS,
@@ -26,7 +26,7 @@ from tests.support.queue_harness import (
     where,
     where_running,
 )
-from tests.support.transports import SERVERS, Queue, marker
+from tests.outbox.transport.transports import SERVERS, Queue, marker
 from tests.support.waiting import eventually
 
 

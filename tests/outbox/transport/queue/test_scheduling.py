@@ -11,8 +11,8 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 from outbox import Event
-from tests.support.queue_harness import GROUP, MAIL, WAITING, add, batch, ids, job, overdue, take, where
-from tests.support.transports import Queue
+from tests.outbox.transport.queue.harness import GROUP, MAIL, WAITING, add, batch, ids, job, overdue, take, where
+from tests.outbox.transport.transports import Queue
 
 
 def test_o_13_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> None:

@@ -15,7 +15,7 @@ import pytest
 from outbox import Event
 from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, ListTransport, Marker
-from tests.support.queue_harness import (
+from tests.outbox.transport.queue.harness import (
     BACKENDS,
     COMPLETED,
     FAILED,
@@ -34,7 +34,7 @@ from tests.support.queue_harness import (
     take,
     where,
 )
-from tests.support.transports import SERVERS, Queue, marker
+from tests.outbox.transport.transports import SERVERS, Queue, marker
 
 
 @pytest.mark.long

@@ -28,8 +28,8 @@ from consumer.runtime.threads import WorkerPool
 from consumer.settings import ConsumerSettings
 from outbox.errors import HandlerTimeout
 from outbox.postgres import connections
-from tests.support.handler_clock import HandlerClock
-from tests.support.invocation import (
+from tests.consumer.processing.handler_clock import HandlerClock
+from tests.consumer.processing.invocation import (
     Account,
     CallHandler,
     Entry,
@@ -40,8 +40,8 @@ from tests.support.invocation import (
     event,
     idle_in_transaction,
 )
-from tests.support.invocation import call as call
-from tests.support.invocation import engine as engine
+from tests.consumer.processing.invocation import call as call
+from tests.consumer.processing.invocation import engine as engine
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually, fault_seconds

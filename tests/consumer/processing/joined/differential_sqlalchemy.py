@@ -1,4 +1,4 @@
-"""SQLAlchemy's sessions and connections as the actors of `tests.support.differential`."""
+"""SQLAlchemy's sessions and connections as the actors of `tests.consumer.processing.joined.differential`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from consumer.processing.aio.event_loop import run_on_loop
-from tests.support.differential import SQL, Actor, Application, Log, Step
+from tests.consumer.processing.joined.differential import SQL, Actor, Application, Log, Step
 
 
 class Base(DeclarativeBase):

@@ -16,9 +16,9 @@ from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers
 from outbox.errors import RelayRefused, StaleRelay
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
-from tests.support.failover import FailoverSetup
-from tests.support.failover import binaries as binaries
-from tests.support.failover import failover as failover
+from tests.outbox.relay.recovery.failover import FailoverSetup
+from tests.outbox.relay.recovery.failover import binaries as binaries
+from tests.outbox.relay.recovery.failover import failover as failover
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.restore import drained, every_version, expire_lease, once, records
 from tests.support.standby import base_backup, copied, folder, hold_back, promote

@@ -14,7 +14,7 @@ from outbox.envelope import wire
 from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, ListTransport, Marker, Part, Settled, Transport
 from outbox.transport.redis.servers import Server as OneServer
-from tests.support.transports import CLIENTS, SERVERS, Queue, label, marker, server_marks
+from tests.outbox.transport.transports import CLIENTS, SERVERS, Queue, label, marker, server_marks
 
 GROUP, MAIL = "mailer", "queue/mail"
 COMPLETED, WAITING, FAILED = (

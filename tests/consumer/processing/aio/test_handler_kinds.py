@@ -26,7 +26,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox import Event, record_async
 from outbox.errors import HandlerMisuse, SettingsError
-from tests.support.invocation import (
+from tests.consumer.processing.invocation import (
     Account,
     CallHandler,
     Entry,
@@ -37,8 +37,8 @@ from tests.support.invocation import (
     event,
     idle_in_transaction,
 )
-from tests.support.invocation import call as call
-from tests.support.invocation import engine as engine
+from tests.consumer.processing.invocation import call as call
+from tests.consumer.processing.invocation import engine as engine
 
 
 def test_pending_changes_are_flushed_and_committed(call: CallHandler, engine: sqlalchemy.Engine) -> None:

@@ -13,7 +13,7 @@ from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.relay import Counts
 from outbox.telemetry import Measurement, StreamBehind
 from outbox.transport import Marker, Part, StreamTransport
-from tests.support.relay_groups import GROUP, ManualGroup, acked, eager_relay
+from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 

@@ -12,11 +12,11 @@ import pytest
 import sqlalchemy
 
 from consumer.processing.processor import OVERDUE
-from tests.support import forkserver
-from tests.support.invocation import (
+from tests.consumer.processing.invocation import (
     Failures,
 )
-from tests.support.invocation import engine as engine
+from tests.consumer.processing.invocation import engine as engine
+from tests.support import forkserver
 from tests.support.paths import ROOT
 
 _HANGS = """
@@ -26,7 +26,7 @@ from consumer.processing import processor
 from consumer.processing.containment import timeouts
 from outbox import schema
 from outbox.transport import Delivery
-from tests.support.handler_clock import HandlerClock
+from tests.consumer.processing.handler_clock import HandlerClock
 timeouts._GRACE_SECONDS, timeouts.time = 0.2, HandlerClock()
 processor._EXIT_SECONDS = 0.2 if "log" in sys.argv else 90
 logging.basicConfig(format="%(levelname)s %(action)s %(event_id)s")

@@ -31,7 +31,7 @@ from outbox.postgres import connections
 from outbox.telemetry import repeats
 from outbox.transport import Delivery
 from outbox.transport.memory import MemoryTransport
-from tests.support.retries import (
+from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
     DUPLICATE,
@@ -40,7 +40,7 @@ from tests.support.retries import (
     failing,
     fails,
 )
-from tests.support.retries import start as start
+from tests.consumer.processing.outcomes.retries import start as start
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 from tests.support.wallet import (

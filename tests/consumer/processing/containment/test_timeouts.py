@@ -20,7 +20,7 @@ from psycopg.pq import TransactionStatus
 from consumer.processing.containment import timeouts
 from consumer.processing.containment.timeouts import HandlerWatchdog, _Interrupt
 from outbox.errors import HandlerTimeout
-from tests.support.handler_clock import HandlerClock
+from tests.consumer.processing.handler_clock import HandlerClock
 from tests.support.waiting import eventually
 
 

@@ -1,4 +1,4 @@
-"""Django's connection as the actor of `tests.support.differential`.
+"""Django's connection as the actor of `tests.consumer.processing.joined.differential`.
 
 Django chooses its driver once per process, so this is a program: ``python -m … URL DRIVER FIRST_SEED END_SEED``.
 """
@@ -16,8 +16,8 @@ from django.conf import settings
 from django.db import connection, models, transaction
 from psycopg.conninfo import conninfo_to_dict
 
+from tests.consumer.processing.joined.differential import SQL, Actor, Application, Log, Step, compare
 from tests.support.bank import Bank
-from tests.support.differential import SQL, Actor, Application, Log, Step, compare
 
 
 class DjangoActor(Actor):

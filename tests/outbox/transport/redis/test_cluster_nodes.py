@@ -18,9 +18,9 @@ from outbox import Job, doctor
 from outbox.embedded import redis_servers
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Delivery, ListTransport, StreamTransport, streams_of
+from tests.outbox.transport.transports import marker, part
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
-from tests.support.transports import marker, part
 from tests.support.versions import DEFAULT_SERVER
 from tests.support.waiting import eventually
 

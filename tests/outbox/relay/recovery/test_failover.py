@@ -20,9 +20,9 @@ from outbox.errors import StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts
 from outbox.telemetry import EventsLost
-from tests.support.failover import FailoverSetup
-from tests.support.failover import binaries as binaries
-from tests.support.failover import failover as failover
+from tests.outbox.relay.recovery.failover import FailoverSetup
+from tests.outbox.relay.recovery.failover import binaries as binaries
+from tests.outbox.relay.recovery.failover import failover as failover
 from tests.support.proxy import through
 from tests.support.relay_harness import RelayHarness, drain, version_order
 from tests.support.restore import drained, every_version, once, records

@@ -25,8 +25,8 @@ from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.errors import HandlerMisuse, HandlerTimeout
 from outbox.postgres import connections
-from tests.support.invocation import Account, Base, CallHandler, Entry, balance, credit, delivery
-from tests.support.invocation import call as call
+from tests.consumer.processing.invocation import Account, Base, CallHandler, Entry, balance, credit, delivery
+from tests.consumer.processing.invocation import call as call
 from tests.support.waiting import eventually
 
 Start = Callable[..., Future[None]]

@@ -20,7 +20,7 @@ from outbox.store import Connection, Store, moves
 from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost, Measurement
 from outbox.transport import Marker, Part, StreamTransport
-from tests.support.relay_groups import ManualGroup, eager_relay
+from tests.outbox.relay.groups import ManualGroup, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.restore import expire_lease
 from tests.support.waiting import eventually

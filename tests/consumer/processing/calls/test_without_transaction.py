@@ -21,7 +21,7 @@ from consumer.processing.outcomes import JobResult
 from consumer.testing import Rehearsal
 from outbox import Job
 from outbox.errors import HandlerMisuse, HandlerTimeout, SettingsError
-from tests.support.invocation import event
+from tests.consumer.processing.invocation import event
 from tests.support.paths import ROOT
 
 

@@ -14,9 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from consumer import Envelope
 from outbox.errors import HandlerMisuse
-from tests.consumer.processing.test_shared_loop import engine as engine
-from tests.support.invocation import Account, CallHandler, Entry, balance, credit
-from tests.support.invocation import call as call
+from tests.consumer.processing.aio.test_shared_loop import engine as engine
+from tests.consumer.processing.invocation import Account, CallHandler, Entry, balance, credit
+from tests.consumer.processing.invocation import call as call
 
 
 def overlapping(write: str, end: str) -> Callable[[Envelope, AsyncSession], Awaitable[None]]:

@@ -20,7 +20,7 @@ from consumer.processing.outcomes import ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.transport.memory import MemoryTransport
-from tests.support.retries import (
+from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
     IGNORED,
@@ -30,7 +30,7 @@ from tests.support.retries import (
     FailingHandler,
     fails,
 )
-from tests.support.retries import start as start
+from tests.consumer.processing.outcomes.retries import start as start
 from tests.support.waiting import eventually
 from tests.support.wallet import (
     SOON,

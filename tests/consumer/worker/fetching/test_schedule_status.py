@@ -15,8 +15,8 @@ from consumer.cli import app
 from consumer.ledger.pauses import Pauses
 from consumer.ledger.schedules import Schedules, list_schedules
 from outbox.cli import app as outbox_app
-from tests.consumer.worker.test_schedules import PERIOD, column, ids, miss, output, periodic, step, ticks
-from tests.consumer.worker.test_schedules import started as started
+from tests.consumer.worker.fetching.test_schedules import PERIOD, column, ids, miss, output, periodic, step, ticks
+from tests.consumer.worker.fetching.test_schedules import started as started
 from tests.support.browser import PHONE, open_page, serve
 from tests.support.browser import browser as browser
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in

@@ -20,8 +20,7 @@ from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable
 from outbox.transport import Delivery
 from outbox.transport.memory import MemoryTransport
-from tests.support.failing_handlers import errors
-from tests.support.retries import (
+from tests.consumer.processing.outcomes.retries import (
     APPLIED,
     DEAD,
     DUPLICATE,
@@ -30,7 +29,8 @@ from tests.support.retries import (
     failing,
     fails,
 )
-from tests.support.retries import start as start
+from tests.consumer.processing.outcomes.retries import start as start
+from tests.support.failing_handlers import errors
 from tests.support.wallet import (
     TOPIC,
     Database,

@@ -21,7 +21,7 @@ from outbox.transport import (
     StreamState,
     Transport,
 )
-from tests.support.transports import (
+from tests.outbox.transport.transports import (
     CLIENTS,
     GROUP,
     SERVERS,
