@@ -25,6 +25,7 @@ RELEASES = {
     "86081b1": ("outbox_0006", "consumer_0005"),
     "2dbd95b": ("outbox_0010", "consumer_0009"),
     "fdce5afd": ("outbox_0014", "consumer_0015"),
+    "d14fcc0d": ("outbox_0014", "consumer_0017"),
 }
 
 #: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.

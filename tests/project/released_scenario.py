@@ -105,6 +105,7 @@ class Scenario:
             connection.execute("UPDATE consumer_retention SET seen_at = now() - interval '1 day'")
         self._command("consumer forget", "wallet", "--yes")
         self._command("outbox new-epoch", "--yes")
+        self._command("outbox retire", "--force")
 
     @staticmethod
     def _job(outcome: str = "applied", **options: Any) -> Job:
