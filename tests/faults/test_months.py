@@ -35,7 +35,7 @@ def clock() -> Iterator[dict[str, str]]:
         yield environment
 
 
-@pytest.mark.long
+@pytest.mark.extended
 def test_every_table_and_redis_key_levels_off_within_90_days(
     clock: dict[str, str], own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]
 ) -> None:
