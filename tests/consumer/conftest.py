@@ -14,7 +14,23 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.postgres import connections
 from outbox.transport import MemoryTransport
+from tests.support import bank, wallet
 from tests.support.wallet import Database
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
+
+
+@pytest.fixture
+def shared_tables(request: pytest.FixtureRequest) -> str | None:
+    """Tests of the bank share one database, and tests of the wallet another."""
+    if "bank" in request.fixturenames:
+        return bank.TABLES
+    if "database" in request.fixturenames:
+        return wallet.TABLES
+    return None
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -17,6 +16,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.ledger.pauses import list_pauses
+from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.probing import http_request, reserved_port
 from tests.support.snippets import shown
@@ -91,7 +91,7 @@ def serving(command: str, directory: Path, environment: dict[str, str]) -> Itera
     """Run a web server and yield its URL."""
     with reserved_port() as port:
         arguments = [sys.executable, "-m", *command.format(port=port).split()]
-        with subprocess.Popen(arguments, cwd=directory, env=os.environ | environment) as server:
+        with forkserver.Child(arguments, cwd=directory, env=os.environ | environment) as server:
 
             def responds() -> bool:
                 assert server.poll() is None, "the server exited"

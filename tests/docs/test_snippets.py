@@ -74,7 +74,7 @@ def sources() -> list[str]:
 def named_by_a_test(block: Block) -> bool:
     page = re.compile(rf"\b{re.escape(Path(block.page).stem)}\b")
     name = re.compile(rf'"{re.escape(block.name)}"|<!-- test: {re.escape(block.name)} -->')
-    return any(page.search(test) and name.search(test) for test in sources())
+    return any(name.search(test) and page.search(test) for test in sources() if block.name in test)
 
 
 MARKS: dict[str, Callable[[Block], bool]] = {

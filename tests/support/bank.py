@@ -74,7 +74,8 @@ class Bank(ExitStack):
         super().__init__()
         self.url = url
         self.connection = self.enter_context(psycopg.connect(url, autocommit=True))
-        self.connection.execute(TABLES)
+        if self.column("SELECT to_regclass('wallets')") == [None]:  # a shared database has them
+            self.connection.execute(TABLES)
 
     def engine(self, prepare_threshold: int | None = 5) -> sqlalchemy.Engine:
         engine = connections.engine(self.url, "test")

@@ -9,7 +9,10 @@ import tempfile
 from pathlib import Path
 from typing import IO
 
+import psutil
+
 from outbox.embedded import PostgresServer
+from tests.support.children import children
 
 #: Data directories that no server has run on, by initdb program.
 _templates: dict[Path, Path] = {}
@@ -28,6 +31,13 @@ class CachedPostgres(PostgresServer):
             folder = tempfile.mkdtemp(prefix="outbox-initdb-")
             atexit.register(shutil.rmtree, folder, ignore_errors=True)
             _templates[self._initdb] = _copy(data, Path(folder, "data"))
+
+    def close(self) -> None:
+        """Also reap the processes of a killed server, which this process adopts once it has a fork server."""
+        super().close()
+        for child in children():
+            if child.name() == "postgres" and child.status() == psutil.STATUS_ZOMBIE:
+                child.wait()
 
 
 def _copy(source: Path, target: Path) -> Path:

@@ -9,7 +9,7 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from outbox.envelope import uuid7
 from outbox.transport import ListTransport
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
+from tests.support.polling import PollingConnection
 from tests.support.waiting import eventually
 
 TOPIC, KEY = "accounts", "{accounts}"
@@ -101,6 +102,7 @@ class ConsumerHarness:
     def __init__(self, database_url: str, redis_url: str, folder: Path, stack: ExitStack) -> None:
         self.database_url, self.redis_url, self.folder = database_url, redis_url, folder
         self.redis: Any = stack.enter_context(redis.Redis.from_url(redis_url))
+        self.polling = stack.enter_context(closing(PollingConnection(database_url)))
         self.starts = folder / "starts"
         self.starts.touch()
         self.hand_out(HANDLERS)
@@ -164,12 +166,10 @@ class ConsumerHarness:
 
     def state(self) -> tuple[int, int, int, int]:
         """Return the counts of effects, distinct events and ledger rows, and the balance."""
-        with self.connect() as connection:
-            row = connection.execute(
-                "SELECT (SELECT count(*) FROM public.effects), (SELECT count(DISTINCT event_id) FROM public.effects), "
-                "(SELECT count(*) FROM public.processed_messages), (SELECT balance FROM public.accounts)"
-            ).fetchone()
-        assert row is not None
+        [row] = self.polling.rows(
+            "SELECT (SELECT count(*) FROM public.effects), (SELECT count(DISTINCT event_id) FROM public.effects), "
+            "(SELECT count(*) FROM public.processed_messages), (SELECT balance FROM public.accounts)"
+        )
         return row[0], row[1], row[2], int(row[3])
 
     def pending(self) -> int:
@@ -209,17 +209,13 @@ class ConsumerHarness:
 
     def dead(self) -> int:
         """Return the number of dead letters."""
-        with self.connect() as connection:
-            row = connection.execute("SELECT count(*) FROM public.dead_letters").fetchone()
-        assert row is not None
-        return int(row[0])
+        [(count,)] = self.polling.rows("SELECT count(*) FROM public.dead_letters")
+        return count
 
     def waiting(self) -> int:
         """Return the number of scheduled retries."""
-        with self.connect() as connection:
-            row = connection.execute("SELECT count(*) FROM public.message_failures").fetchone()
-        assert row is not None
-        return int(row[0])
+        [(count,)] = self.polling.rows("SELECT count(*) FROM public.message_failures")
+        return count
 
     def settled(self, number: int, timeout_seconds: float = 60) -> None:
         """Wait until `number` events are applied exactly once and none is pending or dead-lettered."""

@@ -7,12 +7,14 @@ import os
 import subprocess
 import sys
 import textwrap
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from tests.support import forkserver
 from tests.support.paths import ROOT
+from tests.support.polling import PollingConnection
 
 _MANAGE = """
 import os, sys
@@ -50,14 +52,32 @@ def finished(result):
 def show(*values):
     print(json.dumps(values))
 """
+#: The modules that every command needs, and that Django can import without settings.
+_PRELOADED = (
+    "django.contrib.admin",
+    "django.contrib.sitemaps",
+    "django.contrib.syndication.views",
+    "django.core.management.commands.makemigrations",
+    "django.core.management.commands.migrate",
+    "django.core.management.commands.shell",
+    "django.db.backends.postgresql.base",
+    "django.test",
+)
 
 
 class DjangoProject(ExitStack):
-    """Its app `shop` is on a path that only manage.py adds. Leaving the block stops the commands that it started."""
+    """Its app `shop` is on a path that only manage.py adds. Leaving the block stops the commands that it started.
+
+    Attributes:
+        is_forked: Whether commands are forked from a preloaded process. Otherwise, each starts a new interpreter.
+    """
+
+    is_forked = True
 
     def __init__(self, folder, database_url, redis_url, prefix):
         super().__init__()
         self.folder, self.database_url, self.log = folder, database_url, folder / "log"
+        self._polling = self.enter_context(closing(PollingConnection(database_url)))
         options = conninfo_to_dict(database_url)
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
         self.write("manage.py", _MANAGE)
@@ -81,8 +101,12 @@ class DjangoProject(ExitStack):
         self.write(f"apps/shop/{name}.py", _IMPORTS + textwrap.dedent(text))
 
     def manage(self, *arguments, check=True):
-        command = [sys.executable, "manage.py", *arguments]
-        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        with self._start(arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+            try:
+                output = process.communicate()
+            finally:
+                process.kill()  # no effect unless the test timed out
+        done = subprocess.CompletedProcess(process.args, process.returncode, *output)
         assert not check or done.returncode == 0, done.stderr + (self.log.read_text() if self.log.exists() else "")
         return done
 
@@ -93,11 +117,17 @@ class DjangoProject(ExitStack):
 
     def start(self, *arguments):
         log = self.enter_context(self.log.open("a"))
-        command = [sys.executable, "manage.py", *arguments]
-        process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
+        process = self._start(arguments, stdout=log, stderr=log)
         self.callback(process.wait, 60)
         self.callback(process.terminate)
         return process
+
+    def _start(self, arguments, **options):
+        command = [sys.executable, "manage.py", *arguments]
+        options |= {"cwd": self.folder, "env": self.environment}
+        if not self.is_forked:
+            return subprocess.Popen(command, **options)
+        return forkserver.Child(command, preload=_PRELOADED, fork_commands=arguments[0] == "outbox_worker", **options)
 
     def sql(self, statement):
         with psycopg.connect(self.database_url, autocommit=True) as connection:
@@ -105,4 +135,4 @@ class DjangoProject(ExitStack):
             return cursor.fetchall() if cursor.description else None
 
     def effects(self):
-        return sorted(key for (key,) in self.sql("SELECT key FROM effects"))
+        return sorted(key for (key,) in self._polling.rows("SELECT key FROM effects"))

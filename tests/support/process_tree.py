@@ -112,8 +112,7 @@ def is_stopped(pid: int) -> bool:
 
 
 def effects(site: ConsumerHarness) -> Counter[str]:
-    with site.connect() as connection:
-        return Counter(str(event_id) for (event_id,) in connection.execute("SELECT event_id FROM public.effects"))
+    return Counter(str(event_id) for (event_id,) in site.polling.rows("SELECT event_id FROM public.effects"))
 
 
 def wait_for_processes(site: ConsumerHarness, number: int) -> set[int]:

@@ -56,8 +56,8 @@ class Database:
 class Scene:
     """An outbox with its relay, and any number of consumer databases."""
 
-    def __init__(self, stack, database_url, redis_url, prefix, new_database_url, consumer=ledger):
-        self._stack, self._new_url, self.consumer = stack, new_database_url, consumer
+    def __init__(self, stack, database_url, redis_url, prefix, other_databases, consumer=ledger):
+        self._stack, self._new_url, self.consumer = stack, other_databases, consumer
         self.outbox = stack.enter_context(RelayHarness(database_url, redis_url, prefix))
         self.relay, self.redis = self.outbox.relay(check_seconds=0.01, trim_seconds=0.01), self.outbox.redis
         self.stream = f"queue/{TOPIC}" if consumer.has_queues else TOPIC

@@ -39,8 +39,8 @@ class Shards:
         failing: The IDs of the events whose handler raises.
     """
 
-    def __init__(self, stack, new_database_url, redis_url, prefix):
-        self._stack, self._new_url, self._redis_url, self.prefix = stack, new_database_url, redis_url, prefix
+    def __init__(self, stack, other_databases, redis_url, prefix):
+        self._stack, self._new_url, self._redis_url, self.prefix = stack, other_databases, redis_url, prefix
         self.all, self.ids, self.origins, self.failing = [], [], {}, set()
         self.own = self.database()
 

@@ -61,7 +61,8 @@ class Database:
     def __init__(self, url: str, consumer: str = "ledger") -> None:
         self.url, self.consumer = url, consumer
         self.connection = psycopg.connect(url, autocommit=True)
-        self.connection.execute(TABLES)
+        if not self.one("SELECT to_regclass('public.names')"):  # a shared database has them
+            self.connection.execute(TABLES)
 
     def one(self, query: str, *parameters: Any) -> Any:
         row = self.connection.execute(query, parameters).fetchone()

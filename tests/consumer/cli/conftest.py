@@ -32,8 +32,3 @@ def worker(jobs: JobCommands) -> Worker:
     created = jobs.worker(mailer())
     created.run_once()
     return created
-
-
-@pytest.fixture
-def database_template(partitioned_template: str) -> str:
-    return partitioned_template

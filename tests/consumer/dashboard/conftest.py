@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import flask
+import jinja2
 import psycopg
 import pytest
 
@@ -21,9 +23,11 @@ def wait_for_queries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CachedQuery.get, "__defaults__", (60,))
 
 
-@pytest.fixture
-def database_template(partitioned_template: str) -> str:
-    return partitioned_template
+@pytest.fixture(autouse=True)
+def _compile_templates_once(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Each test creates an application, and compiling its templates takes longer than rendering them."""
+    cache = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.getbasetemp()))
+    monkeypatch.setattr(flask.Flask, "jinja_options", {"bytecode_cache": cache})
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import psycopg
 import pytest
 
 from outbox.postgres import schema as schemas
+from tests.support.children import command_line
 from tests.support.paths import ROOT
 from tests.support.snippets import blocks
 from tests.support.waiting import eventually
@@ -19,6 +20,11 @@ pytestmark = pytest.mark.long
 
 _REVISIONS = "SELECT o.version_num, c.version_num FROM {0}.outbox_schema_version o, {0}.consumer_schema_version c"
 _HEADS = [(schemas.head("outbox"), schemas.head("consumer"))]
+
+
+@pytest.fixture
+def database_template():
+    return "template0"
 
 
 def _documented(name, page="docs/how-to/django.md"):
@@ -99,6 +105,7 @@ def test_check_names_the_mistake(project, setting, message):
 
 
 def test_checks_are_quiet_on_a_site_that_keeps_psycopg2(project):
+    project.is_forked = False  # the settings must run before Django imports its driver
     project.configure(_documented("psycopg2") + "\nSILENCED_SYSTEM_CHECKS = []")
     assert "no issues (0 silenced)" in project.manage("check").stdout
 
@@ -123,6 +130,7 @@ def test_commands_use_the_settings(project):
 
 
 def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
+    project.is_forked = False
     project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
     project.configure("""
         import os
@@ -183,7 +191,7 @@ def test_worker_drains_when_a_service_manager_signals_every_process(project, pro
     worker = psutil.Process(project.start("outbox_worker", f"--processes={processes}").pid)
     project.shell("from shop.work import slow; slow.enqueue()")
     eventually((project.folder / "started").exists)
-    [consumer] = [child for child in worker.children() if "run" in child.cmdline()]
+    [consumer] = [child for child in worker.children() if "run" in command_line(child)]
     for process in worker.children(recursive=True):
         process.terminate()
     eventually(lambda: "`outbox relay` exited" in project.log.read_text())
@@ -197,7 +205,7 @@ def test_worker_stops_although_its_relay_hangs(project):
     project.manage("migrate")
     worker = psutil.Process(project.start("outbox_worker").pid)
     eventually(lambda: "relay started" in project.log.read_text())
-    [relay] = [child for child in worker.children() if "relay" in child.cmdline()]
+    [relay] = [child for child in worker.children() if "relay" in command_line(child)]
     relay.suspend()
     try:
         worker.terminate()

@@ -11,6 +11,11 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.long
 
 
+@pytest.fixture
+def database_template():
+    return "template0"
+
+
 def prepare(project, debug):
     project.configure(f"DEBUG = {debug}")
     project.module("work", "@task\ndef note(key):\n    write(key)")

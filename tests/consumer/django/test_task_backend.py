@@ -295,6 +295,7 @@ def test_arguments_that_do_not_fit_fail_at_the_call(site):
     assert site.sql("SELECT count(*) FROM outbox") == [(3,)]
 
 
+@pytest.mark.parametrize("database_template", ["template0"])
 def test_enqueue_before_migrate_names_the_django_command(project):
     project.module("work", _TASKS)
     done = project.manage("shell", "-c", "from shop.work import note; note.enqueue('a')", check=False)

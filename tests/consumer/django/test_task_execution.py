@@ -352,6 +352,7 @@ def test_receiver_sees_the_exception_and_its_writes_commit(project, transaction)
 
 
 @either_mode
+@pytest.mark.parametrize("database_template", ["template0"])
 def test_worker_assumes_the_role_of_the_alias(project, transaction):
     owner = urlsplit(project.database_url).path[1:]
     project.sql(f"""

@@ -68,7 +68,8 @@ def schedule(**options):
 def test_ticks_across_daylight_saving_changes(cron, start, expected, catch_up, zone):
     berlin, ran = schedule(cron=cron, timezone=zone, catch_up=catch_up), []
     since = at(start)
-    for minutes in range(1, 240):
+    # Every expected tick and change of offset falls on a multiple of ten minutes. Look just before and after those too.
+    for minutes in (minutes for minutes in range(1, 240) if minutes % 10 in (9, 0, 1)):
         tick, since = berlin.due(since, at(start) + timedelta(minutes=minutes))
         assert berlin.rule.after(since) > since
         ran += [tick] if tick else []

@@ -36,3 +36,9 @@ def connect(database_url: str) -> Iterator[Callable[[], Connection]]:
     yield connection
     for each in created:
         each.close()
+
+
+@pytest.fixture
+def database_template(_outbox_template: str) -> str:
+    """These tests create the partitions that they need."""
+    return _outbox_template

@@ -29,6 +29,12 @@ from tests.support.relay_harness import ROOT, TABLES, TOPIC, RelayHarness, drain
 
 
 @pytest.fixture
+def database_template(_outbox_template: str) -> str:
+    """Without partitions, because some of these tests watch their creation."""
+    return _outbox_template
+
+
+@pytest.fixture
 def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
     with RelayHarness(database_url, redis_url, prefix) as created:
         created.db.execute(TABLES)

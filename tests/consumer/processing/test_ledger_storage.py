@@ -37,6 +37,12 @@ from tests.support.wallet import (
 )
 
 
+@pytest.fixture
+def database_template(_outbox_template: str) -> str:
+    """Without partitions, because some of these tests watch their creation."""
+    return _outbox_template
+
+
 @pytest.mark.long
 def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
     """100,000 rows instead of two million; prepared statements with generic plans too, as after many executions."""

@@ -13,8 +13,3 @@ from tests.support.probing import reserved_port
 def port() -> Iterator[int]:
     with reserved_port() as reserved:
         yield reserved
-
-
-@pytest.fixture
-def database_template(partitioned_template: str) -> str:
-    return partitioned_template

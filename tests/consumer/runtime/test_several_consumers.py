@@ -57,8 +57,7 @@ CONSUMERS = [Consumer("wallet", topics=["a"]), Consumer("mailer", topics=["b"])]
 
 
 def outcomes(site: ConsumerHarness) -> Counter[tuple[str, str]]:
-    with site.connect() as connection:
-        return Counter(connection.execute("SELECT consumer, outcome::text FROM public.processed_messages").fetchall())
+    return Counter(site.polling.rows("SELECT consumer, outcome::text FROM public.processed_messages"))
 
 
 def test_same_name_twice_is_refused() -> None:

@@ -2,7 +2,6 @@
 
 import json
 import signal
-import subprocess
 import sys
 from contextlib import ExitStack, suppress
 
@@ -11,6 +10,8 @@ import psycopg
 import pytest
 
 from outbox import Event, record
+from tests.support.children import command_line
+from tests.support.forkserver import Child
 from tests.support.probing import health, http_request, reserved_port
 from tests.support.terminal import environment
 from tests.support.waiting import eventually
@@ -48,10 +49,10 @@ class WorkerWithRelay(ExitStack):
 
     def start(self, *options, **variables):
         with (self.folder / "log").open("a") as log:
-            process = subprocess.Popen(
+            process = Child(
                 [sys.executable, "-m", "consumer", "run", "shop:shop", "--relay", *options], cwd=self.folder,
                 env=environment() | self._variables | {name: str(value) for name, value in variables.items()},
-                stdout=log, stderr=log,
+                stdout=log, stderr=log, fork_commands=True,
             )  # fmt: skip
         self.callback(kill, process)
         return process
@@ -83,7 +84,7 @@ def kill(process):
 
 
 def relay_of(process):
-    (relay,) = (each for each in descendants(process) if "relay" in each.cmdline())
+    (relay,) = (each for each in descendants(process) if "relay" in command_line(each))
     return relay
 
 

@@ -38,16 +38,11 @@ def site(
 
 
 @pytest.fixture
-def scenes(database_url, redis_url, prefix, new_database_url):
+def scenes(database_url, redis_url, prefix, other_databases):
     with ExitStack() as stack:
-        yield lambda url=redis_url, **options: Scene(stack, database_url, url, prefix, new_database_url, **options)
+        yield lambda url=redis_url, **options: Scene(stack, database_url, url, prefix, other_databases, **options)
 
 
 @pytest.fixture
 def scene(scenes):
     return scenes()
-
-
-@pytest.fixture
-def database_template(partitioned_template: str) -> str:
-    return partitioned_template

@@ -35,15 +35,15 @@ from tests.support.waiting import eventually
 class NamedOutboxes:
     """Three outboxes on one Redis. The consumer's tables are in the database of ``eu``."""
 
-    def __init__(self, stack: ExitStack, eu: RelayHarness, new_database_url: Callable[[], str]) -> None:
+    def __init__(self, stack: ExitStack, eu: RelayHarness, other_databases: Callable[[], str]) -> None:
         self._stack, self.eu = stack, eu
-        self._new_database_url = new_database_url
+        self._other_databases = other_databases
         self.us, self.unnamed = self.new_outbox(), self.new_outbox()
         self.relays: list[Relay] = []
         self.applied: list[tuple[str, str | None]] = []
 
     def new_outbox(self) -> RelayHarness:
-        harness = self._stack.enter_context(RelayHarness(self._new_database_url(), self.eu.redis_url, self.eu.prefix))
+        harness = self._stack.enter_context(RelayHarness(self._other_databases(), self.eu.redis_url, self.eu.prefix))
         harness.db.execute("UPDATE public.outbox_epoch SET opened_at = now()")  # not a copy of the template's outbox
         return harness
 
@@ -75,9 +75,9 @@ class NamedOutboxes:
 
 
 @pytest.fixture
-def site(harness: RelayHarness, new_database_url: Callable[[], str]) -> Iterator[NamedOutboxes]:
+def site(harness: RelayHarness, other_databases: Callable[[], str]) -> Iterator[NamedOutboxes]:
     with ExitStack() as stack:
-        yield NamedOutboxes(stack, harness, new_database_url)
+        yield NamedOutboxes(stack, harness, other_databases)
 
 
 def urls(harness: RelayHarness) -> dict[str, Any]:

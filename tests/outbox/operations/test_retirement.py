@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 from datetime import timedelta
 
@@ -12,6 +11,7 @@ from consumer import Order
 from outbox import Job, record
 from outbox.errors import SettingsError
 from outbox.operations.retirement import retire
+from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, drain
 from tests.support.restore import expire_lease
@@ -128,7 +128,7 @@ def test_command_retires_an_outbox_whose_database_is_gone(shards, name, monkeypa
         retire(other.settings(), name)
     servers = {"DATABASE_URL": other.database_url, "REDIS_URL": other.redis_url, "OUTBOX_KEY_PREFIX": other.prefix}
     command = [sys.executable, "-m", "outbox", "retire", name, "--force", "--json"]
-    output = subprocess.check_output(command, env=os.environ | servers, cwd=ROOT)
+    output = forkserver.run(command, env=os.environ | servers, cwd=ROOT, check=True, capture_output=True).stdout
     assert json.loads(output) == {"outbox": name or None, "topics": [TOPIC]}
     shards.later(worker, TAKEOVER)
     assert shards.known() == {"eu" if name == "eu" else "": True, "us": False}

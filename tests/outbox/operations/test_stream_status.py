@@ -18,6 +18,7 @@ from outbox.operations.replay import Selection, replay
 from outbox.transport import StreamTransport, replay_stream
 from tests.outbox.operations.status import GROUP, command, publish_and_persist
 from tests.outbox.operations.stops import RecordedWaits
+from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
@@ -212,7 +213,7 @@ def test_full_disk_prints_a_one_line_error(
 ) -> None:
     monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     with Path("/dev/full").open("w") as there:
-        full = subprocess.run(
+        full = forkserver.run(
             [sys.executable, "-m", "outbox", "status"],
             cwd=ROOT,
             env=os.environ | {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url},

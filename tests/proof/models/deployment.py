@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from outbox.transport import streams_of
 from tests.proof.models.restore_promises import Commit, Results
 from tests.proof.models.sandbox import Sandbox
 from tests.proof.models.stepped import SteppedRelay, SteppedWorker
+from tests.support import forkserver
 
 TOPIC, QUEUE, LANES = "payments", "mail", {"payments": 2}
 #: These alternate between the lanes.
@@ -173,7 +173,7 @@ class Deployment:
             "OUTBOX_LANES": f"{TOPIC}={LANES[TOPIC]}",
         }
         command = [sys.executable, "-m", "consumer", "reconcile", f"{__name__}:billing", "--repair", "--grace", "0"]
-        done = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
+        done = forkserver.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
         assert done.returncode == 3, f"reconcile found no difference, or failed: {done.stdout}{done.stderr}"
 
     def problems(self) -> list[tuple[str, str]]:

@@ -30,7 +30,7 @@ def started(app, then=lambda event: None, *, prepare_threshold=5, **options):
     processor = Processor(consumer, app.bank.engine(prepare_threshold))
     app.bank.callback(processor.close)
     processor.process([delivery("note", -1, key="first", version=1)])
-    app.bank.connection.execute("TRUNCATE notes")
+    app.bank.connection.execute("DELETE FROM notes")
     return processor
 
 

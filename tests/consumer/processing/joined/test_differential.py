@@ -3,7 +3,6 @@
 Run with ``-rP`` to see the share that fails by name. To repeat one seed, add its range to `SEEDS`.
 """
 
-import subprocess
 import sys
 from contextlib import closing
 
@@ -11,6 +10,7 @@ import pytest
 
 from tests.consumer.processing.joined.differential import compare
 from tests.consumer.processing.joined.differential_sqlalchemy import SqlalchemyApplication
+from tests.support import forkserver
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning")  # programs misuse failed sessions
@@ -32,6 +32,6 @@ def test_sqlalchemy(bank, driver, seeds):
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_django(database_url, driver, seeds):
     arguments = [database_url, driver, str(seeds.start), str(seeds.stop)]
-    subprocess.run(
+    forkserver.run(
         [sys.executable, "-m", "tests.consumer.processing.joined.differential_django", *arguments], cwd=ROOT, check=True
     )

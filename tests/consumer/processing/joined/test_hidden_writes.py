@@ -12,20 +12,21 @@ from consumer.processing.joined import loan
 from consumer.testing import Rehearsal
 from outbox import Event
 from tests.consumer.processing.application import Application, error, run
-from tests.support.bank import ADD_NOTE
+from tests.support.bank import ADD_NOTE, TABLES
 
 HIDDEN, READ = text("SELECT * FROM audited"), text("SELECT * FROM wallets")
 INSERT = "INSERT INTO notes (body) VALUES (%s)"
 LOCK = text("SELECT * FROM wallets FOR UPDATE")
 
 
-@pytest.fixture(autouse=True)
-def audited(bank):
-    bank.connection.execute("""
+@pytest.fixture
+def shared_tables():
+    return f"""
+        {TABLES};
         CREATE FUNCTION audit() RETURNS text LANGUAGE sql
             AS $$ INSERT INTO notes (body) VALUES ('audit') RETURNING body $$;
         CREATE VIEW audited AS SELECT audit()
-    """)
+    """  # noqa: S608 - constant
 
 
 @pytest.mark.core

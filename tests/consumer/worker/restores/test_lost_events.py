@@ -124,10 +124,10 @@ class Failover:
 
 
 @pytest.fixture
-def failover(database_url, redis_url, prefix, new_database_url):
+def failover(database_url, redis_url, prefix, other_databases):
     refused.clear()
     with ExitStack() as stack:
-        yield Failover(stack, stack.enter_context(RelayHarness(database_url, redis_url, prefix)), new_database_url())
+        yield Failover(stack, stack.enter_context(RelayHarness(database_url, redis_url, prefix)), other_databases())
 
 
 def begin(failover, order, **settings):

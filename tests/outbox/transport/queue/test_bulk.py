@@ -64,6 +64,7 @@ def test_scan_skips_no_job_while_workers_and_producers_run(lists, monkeypatch):
 
 
 @pytest.mark.parametrize("share", [0.005, 0.1], ids=["sparse", "dense"])
+@pytest.mark.long
 def test_cancellation_removes_exactly_the_given_jobs(lists, share):
     jobs = enqueue(lists, 30_000 if share < 0.1 else 3000) + enqueue(lists, 20, priority="low")
     delayed, unknown = enqueue(lists, 2, run_at=timedelta(days=1)), Job(queue="mail", type="other", payload=0)

@@ -1,0 +1,6 @@
+import pytest
+
+
+@pytest.fixture
+def shared_tables() -> str:
+    return ""

@@ -1,0 +1,24 @@
+"""The child processes of the test process."""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+
+def children() -> list[psutil.Process]:
+    """On Linux, this omits those that other threads started, and is much cheaper than psutil's search."""
+    listing = Path(f"/proc/self/task/{os.getpid()}/children")
+    if not listing.exists():
+        return psutil.Process().children()
+    found = []
+    for pid in listing.read_text().split():
+        with suppress(psutil.NoSuchProcess):
+            found.append(psutil.Process(int(pid)))
+    return found
+
+
+def command_line(process: psutil.Process) -> list[str]:
+    """Return the words of a process's command. A forked command has them all in its first argument."""
+    return " ".join(process.cmdline()).split()
