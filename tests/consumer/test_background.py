@@ -105,6 +105,7 @@ def test_fastapi_lifespan_applies_events_and_can_be_entered_again(shop: Shop) ->
         assert service_threads() == []
 
 
+@pytest.mark.long
 def test_signal_handlers_and_logging_are_unchanged(shop: Shop) -> None:
     def configuration() -> list[object]:
         loggers = [logging.getLogger(name) for name in ("", "outbox", "consumer")]
@@ -131,6 +132,7 @@ def test_startup_error_is_raised_on_entry(shop: Shop, settings: dict[str, Any], 
     assert service_threads() == []
 
 
+@pytest.mark.long
 def test_error_in_a_workers_first_iteration_is_raised_on_entry(shop: Shop) -> None:
     shop.gate.set()
     shop.order()
@@ -143,6 +145,7 @@ def test_error_in_a_workers_first_iteration_is_raised_on_entry(shop: Shop) -> No
     assert service_threads() == []
 
 
+@pytest.mark.long
 def test_async_handler_uses_the_consumers_lifespan(shop: Shop) -> None:
     loops: list[object] = []
 
@@ -182,6 +185,7 @@ def test_application_starts_while_redis_is_unavailable(shop: Shop) -> None:
         assert services.is_healthy
 
 
+@pytest.mark.long
 def test_exit_waits_for_a_running_handler_without_blocking_the_loop(shop: Shop) -> None:
     async def main() -> None:
         async with shop.services():
@@ -221,6 +225,7 @@ def test_handler_that_outlasts_the_drain_is_rolled_back_and_released(
         eventually(lambda: shop.sales() == 1)
 
 
+@pytest.mark.long
 def test_later_fatal_error_is_logged_fails_health_and_is_raised_on_exit(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -304,6 +309,7 @@ def test_async_handlers_share_the_applications_loop_and_engine(shop: Shop, kind,
     assert (shop.sales(), shop.query("SELECT FROM message_failures")) == (10, 0)
 
 
+@pytest.mark.long
 def test_the_applications_task_factory_keeps_working_and_leftover_tasks_are_found(shop: Shop) -> None:
     created = []
 
@@ -374,6 +380,7 @@ def test_lifespan_outlasts_a_sync_handler_that_outlasts_the_drain(shop: Shop) ->
     assert ended.wait(60)
 
 
+@pytest.mark.long
 def test_after_commit_hooks_leave_the_applications_executor_free(shop: Shop) -> None:
     url = sqlalchemy.make_url(shop.urls["database_url"]).set(drivername="postgresql+asyncpg")
     engine, resolved = create_async_engine(url), threading.Event()

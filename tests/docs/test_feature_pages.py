@@ -51,6 +51,7 @@ def environment(outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Itera
             engine.dispose()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("environment")
 @pytest.mark.parametrize(
     "name",
@@ -97,6 +98,7 @@ def test_using_delays_a_call(outbox_engine: Engine) -> None:
     assert (job.priority, round((job.run_at - datetime.now(UTC)) / timedelta(days=1))) == ("low", 30)
 
 
+@pytest.mark.long
 def test_unique_snippet_runs_one_of_two_calls(database_url: str, outbox_run: Any) -> None:
     app, indexed = Consumer("articles", queues=["articles"]), []
     reindex = app.task(type="reindex")(lambda article_id: indexed.append(article_id))
@@ -146,6 +148,7 @@ def fees(factory: sessionmaker[Session]) -> set[str]:
         return set(session.scalars(text("SELECT name FROM fees")))
 
 
+@pytest.mark.long
 def test_only_the_plain_job_keeps_its_row(
     factory: sessionmaker[Session], outbox_run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ def test_only_the_plain_job_keeps_its_row(
     assert fees(factory) == {"plain_job"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_database", [True, False])
 def test_comparison_says_which_forms_roll_back(
     has_database: bool, factory: sessionmaker[Session], outbox_run: Any

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import psycopg
+import pytest
 from sqlalchemy.orm import Session
 
 from consumer import Consumer
@@ -45,6 +46,7 @@ def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
     assert sent == [str(submitted[0].id)]
 
 
+@pytest.mark.long
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
     settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     sent: list[tuple[str, str]] = []

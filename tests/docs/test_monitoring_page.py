@@ -99,6 +99,7 @@ def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "".join(f"{line.rstrip()}\n" for line in capture.get().splitlines()) == shown(PAGE, "top")
 
 
+@pytest.mark.long
 def test_trace_sample_matches_the_output(database_url: str, redis_url: str, prefix: str) -> None:
     def credit(event: Any, session: Any) -> None:
         raise Reject("no such wallet")

@@ -53,6 +53,7 @@ def test_moved_task_runs_as_often_as_in_celery(shop: dict[str, Any], error: type
     assert (result.outcome(job), shop["mail_receipt"].call_count) == ("dead", calls)
 
 
+@pytest.mark.long
 def test_message_that_is_forwarded_twice_runs_once(shop: dict[str, Any], outbox_run: Any) -> None:
     celery = SimpleNamespace(task=lambda **options: lambda function: function)
     forward = run("forward", **shop, app=celery)["forward_receipt"]

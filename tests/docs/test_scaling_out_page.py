@@ -77,6 +77,7 @@ def test_consumer_applies_the_events_of_two_shards_on_a_cluster(
         assert db.execute("SELECT * FROM lines ORDER BY shard").fetchall() == [("eu", "w1", 50), ("us", "w4", 50)]
 
 
+@pytest.mark.long
 def test_copy_with_new_outbox_tables_publishes_under_its_own_name(
     postgres_url: str, database_url: str, redis_url: str, prefix: str
 ) -> None:

@@ -366,6 +366,7 @@ def test_payout_strategies_after_lost_response(
     assert deployment.scalar("SELECT status FROM effects_payouts") == status
 
 
+@pytest.mark.long
 def test_idempotency_key_prevents_second_charge_after_lost_response(
     deployment: Deployment, payments: PaymentApi
 ) -> None:

@@ -22,6 +22,7 @@ from outbox import Event, record
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_endpoint_and_handler_award_points(
     database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -38,6 +39,7 @@ def test_endpoint_and_handler_award_points(
     assert "separate_commit" not in [getattr(each, "action", None) for each in caplog.records]
 
 
+@pytest.mark.long
 def test_handler_also_runs_with_session_factory(outbox_engine: Engine, outbox_run: Callable[..., Counter[str]]) -> None:
     engine = create_async_engine(outbox_engine.url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
     loyalty = Consumer("loyalty", topics=["orders"], session_factory=async_sessionmaker(engine, class_=AsyncSession))

@@ -25,6 +25,7 @@ def awards(engine: Engine) -> list[int]:
         return list(connection.scalars(select(Award.points).order_by(Award.points)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("integration", ["database", "init_app"])
 def test_view_and_handler_award_points(
     integration: str, outbox_engine: Engine, outbox_run: Callable[..., Counter[str]]

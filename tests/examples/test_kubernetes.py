@@ -115,6 +115,7 @@ def test_guide_references_existing_workloads_and_files() -> None:
         assert (FOLDER / file).exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_container_command_passes_probes_and_exits_on_sigterm(
     name: str, database_url: str, redis_url: str, prefix: str, tmp_path: Path

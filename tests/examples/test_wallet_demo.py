@@ -141,6 +141,7 @@ def test_interrupted_demo_leaves_no_processes(number: signal.Signals, status: in
     eventually(lambda: not tagged_processes(tag), message="all child processes exit")
 
 
+@pytest.mark.long
 def test_consumer_creates_its_tables(database_url: str, redis_url: str, prefix: str) -> None:
     """In compose.yaml, the consumer starts before the demo's tables exist."""
     with redis.Redis.from_url(redis_url) as client:

@@ -40,6 +40,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[tuple[str, str]]]
         server.shutdown()
 
 
+@pytest.mark.long
 def test_forwards_every_type(database_url: str, outbox_run: Callable[..., Any], requests: list[Any]) -> None:
     statuses = {"paid": [200], "limited": [429, 200], "down": [503, 204], "invalid": [422]}
     events = [Event(topic="orders", type=kind, payload=payload) for kind, payload in statuses.items()]

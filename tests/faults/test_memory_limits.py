@@ -61,6 +61,7 @@ def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
     assert [process.poll() for process in processes] == [None, None]
 
 
+@pytest.mark.long
 def test_o_54_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
     transport = harness.transport()
     for group in ("one", "two"):

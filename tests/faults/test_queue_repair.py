@@ -19,6 +19,7 @@ from tests.support.consumer_harness import QueueHarness, job
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_flushed_queue_is_restored_without_repeating_jobs(pipeline: JobPipeline) -> None:
     """The queue has a completed, a retrying, a delayed and a cancelled job."""
     seen: list[Envelope] = []
@@ -46,6 +47,7 @@ def test_flushed_queue_is_restored_without_repeating_jobs(pipeline: JobPipeline)
     ).fetchone() == ("cancelled",)
 
 
+@pytest.mark.long
 def test_reconcile_repairs_jobs_completed_in_redis_but_missing_from_the_ledger(pipeline: JobPipeline) -> None:
     """A delayed job is reported as late rather than missing."""
     seen: list[Envelope] = []
@@ -118,6 +120,7 @@ def test_repair_terminates_when_it_republishes_a_job_that_is_still_queued(pipeli
     assert {str(pipeline.status(each)) for each in submitted} == {"delayed" if delay else "ready"}
 
 
+@pytest.mark.long
 def test_invalid_run_at_is_dead_lettered_instead_of_scheduled(pipeline: JobPipeline) -> None:
     seen: list[Envelope] = []
     worker = pipeline.worker(recording_consumer(seen))
@@ -140,6 +143,7 @@ def test_invalid_run_at_is_dead_lettered_instead_of_scheduled(pipeline: JobPipel
     assert (seen, pipeline.queue.unread()) == ([], 0)
 
 
+@pytest.mark.long
 def test_job_with_thousands_of_headers_does_not_block_the_queue(pipeline: JobPipeline) -> None:
     """Rows written before the header limit was introduced may exceed it."""
     seen: list[Envelope] = []

@@ -147,6 +147,7 @@ def test_enqueue_wakes_an_idle_worker(pipeline: JobPipeline) -> None:
     assert not thread.is_alive()
 
 
+@pytest.mark.long
 def test_jobs_with_the_same_id_run_once(pipeline: JobPipeline) -> None:
     """Duplicates are recorded and enqueued, before and after completion."""
     seen: list[Envelope] = []

@@ -27,6 +27,7 @@ def run_command(url: str, branch: schema.Branch, name: str) -> None:
     schema.upgrade(url, branch, schema=name)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", ["read committed", "serializable"])
 @pytest.mark.parametrize("first", ["outbox", "consumer"])
 def test_migrations_wait_for_each_other(empty_database_url: str, level: str, first: schema.Branch) -> None:

@@ -148,6 +148,7 @@ def test_o_94_a_name_that_cannot_be_used_is_refused_before_any_sql(empty_databas
     assert tables(empty_database_url) == {}
 
 
+@pytest.mark.long
 def test_o_94_a_name_that_cannot_be_used_is_refused_by_every_command(empty_database_url: str, tmp_path: Path) -> None:
     name = "x'); SELECT pg_sleep(5)--\"; DROP TABLE accounts; --"
     (tmp_path / "shop.py").write_text("from consumer import Consumer\nwallet = Consumer('wallet', topics=['a'])\n")

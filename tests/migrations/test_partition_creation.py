@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psycopg
+import pytest
 
 from outbox import Event, Writer, record
 from outbox.postgres import connections, schema
@@ -36,6 +37,7 @@ def test_partitions_are_created_in_advance_once(database: psycopg.Connection[Any
     assert newest == ("outbox_6000_7000",)
 
 
+@pytest.mark.long
 def test_rows_of_the_default_partition_are_moved_as_they_are(database: psycopg.Connection[Any]) -> None:
     record_many = Writer()
     for n in range(3):
@@ -66,6 +68,7 @@ def test_partitions_are_like_their_parent(database: psycopg.Connection[Any]) -> 
     assert len(database.execute("SELECT 1 FROM pg_indexes WHERE tablename = 'outbox_0_1000'").fetchall()) == 2
 
 
+@pytest.mark.long
 def test_concurrent_callers_create_each_partition_once(database_url: str) -> None:
     barrier = threading.Barrier(6)
 
@@ -95,6 +98,7 @@ def test_a_writer_that_holds_the_default_partition_is_not_waited_for(
     assert placed(database) == {"outbox_0_1000": 2}
 
 
+@pytest.mark.long
 def test_partitions_are_created_in_quoted_schemas(empty_database_url: str) -> None:
     for name in NAMES:
         schema.upgrade(empty_database_url, "outbox", schema=name)

@@ -61,6 +61,7 @@ def vulnerable(*names: str) -> Callable[[dict[str, Any]], Any]:
     return answer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["redis", "werkzeug"], ids=["direct", "transitive"])
 def test_a_vulnerability_fails_and_is_named(name: str) -> None:
     with mock_service(vulnerable(name)) as url:
@@ -70,12 +71,14 @@ def test_a_vulnerability_fails_and_is_named(name: str) -> None:
     assert "https://osv.dev/GHSA-1" in lines[0]
 
 
+@pytest.mark.long
 def test_no_vulnerabilities_passes() -> None:
     with mock_service(vulnerable()) as url:
         code, (line,) = audit(url)
     assert (code, line.startswith("audit: none of ")) == (0, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("answer", [lambda query: {}, lambda query: None, lambda query: []])
 def test_response_without_the_canary_is_reported_as_not_done(answer: Callable[[dict[str, Any]], Any]) -> None:
     with mock_service(answer) as url:

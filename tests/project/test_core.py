@@ -4,6 +4,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from tests.faults.sabotage import CONTROL
 from tests.proof.core import CORE, GUARDS
 from tests.proof.sabotage import SABOTAGES
@@ -23,6 +25,7 @@ def test_every_guarantee_has_a_guard():
     assert promises("docs/explanation/guarantees.md").keys() - guarded == set()
 
 
+@pytest.mark.long
 def test_the_core_suite_is_the_listed_tests_and_includes_the_guard_of_each_sabotage():
     """Asks pytest, because a test leaves the suite when all of its parameters are extended."""
     files = [file for file in (ROOT / "tests").rglob("test_*.py") if re.search(r"mark\.core\b", file.read_text())]

@@ -77,12 +77,14 @@ def _count_events(url: str) -> int:
         return len(connection.execute("SELECT FROM outbox").fetchall())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", [_RECORD_WITH_PSYCOPG, _RECORD_WITH_DJANGO], ids=["psycopg", "django"])
 def test_recording_loads_no_slow_library(database_url: str, program: str) -> None:
     assert _loaded_by(program, database_url) & _SLOW_LIBRARIES == set()
     assert _count_events(database_url) == 2
 
 
+@pytest.mark.long
 def test_sqlalchemy_may_be_imported_after_the_first_record(database_url: str) -> None:
     assert "sqlalchemy" in _loaded_by(_RECORD_WITH_PSYCOPG + _RECORD_WITH_SQLALCHEMY, database_url)
     assert _count_events(database_url) == 5
@@ -98,10 +100,12 @@ except SystemExit as stopped:
 """
 
 
+@pytest.mark.long
 def test_help_loads_no_driver_and_no_settings() -> None:
     assert _loaded_by(_RUN_COMMAND, "--help") & {"psycopg", *_SLOW_LIBRARIES} == {"typer", "rich"}
 
 
+@pytest.mark.long
 def test_status_does_not_load_other_commands(
     database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,6 +183,7 @@ def test_importing_opens_no_socket_and_reads_no_environment() -> None:
     assert _import_watched(ROOT, modules) == [f"imported {len(modules)}"]
 
 
+@pytest.mark.long
 def test_side_effect_check_detects_sockets_and_environment_reads(tmp_path: Path) -> None:
     (tmp_path / "outbox").mkdir()
     (tmp_path / "outbox" / "__init__.py").write_text(

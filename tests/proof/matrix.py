@@ -274,7 +274,7 @@ def run_cell(cell: Cell) -> dict[str, int]:
         if cell.refused:
             return refusals(cell, log, environment)
         selection = {
-            "single": ["-m", "not extended"] if cell.more_tests else [],
+            "single": ["-m", "not extended"],
             "sentinel": ["-m", "", "-k", cell.redis],
             "cluster": ["-m", "", "-k", f"{cell.redis} and cluster"],
         }

@@ -81,6 +81,7 @@ WRONG: list[tuple[str, Callable[[History], History], set[str]]] = [
 ]
 
 
+@pytest.mark.long
 @given(histories())
 def test_valid_history_has_no_violations(run: History) -> None:
     assert violations(run) == {}

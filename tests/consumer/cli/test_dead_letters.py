@@ -13,6 +13,7 @@ from outbox.errors import OutboxError
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
 
 
+@pytest.mark.long
 def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
     event = uuid.uuid4()
     first = cli.add_dead_letter(event, version=7)

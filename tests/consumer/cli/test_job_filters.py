@@ -31,6 +31,7 @@ def counts(jobs, *arguments, queue="mail"):
     return {(row["status"], row["type"]): row["count"] for row in jobs.json("list", queue, "--counts", *arguments)}
 
 
+@pytest.mark.long
 def test_one_task_is_cancelled_in_every_unstarted_status(jobs, worker, monkeypatch):
     monkeypatch.setattr("consumer.operations.jobs.by_task._BATCH_JOBS", 2)
     jobs.job("fails"), jobs.job("rejected"), surveys(jobs, 3)  # the surveys wait for a handler
@@ -157,6 +158,7 @@ def test_cancellation_survives_a_lost_reply_and_data_loss(jobs, without_transact
     assert ran == later
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("without_transaction")
 def test_a_crash_before_the_commit_is_repaired_by_cancelling_the_ids(jobs, monkeypatch):
     def crash():

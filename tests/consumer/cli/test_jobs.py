@@ -151,6 +151,7 @@ def test_unknown_names_and_ids_are_rejected_with_suggestions(jobs: JobCommands, 
     assert jobs.listed() == [("failed", known)], "one unknown ID prevents all changes"
 
 
+@pytest.mark.long
 def test_postgresql_state_is_shown_while_redis_is_unavailable(jobs: JobCommands, worker: Worker) -> None:
     dead = jobs.job("rejected")
     drain_queue(jobs, worker)
@@ -217,6 +218,7 @@ def test_repeating_an_interrupted_cancellation_removes_the_job_from_redis(jobs: 
     assert jobs.listed() == []
 
 
+@pytest.mark.long
 def test_a_running_job_is_not_cancelled(jobs: JobCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.operations.jobs.cancellation._LOCK_TIMEOUT_SECONDS", 0.05)
     begun, go = threading.Event(), threading.Event()
@@ -243,6 +245,7 @@ def test_a_running_job_is_not_cancelled(jobs: JobCommands, monkeypatch: pytest.M
     )
 
 
+@pytest.mark.long
 def test_an_unpublished_job_is_cancelled_with_unseen(jobs: JobCommands, worker: Worker) -> None:
     job = Job(queue="mail", type="send", payload={"what": "fails"})
     assert "not published" in jobs.refused("cancel", "mailer", str(job.id))
@@ -252,6 +255,7 @@ def test_an_unpublished_job_is_cancelled_with_unseen(jobs: JobCommands, worker: 
     assert jobs.count("SELECT count(*) FROM public.message_failures") == 0
 
 
+@pytest.mark.long
 def test_jobs_are_cancelled_by_the_name_of_a_queue_without_a_consumer(jobs: JobCommands) -> None:
     ready, delayed, kept = jobs.job(), jobs.job(run_at=timedelta(days=1)), jobs.job()
     assert "would be cancelled" in jobs.output("cancel", "mail", ready, "--dry-run")
@@ -267,6 +271,7 @@ def test_jobs_are_cancelled_by_the_name_of_a_queue_without_a_consumer(jobs: JobC
     assert "pass its name instead: mailer" in jobs.refused("cancel", "mail", kept)
 
 
+@pytest.mark.long
 def test_a_consumer_without_handlers_allows_cancelling_in_an_unopened_queue(
     jobs: JobCommands,
 ) -> None:
@@ -321,6 +326,7 @@ def test_o_95_job_commands_do_not_print_passwords(
         assert "S3cr3t" not in output.err
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run_at", [None, timedelta(days=1)], ids=["ready", "delayed"])
 def test_a_cancelled_job_that_is_still_in_redis_is_not_listed_as_queued(
     run_at: timedelta | None, jobs: JobCommands, worker: Worker, monkeypatch: pytest.MonkeyPatch

@@ -87,6 +87,7 @@ def test_queues_reports_a_queue_that_redis_has_lost(jobs: JobCommands) -> None:
     assert "INCOMPLETE" in jobs.run(outbox_app, "queues").stdout
 
 
+@pytest.mark.long
 def test_o_39_a_crashed_workers_job_is_orphaned_until_reclaimed(jobs: JobCommands, worker: Worker) -> None:
     jobs.job()
     jobs.claim(1)

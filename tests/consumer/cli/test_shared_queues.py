@@ -36,6 +36,7 @@ def status(shared: SharedTopics, job_id: str, queue: str = "mail") -> str | None
     return found and found.status
 
 
+@pytest.mark.long
 def test_each_outbox_reports_its_own_queues_and_failures(shared: SharedTopics) -> None:
     shared.start_relays()
     (dead,), (waiting,) = shared.record(None, job("rejected")), shared.record("eu", job("fails"))
@@ -53,6 +54,7 @@ def test_each_outbox_reports_its_own_queues_and_failures(shared: SharedTopics) -
     assert [row[:3] for row in summary()[2]] == [("sms", None, 1)]
 
 
+@pytest.mark.long
 def test_jobs_of_every_outbox_are_listed_shown_and_cancelled(shared: SharedTopics) -> None:
     shared.start_relays()
     ids = {name: shared.record(name, job())[0] for name in OUTBOXES}
@@ -68,6 +70,7 @@ def test_jobs_of_every_outbox_are_listed_shown_and_cancelled(shared: SharedTopic
     shared.run(lambda: [status(shared, each) for each in ids.values()] == ["completed", "cancelled", "completed"])
 
 
+@pytest.mark.long
 def test_failed_jobs_of_a_named_outbox_are_cancelled_and_requeued(shared: SharedTopics) -> None:
     shared.start_relays("eu")
     waiting, dead = shared.record("eu", job("fails"), job("rejected"))

@@ -50,6 +50,7 @@ def test_links_reach_every_row_on_a_phone(browser, database_url, title, cells):
         page.get_by_role("link", name=f"Next page of {title}").wait_for()
 
 
+@pytest.mark.long
 def test_position_past_the_end_or_invalid(database_url):
     browser = log_in(client(database_url))
     assert browser.get("/consumers/wallet/?after=999&offset=999").text.count(">First page<") == 2

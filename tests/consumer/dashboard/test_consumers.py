@@ -20,6 +20,7 @@ from tests.consumer.dashboard import example
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
 
 
+@pytest.mark.long
 def test_pause_and_resume(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
     form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}
@@ -29,6 +30,7 @@ def test_pause_and_resume(database_url: str, dead_letters: psycopg.Connection[An
     assert not list_pauses(dead_letters, "public")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("dead_letters")
 def test_pause_and_resume_say_what_changed(database_url: str) -> None:
     browser = log_in(client(database_url))
@@ -42,6 +44,7 @@ def test_pause_and_resume_say_what_changed(database_url: str) -> None:
         assert message in browser.post(f"/consumers/{action}", data=form, follow_redirects=True).text
 
 
+@pytest.mark.long
 def test_refused_requests_change_nothing(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser, read_only = log_in(client(database_url)), log_in(client(database_url, dashboard_read_only=True))
     token, page, name = csrf_field(browser.get("/consumers/")), read_only.get("/consumers/"), {"name": "wallet"}
@@ -75,6 +78,7 @@ def blocked_keys(database_url, outbox_run, monkeypatch):
     outbox_run(wallet)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("blocked_keys")
 @pytest.mark.parametrize("read_only", [False, True])
 def test_page_shows_what_blocks_each_key_as_text(database_url, read_only):
@@ -103,6 +107,7 @@ def test_chart_has_a_round_axis_and_shows_a_single_event(peak, top):
     assert (chart.bars[1].height >= 1) == (peak > 0)
 
 
+@pytest.mark.long
 def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url, outbox_run):
     wallet, applied = Consumer("wallet", topics=["limits"]), []
     wallet.on("raised", order=Order.NEXT)(lambda event, session: applied.append((event.key, event.version)))
@@ -129,6 +134,7 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
     assert applied == [("a", 1), ("a", 3), ("a", 4)]
 
 
+@pytest.mark.long
 def test_pause_refreshes_the_cached_status(database_url, dead_letters, monkeypatch):
     monkeypatch.setattr("consumer.dashboard.cache.time", SimpleNamespace(monotonic=lambda: 0.0))  # nothing expires
     snapshots = mock.Mock(side_effect=example.snapshot)

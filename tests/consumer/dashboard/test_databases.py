@@ -56,6 +56,7 @@ def mailer_url(empty_database_url: str, redis_url: str, prefix: str) -> str:
     return empty_database_url
 
 
+@pytest.mark.long
 def test_actions_reach_the_consumers_database(database_url: str, mailer_url: str, redis_url: str, prefix: str) -> None:
     jobs.enqueue(redis_url, ready := Job(queue="mail", type="send", payload=2), prefix=prefix)
     further = f"{with_schema(mailer_url)} {database_url}"  # repeating the outbox's database is harmless
@@ -75,6 +76,7 @@ def test_actions_reach_the_consumers_database(database_url: str, mailer_url: str
         assert operations.actions.outcomes(connection, [ready.id], lock=False) == {ready.id: "cancelled"}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("mailer_url")
 def test_consumer_in_an_unknown_database_is_not_shown_as_empty(database_url: str, redis_url: str, prefix: str) -> None:
     jobs.enqueue(redis_url, ready := Job(queue="mail", type="send", payload=2), prefix=prefix)
@@ -87,6 +89,7 @@ def test_consumer_in_an_unknown_database_is_not_shown_as_empty(database_url: str
     assert str(ready.id) in browser.get("/jobs/mail/?status=ready").text
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("dead_letters")
 def test_unavailable_database_does_not_hide_the_others(database_url: str) -> None:
     down = f"postgresql://ops:{PASSWORD}@127.0.0.1:{refusing_port()}/billing"
@@ -98,6 +101,7 @@ def test_unavailable_database_does_not_hide_the_others(database_url: str) -> Non
         assert ("/billing (schema public)" in page.text, PASSWORD in page.text) == (True, False)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("dead_letters")
 def test_pages_do_not_wait_for_a_hung_database(database_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CachedQuery.get, "__defaults__", (1.5,))
@@ -109,6 +113,7 @@ def test_pages_do_not_wait_for_a_hung_database(database_url: str, monkeypatch: p
         assert browser.get("/dead/wallet/1").status_code == 200
 
 
+@pytest.mark.long
 def test_consumer_in_two_databases_is_not_changed(mailer_url: str, database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("INSERT INTO consumer_pauses (consumer) VALUES ('mailer')")

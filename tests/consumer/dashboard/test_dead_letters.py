@@ -42,6 +42,7 @@ def test_requeue_and_discard_follow_a_confirmation(database_url: str, dead_lette
     assert failure_counts(dead_letters) == {"waiting": 2}
 
 
+@pytest.mark.long
 def test_form_without_a_selection_is_rejected(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     browser = log_in(client(database_url))
     response = browser.post("/dead/wallet/discard", data=csrf_field(browser.get("/dead/wallet/")))

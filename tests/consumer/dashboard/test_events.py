@@ -76,6 +76,7 @@ def outcomes(page: str) -> dict[str, list[tuple[str, str]]]:
     return found
 
 
+@pytest.mark.long
 def test_key_page_shows_each_outcome_and_failures_before_a_requeue(harness: RelayHarness) -> None:
     (first,) = harness.write(1, key="123")
     consume(harness, "wallet", Reject("no such order"))
@@ -102,6 +103,7 @@ def test_key_page_shows_each_outcome_and_failures_before_a_requeue(harness: Rela
     assert ('href="/dead/wallet/2"' in page, "incomplete" in page, "Search older" in page) == (True, False, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["6F1C2A34-9B7E-4D11-8A55-0C3E5F7A9B21", "ff1c2a34-9b7e-7d11-8a55-0c3e5f7a9b21"])
 def test_key_that_is_a_uuid_is_found(harness: RelayHarness, key: str) -> None:
     browser = dashboard(harness)
@@ -119,6 +121,7 @@ def test_key_that_is_also_an_event_id_is_reached_from_the_event(harness: RelayHa
     assert list(outcomes(browser.get(f"/event?key={order}").text)) == written[::-1]
 
 
+@pytest.mark.long
 def test_event_that_blocks_a_key_is_listed_behind_many_newer_ones(harness: RelayHarness) -> None:
     first, *later = harness.write(trace.MAX_LISTED + 5, key="123")
     consume(harness, "wallet", Reject("no such order"), Order.KEY)
@@ -128,6 +131,7 @@ def test_event_that_blocks_a_key_is_listed_behind_many_newer_ones(harness: Relay
     assert [state for state, _ in found[first]] == ["unknown", "wrong"]
 
 
+@pytest.mark.long
 def test_discarded_event_is_found_after_the_outbox_lost_it(harness: RelayHarness) -> None:
     (event_id,) = harness.write(1, key="123")
     consume(harness, "wallet", Reject("personal data"))
@@ -139,6 +143,7 @@ def test_discarded_event_is_found_after_the_outbox_lost_it(harness: RelayHarness
     ]
 
 
+@pytest.mark.long
 def test_outcomes_come_from_further_databases(harness: RelayHarness, empty_database_url: str) -> None:
     schemas.upgrade(empty_database_url, "consumer")
     (event_id,) = harness.write(1, key="123")
@@ -160,6 +165,7 @@ def test_events_are_shown_while_no_consumer_database_is_available(harness: Relay
     assert (list(outcomes(page)), "/billing" in page) == (written, True)
 
 
+@pytest.mark.long
 def test_older_events_are_searched_on_request(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trace, "_PAGE", 2)
     monkeypatch.setattr(events, "_QUICK_SECONDS", -1)
@@ -171,6 +177,7 @@ def test_older_events_are_searched_on_request(harness: RelayHarness, monkeypatch
     assert (list(outcomes(page)), "Search older" in page) == (new + old, False)
 
 
+@pytest.mark.long
 def test_keys_and_errors_stay_text(harness: RelayHarness) -> None:
     key = UNSAFE_TEXT.partition("\x1b")[0]  # keys cannot contain control characters
     (event_id,) = harness.write(1, key=key)
@@ -184,6 +191,7 @@ def test_keys_and_errors_stay_text(harness: RelayHarness) -> None:
     assert browser.get("/event?id=a%00").status_code == 400
 
 
+@pytest.mark.long
 def test_search_reads_only_the_failures_of_the_key(harness: RelayHarness) -> None:
     (event_id,) = harness.write(1, key="123")
     consume(harness, "wallet", Reject("no such order"))

@@ -117,6 +117,7 @@ def test_backlog_is_drained_by_cancelling_one_task(browser, mailer):
     assert mailer.ran == [("send_receipt", order) for order in range(39, 2000, 20)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("status", ["ready", "delayed", "waiting", "failed"])
 def test_pages_list_each_job_of_a_task_once(mailer, monkeypatch, status):
     monkeypatch.setattr(job_pages, "_PAGE_SIZE", 2)
@@ -137,6 +138,7 @@ def test_pages_list_each_job_of_a_task_once(mailer, monkeypatch, status):
         assert f"<h1>{action} {len(expected)} " in browser.get(link(page, f"{action} all")).text
 
 
+@pytest.mark.long
 def test_jobs_added_after_the_confirmation_are_not_cancelled(mailer):
     waiting = mailer.enqueue("unknown")
     mailer.run_until(lambda: mailer.status(waiting[0]) == "waiting")
@@ -185,6 +187,7 @@ def test_a_reader_gets_no_actions(mailer):
     assert browser.post("/jobs/mail/cancel", data=csrf_field(browser.get("/"))).status_code == 403
 
 
+@pytest.mark.long
 def test_task_names_stay_text_and_select_their_jobs(mailer):
     ids, browser = mailer.enqueue(MARKUP, "other"), mailer.client()
     queue = browser.get("/jobs/mail/")
@@ -199,6 +202,7 @@ def test_task_names_stay_text_and_select_their_jobs(mailer):
     assert list(map(mailer.status, ids)) == ["cancelled", "ready"]
 
 
+@pytest.mark.long
 def test_job_page_leads_with_the_task_its_attempts_and_its_result(mailer):
     receipt, flaky = ids = mailer.enqueue("send_receipt", "flaky")
     mailer.run_until(lambda: {*map(mailer.status, ids)} == {"completed"})
@@ -211,6 +215,7 @@ def test_job_page_leads_with_the_task_its_attempts_and_its_result(mailer):
     assert ("&lt;script&gt;alert" in shown, "<script>" in shown, "\u202e" in shown) == (True, False, False)
 
 
+@pytest.mark.long
 def test_the_last_run_of_a_schedule_is_named(mailer):
     app = Consumer("reports", queues=["reports"])
     app.periodic(every=timedelta(days=1), type="nightly")(lambda: None)
@@ -227,6 +232,7 @@ def test_the_last_run_of_a_schedule_is_named(mailer):
     assert "<h1>nightly " in browser.get(found[1]).text
 
 
+@pytest.mark.long
 def test_a_running_attempt_cannot_be_cancelled_or_retried(mailer):
     browser, pages = mailer.client(), []
     mailer.during_flaky = lambda job: pages.append(browser.get(f"/jobs/mail/{job.id}").text)

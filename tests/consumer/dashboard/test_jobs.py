@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from consumer import Consumer, Reject
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -12,6 +14,7 @@ from tests.support.dashboard import client, csrf_field, log_in
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_jobs_are_listed_shown_and_cancelled(database_url: str, redis_url: str, prefix: str) -> None:
     mailer = Consumer("mailer", queues=["mail"])
 

@@ -59,6 +59,7 @@ def test_invalid_answer_is_denied(settings: DashboardSettings, access: Any, capl
     assert "authorize must return" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("dead_letters")
 @pytest.mark.parametrize("access", ["read", "write"])
 def test_links_stay_under_the_prefix(settings: DashboardSettings, access: str) -> None:
@@ -80,6 +81,7 @@ def test_links_stay_under_the_prefix(settings: DashboardSettings, access: str) -
     assert browser.get("/login", BASE).status_code == 404
 
 
+@pytest.mark.long
 def test_form_from_one_instance_posts_to_another(
     settings: DashboardSettings, dead_letters: psycopg.Connection[Any]
 ) -> None:
@@ -95,6 +97,7 @@ def test_form_from_one_instance_posts_to_another(
     assert list(list_pauses(dead_letters, "public")) == ["wallet"]
 
 
+@pytest.mark.long
 def test_forged_forms_are_rejected(settings: DashboardSettings, dead_letters: psycopg.Connection[Any]) -> None:
     browser, other = mounted(settings, "write"), mounted(settings, "write")
     form, others_form = (csrf_field(each.get("/dead/wallet/discard?id=1", BASE)) | WALLET for each in (browser, other))

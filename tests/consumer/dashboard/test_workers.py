@@ -106,6 +106,7 @@ def _in_thread(worker):
         thread.join(60)
 
 
+@pytest.mark.long
 def test_only_the_running_event_of_a_fetch_is_listed(site):
     site.add(5)
     process = site.consumer(GATE="gate")
@@ -125,6 +126,7 @@ def test_only_the_running_event_of_a_fetch_is_listed(site):
     assert _fields(site) == []
 
 
+@pytest.mark.long
 def test_threads_async_tasks_retries_and_periodic_jobs_are_listed(site):
     site.hand_out(TASKS)
     site.consumer(CONSUMER_CONCURRENCY="8", PERIODIC="1")
@@ -137,6 +139,7 @@ def test_threads_async_tasks_retries_and_periodic_jobs_are_listed(site):
     assert b"secret" not in b"".join(site.redis.hvals(REPORTS_KEY))
 
 
+@pytest.mark.long
 def test_longest_calls_are_named_and_the_others_counted(site):
     site.hand_out(TASKS)
     site.consumer(CONSUMER_CONCURRENCY="30")
@@ -148,6 +151,7 @@ def test_longest_calls_are_named_and_the_others_counted(site):
     assert "and 5 more" in _dashboard(site.database_url, site.redis_url).get("/workers").text
 
 
+@pytest.mark.long
 def test_each_idle_process_is_listed_until_it_stops(site):
     supervisor = site.consumer(CONSUMER_PROCESSES="2")
     eventually(lambda: len({worker.process for worker in _listed(site.redis_url)}) == 2)
@@ -156,6 +160,7 @@ def test_each_idle_process_is_listed_until_it_stops(site):
     assert _fields(site) == []
 
 
+@pytest.mark.long
 def test_worker_that_abandons_its_handler_leaves_the_list(site):
     site.add(1)
     process = site.consumer(GATE="gate", CONSUMER_DRAIN_SECONDS="0.1")
@@ -165,6 +170,7 @@ def test_worker_that_abandons_its_handler_leaves_the_list(site):
     assert _fields(site) == []
 
 
+@pytest.mark.long
 def test_killed_worker_is_marked_then_hidden_then_deleted(site):
     site.add(1)
     process = site.consumer(GATE="gate")

@@ -98,6 +98,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, derandomize=True, deadline=None, database=None)
 @given(VALUES)
 def test_unannotated_value_arrives_as_sent(value):
@@ -255,6 +256,7 @@ def test_decorator_receives_what_the_caller_passed():
     assert caught.value.field == "payload.count"
 
 
+@pytest.mark.long
 def test_worker_passes_the_arguments_of_a_direct_call(database_url, outbox_run):
     app, calls = Consumer("app", queues=["work"]), []
 

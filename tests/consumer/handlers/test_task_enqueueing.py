@@ -81,6 +81,7 @@ def test_unique_call_on_sqlite_is_captured_like_any_job(kind):
     run_on(kind, "sqlite://", scenario)
 
 
+@pytest.mark.long
 def test_unique_call_uses_the_configured_schemas(database_url, db, monkeypatch):
     task = mail_task().using(unique="a")
     monkeypatch.setenv("CONSUMER_SCHEMA", "ledger")
@@ -229,6 +230,7 @@ def test_delay_in_an_after_commit_hook_commits_alone(site, db):
     assert count(db) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("transaction", "followers"), [(True, [2]), (False, [1, 2])])
 @pytest.mark.parametrize("before", [None, "SELECT 1", "CREATE TABLE IF NOT EXISTS written ()"])
 def test_delay_in_a_task_follows_the_transaction_of_its_job(database_url, outbox_run, transaction, followers, before):
@@ -294,6 +296,7 @@ def test_eager_calls_run_at_once_with_decoded_arguments():
         blocking.enqueue(None, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transaction", [True, False])
 def test_current_job_is_that_of_the_running_task(db, outbox_run, transaction):
     app, seen = Consumer("app", queues=["work", "slow"], retry=SOON), []
@@ -316,6 +319,7 @@ def test_current_job_is_that_of_the_running_task(db, outbox_run, transaction):
     assert direct() is None
 
 
+@pytest.mark.long
 def test_only_chosen_errors_are_retried(db, outbox_run):
     app = Consumer("app", queues=["work"])
 

@@ -58,6 +58,7 @@ def dead_letters(db):
     return db.execute("SELECT reason, error FROM dead_letters ORDER BY error").fetchall()
 
 
+@pytest.mark.long
 def test_worker_passes_the_arguments_of_a_direct_call(app, db, outbox_run):
     calls, marker = [], object()
 
@@ -109,6 +110,7 @@ def test_rolled_back_call_does_not_run_and_an_async_one_has_a_result(
     assert json.loads(jobs.state(redis_url, "slow", job_id, prefix=prefix).result) == asyncio.run(double(21))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("transaction", "rows"), [(None, 1), (False, 2)])
 def test_writes_through_the_database_happen_once(db, database_url, outbox_run, transaction, rows):
     db.execute("CREATE TABLE fees (amount numeric)")
@@ -164,6 +166,7 @@ def test_invalid_arguments_fail_at_the_call_and_leave_the_transaction_usable(app
     assert db.execute("SELECT count(*) FROM outbox").fetchone() == (0,)
 
 
+@pytest.mark.long
 def test_job_of_another_version_is_dead_lettered_without_running(app, db, outbox_run):
     @app.task
     def refund(order_id: int):

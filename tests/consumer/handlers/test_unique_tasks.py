@@ -91,6 +91,7 @@ def actions(caplog, action):
     return [record for record in caplog.records if getattr(record, "action", None) == action]
 
 
+@pytest.mark.long
 def test_one_waiting_call_of_each_key_runs(site):
     ids = [site.call(1), site.call(2), site.call(3, unique="other"), site.call(4, unique=None), site.call(5)]
     assert site.finish(*ids) == ["applied", "stale", "applied", "applied", "stale"]
@@ -98,11 +99,13 @@ def test_one_waiting_call_of_each_key_runs(site):
     assert site.jobs.lists.job("mail", ids[1]).status == "cancelled"
 
 
+@pytest.mark.long
 def test_last_delayed_call_runs(site):
     assert site.finish(*[site.call(number, run_at=NOW) for number in range(3)]) == ["stale", "stale", "applied"]
     assert site.ran == [2]
 
 
+@pytest.mark.long
 def test_replaced_call_that_is_due_after_the_ledger_retention_does_not_run(plain):
     late, first = plain.call(1, run_at=timedelta(days=400)), plain.call(2)
     assert plain.finish(first) == ["applied"]
@@ -118,6 +121,7 @@ def test_refusal_of_a_finished_job_names_its_outcome(plain):
     assert Ledger("mailer").admission.refuse(plain.db, job) == "applied"
 
 
+@pytest.mark.long
 def test_rolled_back_call_replaces_nothing(site):
     first = site.call(1, run_at=NOW)
     with psycopg.connect(site.url) as connection:
@@ -126,6 +130,7 @@ def test_rolled_back_call_replaces_nothing(site):
     assert (site.finish(first), site.ran) == (["applied"], [1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run_at", [None, NOW])
 def test_call_that_commits_late_runs_and_blocks_nobody(site, run_at):
     with psycopg.connect(site.url) as connection:
@@ -134,6 +139,7 @@ def test_call_that_commits_late_runs_and_blocks_nobody(site, run_at):
     assert (site.finish(late), site.ran) == (["applied"], [2, 1])
 
 
+@pytest.mark.long
 def test_call_made_during_the_run_is_kept(site):
     later = []
     site.during = lambda number: number == 1 and later.append(site.call(2))
@@ -141,6 +147,7 @@ def test_call_made_during_the_run_is_kept(site):
     assert (site.finish(*later), site.ran) == (["applied"], [1, 2])
 
 
+@pytest.mark.long
 def test_retry_neither_replaces_a_call_nor_is_replaced(site):
     later = []
 
@@ -155,6 +162,7 @@ def test_retry_neither_replaces_a_call_nor_is_replaced(site):
     assert (site.finish(first, *later), sorted(site.ran)) == (["applied", "applied"], [1, 1, 2])
 
 
+@pytest.mark.long
 def test_call_that_started_before_a_crash_runs_without_replacing_later_ones(site):
     first, second = site.call(1), site.call(2)
     assert site.admit(first)
@@ -181,6 +189,7 @@ def test_lost_reply_of_the_admission_loses_no_call(jobs, database_url):
         assert (proxy.cuts, site.ran) == (1, [1])
 
 
+@pytest.mark.long
 def test_replaced_call_stays_replaced_when_redis_loses_the_queue(site, redis_url, prefix):
     first, second = site.call(1), site.call(2, run_at=timedelta(seconds=0.5))
     site.jobs.relay.run_once()
@@ -190,6 +199,7 @@ def test_replaced_call_stays_replaced_when_redis_loses_the_queue(site, redis_url
     assert (site.finish(first, second), site.ran) == (["applied", "stale"], [1])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run_at", [None, PAST])
 def test_of_calls_that_start_at_once_one_runs(plain, run_at):
     with ExitStack() as stack, ThreadPoolExecutor(4) as threads:
@@ -202,6 +212,7 @@ def test_of_calls_that_start_at_once_one_runs(plain, run_at):
             assert plain.outcomes(*ids) == [None if runs else "stale" for runs in admitted]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("run_at", [None, PAST - timedelta(1)])
 @pytest.mark.parametrize("kind", ["cancelled", "expired", "duplicate"])
 def test_call_that_will_not_run_replaces_nothing(plain, kind, run_at):
@@ -219,6 +230,7 @@ def test_call_that_will_not_run_replaces_nothing(plain, kind, run_at):
     assert (plain.finish(wanted), plain.ran) == (["applied"], [1])
 
 
+@pytest.mark.long
 def test_parked_call_is_replaced(plain):
     parked, old = plain.call(1), plain.jobs.worker(Consumer("mailer", queues=["mail"]))
     eventually(lambda: (plain.jobs.relay.run_once(), old.run_once(), plain.outcomes(parked) == ["waiting"])[2])
@@ -226,6 +238,7 @@ def test_parked_call_is_replaced(plain):
     assert (plain.finish(parked, second), plain.ran) == (["stale", "applied"], [2])
 
 
+@pytest.mark.long
 def test_call_without_a_row_runs_with_one_warning(plain, caplog):
     ids = plain.jobs.record(
         *[Job(queue="mail", type="index", payload={"number": n}, headers={UNIQUE: "key"}) for n in (1, 2)]
@@ -235,6 +248,7 @@ def test_call_without_a_row_runs_with_one_warning(plain, caplog):
     assert len(actions(caplog, "unique_call_missing")) == 1
 
 
+@pytest.mark.long
 def test_maintenance_purges_only_finished_calls(plain):
     plain.finish(plain.call(1), plain.call(2))
     waiting = plain.call(3, run_at=timedelta(minutes=5))
@@ -243,6 +257,7 @@ def test_maintenance_purges_only_finished_calls(plain):
     eventually(lambda: (worker.run_once(), plain.db.execute(rows).fetchall() == [(waiting,)])[1], timeout_seconds=10)
 
 
+@pytest.mark.long
 def test_expired_job_does_not_run(site, caplog):
     ids = site.call(1, unique=None, expires=PAST), site.call(2, unique=None, expires=timedelta(hours=1))
     assert (site.finish(*ids), site.ran) == (["stale", "applied"], [2])
@@ -263,6 +278,7 @@ def test_job_expires_while_it_waits_for_a_retry(site):
     assert (site.finish(site.call(1, expires=expires), worker=worker), site.ran) == (["stale"], [0, 1])
 
 
+@pytest.mark.long
 def test_commands_report_a_replaced_call_as_cancelled(plain):
     first, second = plain.call(1), plain.call(2, run_at=timedelta(minutes=5))
     plain.finish(first)

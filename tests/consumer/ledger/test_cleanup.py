@@ -81,6 +81,7 @@ def test_a_dead_letter_does_not_expire_before_its_ledger_row(harness: RelayHarne
     assert letters(harness) == ["then"]
 
 
+@pytest.mark.long
 def test_partition_size_and_count_follow_the_settings(harness: RelayHarness) -> None:
     relay(harness)
     consume(harness, ledger_partition_days=2, ledger_partitions_ahead=3)
@@ -154,6 +155,7 @@ def test_waiting_events_are_never_purged(harness: RelayHarness) -> None:
     assert queries.partitions.drop_expired(harness.db, now) == held
 
 
+@pytest.mark.long
 def test_the_search_for_recent_rows_reads_few_pages(harness: RelayHarness) -> None:
     name = create_partition(harness, 60, 40)
     harness.db.execute(f"""

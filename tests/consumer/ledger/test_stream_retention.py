@@ -191,6 +191,7 @@ def test_rows_are_retained_while_another_group_holds_stream_entries(
     assert consume(harness) == once
 
 
+@pytest.mark.long
 def test_a_group_with_a_binary_name_does_not_block_trimming(harness: RelayHarness) -> None:
     apply_old_events(harness, 40)
     harness.redis.xgroup_create(harness.key(), b"\xff", "$")
@@ -199,6 +200,7 @@ def test_a_group_with_a_binary_name_does_not_block_trimming(harness: RelayHarnes
     assert harness.length() == 0, "it has acknowledged all"
 
 
+@pytest.mark.long
 def test_ledger_retention_must_cover_outbox_plus_stream_retention(harness: RelayHarness) -> None:
     harness.write(1)
     relay(harness, retention_seconds=7 * DAY, stream_keep_seconds=5 * DAY)

@@ -148,6 +148,7 @@ class _Trap:
         return (Path.touch, (self.marker,))
 
 
+@pytest.mark.long
 def test_o_93_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tmp_path: Path) -> None:
     marker = tmp_path / "loaded"
     trap = pickle.dumps(_Trap(marker))
@@ -173,6 +174,7 @@ def test_o_93_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tm
     assert marker.exists()
 
 
+@pytest.mark.long
 def test_an_undecodable_entry_is_applied_once_it_can_be_decoded(shop: Shop) -> None:
     shop.broken = False
     shop.write(1)

@@ -175,6 +175,7 @@ def test_an_operators_pause_is_reported_with_its_time(harness: RelayHarness) -> 
     assert (found.level, "2020-01-02T03:04:05Z" in found.what) == ("warning", True)
 
 
+@pytest.mark.long
 def test_dead_letters_are_counted_by_reason(harness: RelayHarness) -> None:
     assert check(harness, "dead-letters").level == "ok"
     harness.db.execute(
@@ -257,6 +258,7 @@ def test_groups_lanes_and_retention_are_checked_against_the_stream(harness: Rela
     assert check(harness, "stream-unusable").level == "error"
 
 
+@pytest.mark.long
 def test_lane_count_is_checked_when_the_first_lane_is_empty(harness: RelayHarness) -> None:
     harness.write(1, key="A")
     drain(harness.relay(lanes={TOPIC: 3}))

@@ -64,6 +64,7 @@ def command(
     )
 
 
+@pytest.mark.long
 def test_no_differences_when_all_events_are_applied(harness: RelayHarness) -> None:
     harness.write(50)
     harness.write(3, topic="other")

@@ -264,6 +264,7 @@ def test_on_dead_commits_once_with_each_dead_letter(
     assert till.blocked() == [("A", 1, "dead", None, "ConnectionError")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_redis", [True, False])
 def test_a_job_that_is_given_up_has_failed(jobs: JobCommands, has_redis: bool, tmp_path: Any) -> None:
     worker = jobs.worker(mailer())

@@ -221,6 +221,7 @@ def test_a_stopping_worker_does_not_acknowledge_lost_commits(system: System, bef
     assert (system.lost, system.pending()) == ([2], 3)
 
 
+@pytest.mark.long
 @direct_and_pooled
 @pytest.mark.parametrize("step", ["invocation", "commit"])
 def test_lost_commits_run_again_before_later_events(system: System, before: Before, step: str) -> None:
@@ -232,6 +233,7 @@ def test_lost_commits_run_again_before_later_events(system: System, before: Befo
     system.assert_durable(1, 2, 3, 4, 5)
 
 
+@pytest.mark.long
 @direct_and_pooled_with(extended="direct")
 def test_a_batch_does_not_overtake_lost_commits(system: System, before: Before) -> None:
     """A batch's BEGIN is not chained to the preceding COMMIT, so a pooler hides a crash between the two."""
@@ -249,6 +251,7 @@ def test_a_batch_does_not_overtake_lost_commits(system: System, before: Before) 
     system.assert_durable(1, 2, 3, 4)
 
 
+@pytest.mark.long
 @direct_and_pooled_with(extended="direct")
 def test_events_after_a_failure_do_not_overtake_lost_commits(system: System, before: Before) -> None:
     """No transaction is open after a rollback, so a pooler hides a crash at that moment."""
@@ -266,6 +269,7 @@ def test_events_after_a_failure_do_not_overtake_lost_commits(system: System, bef
     system.assert_durable(1, 3)
 
 
+@pytest.mark.long
 @direct_and_pooled_with(extended="pooled")
 @pytest.mark.parametrize("crashes_first", [False, True])
 def test_a_duplicate_of_another_workers_unflushed_commit(system: System, before: Before, crashes_first: bool) -> None:
@@ -316,6 +320,7 @@ def test_a_lone_event_commits_durably_without_a_barrier(system: System, before: 
     system.assert_durable(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reason", ["setting", "flush interval"])
 def test_every_commit_is_durable(system: System, before: Before, monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     if reason == "setting":
@@ -330,6 +335,7 @@ def test_every_commit_is_durable(system: System, before: Before, monkeypatch: py
     system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("durable_commits", "is_short", "lost"),
     [(None, False, 0), (None, True, 2), (True, True, 0), (False, False, 2)],
@@ -353,6 +359,7 @@ def test_only_short_jobs_share_a_flush_by_default(system, before, monkeypatch, d
     assert (system.lost, system.effects()) == ([lost], [1, 2, 3])
 
 
+@pytest.mark.long
 def test_a_short_job_is_reported_only_once_it_is_durable(system, before, monkeypatch, redis_url, prefix):
     monkeypatch.setattr(runner, "_SHORT_JOB_SECONDS", math.inf)
     for name in ("_PREFETCH_SECONDS", "_BATCH_SECONDS", "_OVERRUN_SECONDS"):  # jobs run together on any machine

@@ -116,6 +116,7 @@ def test_batch_handler_rejects_order_next() -> None:
         wallet().on_batch("many", order=Order.NEXT)
 
 
+@pytest.mark.long
 def test_each_event_has_its_own_transaction_and_failures_run_once(
     database: Database, engine: sqlalchemy.Engine
 ) -> None:

@@ -14,6 +14,7 @@ from tests.support.bank import Bank, delivery
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_own_handlers_and_ignored_types_take_precedence(bank: Bank, caplog: pytest.LogCaptureFixture) -> None:
     app, seen = Consumer("bank", topics=["bank"]), []
     app.on("*")(lambda event, session: seen.append(("other", event.type)))

@@ -80,6 +80,7 @@ def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, databa
         assert after[2] > before[2] + 1000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schema", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c$"])
 def test_unusual_schema_names(schema: str, empty_database_url: str) -> None:
     schemas.upgrade(empty_database_url, "consumer", schema=schema)

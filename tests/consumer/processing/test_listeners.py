@@ -32,6 +32,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("expression", "added"),
     [

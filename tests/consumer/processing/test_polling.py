@@ -98,6 +98,7 @@ def test_batch_size_limits_a_group_across_lanes(database: Database, start: Calla
     assert database.effects == 12
 
 
+@pytest.mark.long
 def test_completed_iteration_counts_as_progress(database: Database, start: Callable[..., Worker]) -> None:
     """Empty iterations count as progress; iterations in which PostgreSQL fails do not."""
     transport, recovered = MemoryTransport(), threading.Event()

@@ -41,6 +41,7 @@ def test_each_event_is_delivered_twice_and_applied_once(wallet: Consumer) -> Non
     assert result.deliveries == {"applied": 20, "duplicate": 20}
 
 
+@pytest.mark.long
 def test_order_is_random_and_reproducible_by_seed(wallet: Consumer, capsys: pytest.CaptureFixture[str]) -> None:
     seen: list[int] = []
     wallet.on("credited")(lambda event, session: seen.append(event.payload))
@@ -67,6 +68,7 @@ def test_ledger_persists_between_calls(wallet: Consumer) -> None:
     assert result.outcome(event()) is None
 
 
+@pytest.mark.long
 def test_sequence_is_applied_in_order_for_any_delivery_order(wallet: Consumer) -> None:
     seen: list[int | None] = []
     wallet.on("step", order=Order.NEXT)(lambda event, session: seen.append(event.version))

@@ -65,6 +65,7 @@ def test_delivery_is_not_acknowledged_without_its_checkpoint(scene, failing, cap
     assert actions(caplog) == set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [TIMEOUT, LOADING], ids=["node", "server"])
 def test_restored_database_is_not_admitted_on_unread_checkpoints(scene, failing, caplog, error):
     first = scene.worker()
@@ -82,6 +83,7 @@ def test_restored_database_is_not_admitted_on_unread_checkpoints(scene, failing,
     assert "database_restored" in actions(caplog)
 
 
+@pytest.mark.long
 def test_stream_is_not_read_until_its_checkpoints_are(scene, failing, caplog):
     worker = scene.worker()
     scene.apply(worker, 1)
@@ -93,6 +95,7 @@ def test_stream_is_not_read_until_its_checkpoints_are(scene, failing, caplog):
     assert check(worker) == {"applied": 1}
 
 
+@pytest.mark.long
 def test_position_does_not_advance_while_checkpoints_are_unread(scene, failing):
     worker = scene.worker()
     scene.apply(worker, 1)
@@ -114,6 +117,7 @@ def test_worker_continues_if_the_checkpoint_key_has_the_wrong_type(scene, caplog
     assert (pending(scene), actions(caplog)) == (0, {"checkpoints_denied"})
 
 
+@pytest.mark.long
 def test_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
     worker = scene.worker()
     scene.apply(worker, 1)
@@ -193,6 +197,7 @@ def test_failed_node_logs_no_denial_and_stops_no_other_node(database_url, caplog
     assert not {action for action in warnings if action.endswith("_denied") or action == "group_lost"}
 
 
+@pytest.mark.long
 def test_kept_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
     def fail(*_):
         raise DatabaseUnavailable("PostgreSQL: connection lost")

@@ -14,6 +14,7 @@ from tests.support.relay_harness import TOPIC
 from tests.support.restores import TAKEOVER, actions
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_running_worker_finds_each_outbox_with_its_own_lane_count(shards, caplog, concurrency):
     worker = shards.worker(concurrency=concurrency)
@@ -30,6 +31,7 @@ def test_running_worker_finds_each_outbox_with_its_own_lane_count(shards, caplog
     assert not actions(caplog)
 
 
+@pytest.mark.long
 def test_each_outbox_repairs_its_streams_while_another_is_down(shards):
     eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
     shards.publish(eu), shards.publish(us)
@@ -44,6 +46,7 @@ def test_each_outbox_repairs_its_streams_while_another_is_down(shards):
     shards.apply(worker)
 
 
+@pytest.mark.long
 def test_backlog_of_one_outbox_does_not_starve_another(shards):
     shards.publish(shards.add("a"), 600)
     quiet = shards.publish(shards.add("b"))
@@ -52,6 +55,7 @@ def test_backlog_of_one_outbox_does_not_starve_another(shards):
     assert order.index(quiet[-1]) < 100
 
 
+@pytest.mark.long
 def test_restored_database_is_backfilled_from_every_outbox(shards):
     eu, worker = shards.add("eu", stream_keep_seconds=0), shards.worker()
     shards.publish(eu)
@@ -100,6 +104,7 @@ def test_busy_outbox_does_not_hide_the_expired_gap_of_a_quiet_one(shards, restor
     assert gaps() == ({f"{TOPIC}:outbox=us": "expired"} if restored else {})
 
 
+@pytest.mark.long
 def test_events_that_one_outbox_loses_are_dead_lettered_and_affect_no_other(shards):
     eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
     shards.publish(eu), shards.publish(us)
@@ -120,6 +125,7 @@ def test_events_that_one_outbox_loses_are_dead_lettered_and_affect_no_other(shar
     assert us.one("SELECT max(epoch) FROM outbox_epoch") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", ["earliest", None])
 def test_new_consumer_receives_or_reports_the_trimmed_events(shards, start):
     eu, worker = shards.add("eu", stream_keep_seconds=0), shards.worker()
@@ -134,6 +140,7 @@ def test_new_consumer_receives_or_reports_the_trimmed_events(shards, start):
         shards.run(audit, until=lambda: database.db.execute(counted).fetchall() == [(f"{TOPIC}:outbox=eu", 3)])
 
 
+@pytest.mark.long
 def test_existing_consumer_is_backfilled_from_an_outbox_that_did_not_know_it(shards):
     database = shards.database()
     audit = shards.worker("audit", database)
@@ -147,6 +154,7 @@ def test_existing_consumer_is_backfilled_from_an_outbox_that_did_not_know_it(sha
     shards.apply(shards.worker("audit", database), database=database)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [(Gaps, "skip"), (KnownOutboxes, "save")])
 def test_worker_that_dies_while_it_adds_an_outbox_skips_nothing(shards, monkeypatch, step):
     database, original = shards.database(), getattr(*step)
@@ -180,6 +188,7 @@ def test_pending_gap_holds_the_retention_of_its_outbox_only(shards):
     assert not us.one(held)
 
 
+@pytest.mark.long
 def test_key_order_holds_within_an_outbox_that_joins_later(shards):
     workers = [shards.worker(order=Order.KEY) for _ in range(2)]
     shards.publish(shards.add("eu"), key="other")
@@ -201,6 +210,7 @@ def retention_bound(shards, worker):
     return shards.own.db.execute("SELECT extract(epoch FROM outbox_since) FROM consumer_retention").fetchone()[0]
 
 
+@pytest.mark.long
 def test_ledger_is_kept_for_the_outbox_with_the_oldest_event(shards):
     eu, us, worker = shards.add("eu"), shards.add("us", retention_seconds=365 * 86_400), shards.worker()
     shards.publish(eu), shards.publish(us)
@@ -212,6 +222,7 @@ def test_ledger_is_kept_for_the_outbox_with_the_oldest_event(shards):
     assert shards.own.db.execute("SELECT retention_seconds FROM consumer_retention").fetchone() == (366 * 86_400,)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["us", None])
 def test_absent_outbox_is_reported_and_holds_the_ledger(shards, caplog, name):
     eu, absent, worker = shards.add("eu"), shards.add(name), shards.worker()
@@ -240,6 +251,7 @@ def test_absent_outbox_is_reported_and_holds_the_ledger(shards, caplog, name):
     shards.run(worker, until=lambda: reported() == (False, []))
 
 
+@pytest.mark.long
 def test_each_check_refreshes_a_few_positions_and_all_have_their_turn(shards):
     """Reading a position scans a batch in Redis, which would stall it for a consumer of many streams."""
     shard, worker = shards.add("eu", lanes={TOPIC: 8}), shards.worker()
@@ -257,6 +269,7 @@ def test_each_check_refreshes_a_few_positions_and_all_have_their_turn(shards):
     assert len([stream for stream in set().union(*turns) if outbox_of(stream) == "eu"]) == 8
 
 
+@pytest.mark.long
 def test_restore_with_outdated_positions_loses_nothing_and_stores_them_all_again(shards):
     shard, worker = shards.add("eu", lanes={TOPIC: 8}, stream_keep_seconds=0), shards.worker()
 

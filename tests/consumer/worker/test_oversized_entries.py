@@ -43,6 +43,7 @@ def test_normal_entry_is_dead_lettered_in_full(database: Database, engine: sqlal
     assert not truncated
 
 
+@pytest.mark.long
 def test_large_event_is_dead_lettered_in_full(
     database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -58,6 +58,7 @@ def site(database_url, redis_url, prefix, caplog, monkeypatch):
         site.worker.close()
 
 
+@pytest.mark.long
 def test_each_incident_is_reported_once_within_a_minute(site):
     site.start()
     assert not site.warnings_after(75)  # the outbox is empty
@@ -70,6 +71,7 @@ def test_each_incident_is_reported_once_within_a_minute(site):
     assert len(site.warnings_after(50)) == 2
 
 
+@pytest.mark.long
 def test_connected_relay_is_not_missing(site):
     site.start()
     relay = site.relay()
@@ -78,6 +80,7 @@ def test_connected_relay_is_not_missing(site):
     relay.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_pooled", [False, True])
 def test_relay_that_is_unseen_is_missing_only_without_progress(site, own_bouncer, is_pooled):
     site.start(database_url=own_bouncer(site.url).through(site.url) if is_pooled else site.url)
@@ -89,6 +92,7 @@ def test_relay_that_is_unseen_is_missing_only_without_progress(site, own_bouncer
     assert site.warnings_after(50)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["DROP TABLE outbox, outbox_batch CASCADE", "LOCK outbox"])
 def test_missing_or_locked_outbox_does_not_disturb_the_worker(site, change, monkeypatch):
     monkeypatch.setattr(relay_watch, "_TIMEOUT_SECONDS", 0.5)
@@ -101,6 +105,7 @@ def test_missing_or_locked_outbox_does_not_disturb_the_worker(site, change, monk
     assert not site.warnings_after(25 if change.startswith("LOCK") else 75)
 
 
+@pytest.mark.long
 def test_role_that_cannot_read_the_outbox_is_quiet(site):
     role = f"worker_{secrets.token_hex(4)}"
     site.record()

@@ -94,6 +94,7 @@ def counting(name: str) -> Consumer:
     return consumer
 
 
+@pytest.mark.long
 def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
     """Trimming keeps the entries that a stopped group has not acknowledged."""
     relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001)

@@ -15,6 +15,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_reports_missing_partitions_and_rows_in_default(harness: RelayHarness) -> None:
     assert finding_for(harness, "partitions-ahead").level == "ok", "the outbox is empty"
     harness.write(3)
@@ -29,6 +30,7 @@ def test_reports_missing_partitions_and_rows_in_default(harness: RelayHarness) -
     assert finding_for(harness, "partitions-ahead", partition_rows=10_000_000).level == "warning"
 
 
+@pytest.mark.long
 def test_lane_mismatch_is_an_error(harness: RelayHarness) -> None:
     harness.write(1)
     drain(harness.relay())
@@ -38,6 +40,7 @@ def test_lane_mismatch_is_an_error(harness: RelayHarness) -> None:
     assert TOPIC in found.what
 
 
+@pytest.mark.long
 def test_short_ledger_retention_is_an_error(harness: RelayHarness) -> None:
     found = finding_for(harness, "retention")
     assert found.level == "ok"
@@ -61,6 +64,7 @@ def test_short_ledger_retention_is_an_error(harness: RelayHarness) -> None:
     )
 
 
+@pytest.mark.long
 def test_reports_missing_and_stalled_groups(harness: RelayHarness) -> None:
     assert finding_for(harness, "groups").level == "ok"
     transport = harness.transport()
@@ -84,6 +88,7 @@ def test_reports_missing_and_stalled_groups(harness: RelayHarness) -> None:
     assert finding_for(harness, "stream-unusable").level == "error"
 
 
+@pytest.mark.long
 def test_reports_a_missing_relay(harness: RelayHarness) -> None:
     assert finding_for(harness, "relay-missing").level == "ok"
     harness.write(3)

@@ -50,6 +50,7 @@ def test_asynchronous_commit_is_a_warning(harness: RelayHarness) -> None:
     assert finding_for(harness, "database-synchronous-commit", database_url=url).level == "warning"
 
 
+@pytest.mark.long
 def test_reports_fsync_prepared_transactions_and_inactive_slots(
     own_postgres: Callable[..., PostgresServer], redis_url: str
 ) -> None:
@@ -69,6 +70,7 @@ def test_reports_fsync_prepared_transactions_and_inactive_slots(
         assert "'left_behind'" in slot.what
 
 
+@pytest.mark.long
 def test_reports_missing_privileges(harness: RelayHarness) -> None:
     role, database = f"r{harness.prefix[:-1]}", harness.db.info.dbname
     url = f"postgresql://{role}@{harness.db.info.host}:{harness.db.info.port}/{database}"
@@ -117,6 +119,7 @@ def test_reports_missing_privileges(harness: RelayHarness) -> None:
         harness.db.execute(f"REASSIGN OWNED BY {role} TO CURRENT_USER; DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.long
 def test_unreadable_consumer_schema_is_skipped(harness: RelayHarness) -> None:
     """A permission error on the consumer schema is not an outage."""
     role, database = f"r{harness.prefix[:-1]}", harness.db.info.dbname
@@ -166,6 +169,7 @@ def test_o_56_reports_the_oldest_snapshot_and_its_session(harness: RelayHarness)
     assert done.wait(60) in (0, 1)
 
 
+@pytest.mark.long
 def test_reports_sessions_idle_in_transaction(harness: RelayHarness) -> None:
     def idle(seconds: float) -> list[Finding]:
         return with_code(examine(harness.settings(), Limits(idle_seconds=seconds)), "idle-in-transaction")

@@ -73,6 +73,7 @@ def start_process(harness: RelayHarness, path: Path, *command: str, **environmen
     return process
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
 def test_unsafe_configuration_is_logged_once_without_blocking(
     harness: RelayHarness, tmp_path: Path, command: tuple[str, ...]
@@ -207,6 +208,7 @@ def test_failing_check_does_not_stop_the_process(caplog: pytest.LogCaptureFixtur
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [("outbox", "relay"), CONSUMER], ids=" ".join)
 def test_services_warn_of_unknown_variables(harness: RelayHarness, tmp_path: Path, command: tuple[str, ...]) -> None:
     path = tmp_path / "log"

@@ -178,6 +178,7 @@ def test_names_each_denied_command(name: str, side: Any, own_valkey: Callable[..
         assert "on stream b" in found.what
 
 
+@pytest.mark.long
 def test_checks_work_with_least_privilege(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     server = own_valkey()
     least = [f"+{command_name(probe).lower().replace(' ', '|')}" for probe in PROBES["relay"]]

@@ -141,6 +141,7 @@ def test_two_servers_never_share_a_directory(
 # --- processes ---
 
 
+@pytest.mark.long
 def test_kill_terminates_busy_children(own_postgres: Callable[..., PostgresServer]) -> None:
     server = own_postgres()
     connection, observer = psycopg.connect(server.url), psycopg.connect(server.url, autocommit=True)
@@ -153,6 +154,7 @@ def test_kill_terminates_busy_children(own_postgres: Callable[..., PostgresServe
         assert not is_alive(busy)
 
 
+@pytest.mark.long
 def test_pause_keeps_a_postgres_session_waiting(own_postgres: Callable[..., PostgresServer]) -> None:
     server = own_postgres()
     with closing(psycopg.connect(server.url)) as connection:
@@ -243,6 +245,7 @@ def test_parent_exit_closes_its_servers() -> None:
     assert not Path(directory).exists()
 
 
+@pytest.mark.long
 def test_a_forked_child_leaves_the_servers_alone() -> None:
     code = """
         server = ValkeyServer().start()

@@ -34,6 +34,7 @@ def test_entry_with_documented_defaults_is_a_cloudevent(more: dict[str, Any]) ->
     assert received(made).source == made.source
 
 
+@pytest.mark.long
 def test_documented_commands_recover_from_data_loss(
     outbox_database_url: str, outbox_redis_url: str, outbox_key_prefix: str, outbox_run: Callable[..., Counter[str]]
 ) -> None:

@@ -205,6 +205,7 @@ def test_o_98_dead_letters_and_backlogs_match_the_servers(
     assert value(consumer_metrics, "outbox_waiting_events", consumer="ledger", topic="payments") == 0
 
 
+@pytest.mark.long
 def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     calls = Counter[str]()
     for kind, name in ((psycopg.Connection, "execute"), (Server, "run")):
@@ -231,6 +232,7 @@ def test_query_count_is_independent_of_topic_count(harness: RelayHarness, monkey
     transport.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("side", ["relay", "consumer"])
 def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
     harness.make_tables()

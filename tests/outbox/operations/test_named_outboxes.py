@@ -106,6 +106,7 @@ def add_job(harness: RelayHarness) -> str:
     return str(job.id)
 
 
+@pytest.mark.long
 def test_healthy_outboxes_have_no_problems(site: NamedOutboxes) -> None:
     for harness in (site.eu, site.us, site.unnamed):
         harness.write()
@@ -123,6 +124,7 @@ def test_healthy_outboxes_have_no_problems(site: NamedOutboxes) -> None:
         assert transport.streams.scan_topics() == {TOPIC, "us-only", "unnamed-only", "queue/mail"}
 
 
+@pytest.mark.long
 def test_failures_belong_to_their_outbox(site: NamedOutboxes) -> None:
     site.eu.write(type="rejected")
     foreign, _ = site.us.write(2, type="rejected")
@@ -140,6 +142,7 @@ def test_failures_belong_to_their_outbox(site: NamedOutboxes) -> None:
     assert trace(site.eu.settings(), uuid.UUID(foreign)).steps[0].text == "recorded in outbox us"
 
 
+@pytest.mark.long
 def test_gaps_and_absent_outboxes(site: NamedOutboxes) -> None:
     (event,) = site.us.write()
     site.unnamed.write()
@@ -155,6 +158,7 @@ def test_gaps_and_absent_outboxes(site: NamedOutboxes) -> None:
     assert [group.state for group in trace(site.us.settings(), uuid.UUID(event)).groups] == ["skipped"]
 
 
+@pytest.mark.long
 def test_output_names_the_outbox(site: NamedOutboxes) -> None:
     (event,) = site.eu.write()
     (foreign,) = site.us.write()
@@ -181,6 +185,7 @@ def test_output_names_the_outbox(site: NamedOutboxes) -> None:
     eventually(lambda: "outbox eu</a>" in browser.get("/").text)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [(), ("--group", "wallet")])
 def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
     site.us.write(2)
@@ -197,6 +202,7 @@ def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
     eventually(lambda: worker.run_once() is not None and site.applied == [("wallet", "us")] * 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topic", [TOPIC, "queue/mail"])
 @pytest.mark.parametrize("has_report", [True, False])
 def test_outdated_consumer(site: NamedOutboxes, topic: str, has_report: bool) -> None:
@@ -220,6 +226,7 @@ def test_outdated_consumer(site: NamedOutboxes, topic: str, has_report: bool) ->
     assert codes(site.us) == []
 
 
+@pytest.mark.long
 def test_doctor_checks_the_name(site: NamedOutboxes) -> None:
     site.unnamed.write()
     site.start_relays()

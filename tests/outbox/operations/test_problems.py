@@ -143,6 +143,7 @@ def test_failing_consumer_comes_first_everywhere(
     assert b"secret" not in harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet")
 
 
+@pytest.mark.long
 def test_occasional_failure_is_a_warning_until_it_persists(harness: RelayHarness, start_worker: StartWorker) -> None:
     harness.write(1)
     drain(harness.relay())
@@ -169,6 +170,7 @@ def test_dead_letters_fail_the_check_while_recent_or_pausing(harness: RelayHarne
     assert (problem.code, problem.level, "Reject" in problem.what) == ("dead-letters", "warning", True)
 
 
+@pytest.mark.long
 def test_summaries_read_a_bounded_number_of_rows(harness: RelayHarness) -> None:
     harness.db.execute(
         "INSERT INTO public.message_failures (consumer, stream, stream_id, topic, fields, reason, tries, error_class) "
@@ -206,6 +208,7 @@ def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> N
     assert (found.status.relays, levels(problems(found))) == (1, {"redis-unavailable": "error"})
 
 
+@pytest.mark.long
 def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open("wallet", [TOPIC])
@@ -245,6 +248,7 @@ def test_worker_reports_between_fetches_of_one_read(
     assert [(each["cause"], each["count"]) for each in json.loads(report)["failures"]] == [("TimeoutError", 1)]
 
 
+@pytest.mark.long
 def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
     harness: RelayHarness, start_worker: StartWorker
 ) -> None:
@@ -256,6 +260,7 @@ def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
     assert current(harness) == []
 
 
+@pytest.mark.long
 def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: StartWorker) -> None:
     record_jobs(harness, 3, run_at=timedelta(hours=1))
     drain(harness.relay())
@@ -302,6 +307,7 @@ def test_misspelt_topic_is_shown_with_a_suggestion(
     assert "topic-unknown" not in levels(current(harness)), "its producer has started"
 
 
+@pytest.mark.long
 def test_consumers_of_another_outbox_are_omitted(
     harness: RelayHarness, start_worker: StartWorker, empty_database_url: str
 ) -> None:
@@ -324,6 +330,7 @@ def test_reports_can_be_dropped_and_malformed_ones_are_ignored(harness: RelayHar
     assert status(harness.settings()).consumers == []
 
 
+@pytest.mark.long
 def test_denied_report_is_logged_once_and_events_are_applied(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -340,6 +347,7 @@ def test_denied_report_is_logged_once_and_events_are_applied(
         assert levels(current(harness)) == {"dead-letters": "warning"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("jobs", "level"), [(9, "ok"), (10, "warning")])
 def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
     harness: RelayHarness, start_worker: StartWorker, jobs: int, level: str
@@ -354,6 +362,7 @@ def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
     assert (finding.level, expected in finding.what, dangerous(finding)) == (level, level == "warning", False)
 
 
+@pytest.mark.long
 def test_topic_misspelt_by_the_producer_is_a_warning(harness: RelayHarness, start_worker: StartWorker) -> None:
     harness.write(1, topic="orders")
     harness.write(1, topic="ordres")
@@ -365,6 +374,7 @@ def test_topic_misspelt_by_the_producer_is_a_warning(harness: RelayHarness, star
     assert run(harness, "status", "--check").exit_code == 0
 
 
+@pytest.mark.long
 def test_remedy_clears_the_unknown_topic_of_a_stopped_consumer(harness: RelayHarness) -> None:
     drain(harness.relay())
     worker = Worker(wallet(topics=["ordres"]), consumer_settings(harness))
@@ -378,6 +388,7 @@ def test_remedy_clears_the_unknown_topic_of_a_stopped_consumer(harness: RelayHar
     assert current(harness) == []
 
 
+@pytest.mark.long
 def test_overview_shows_no_redis_counts_while_redis_is_unavailable(harness: RelayHarness) -> None:
     harness.write(1)
     record_jobs(harness, 1)
@@ -390,6 +401,7 @@ def test_overview_shows_no_redis_counts_while_redis_is_unavailable(harness: Rela
     assert ("Job counts are unknown" in page, ">mail<" in page) == (True, False)
 
 
+@pytest.mark.long
 def test_overview_counts_jobs_as_outbox_queues_does(harness: RelayHarness, start_worker: StartWorker) -> None:
     record_jobs(harness, 2)
     drain(relay := harness.relay())
@@ -402,6 +414,7 @@ def test_overview_counts_jobs_as_outbox_queues_does(harness: RelayHarness, start
     assert counts == [("wallet", True, 3, 0, 2)] * 2
 
 
+@pytest.mark.long
 def test_dead_letter_log_names_a_job_once(
     harness: RelayHarness, start_worker: StartWorker, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -413,6 +426,7 @@ def test_dead_letter_log_names_a_job_once(
     assert f"credited {logged['event_id']} from queue/mail: " in logged["message"]
 
 
+@pytest.mark.long
 def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, start_worker: StartWorker) -> None:
     start_worker(wallet(queues=["mail"]))
     record_jobs(harness, 1)

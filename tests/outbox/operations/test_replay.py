@@ -67,6 +67,7 @@ def test_splits_oversized_steps_and_fails_on_an_oversized_event(
             run_replay(harness, consumer)
 
 
+@pytest.mark.long
 def test_adapts_to_a_lowered_redis_size_limit(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     with RelayHarness(database_url, own_valkey().url) as harness:
         ids = [name for _ in range(20) for name in harness.write(payload="x" * 400_000)]
@@ -80,6 +81,7 @@ def test_adapts_to_a_lowered_redis_size_limit(database_url: str, own_valkey: Cal
         assert set(harness.ids()[20:]) == set(ids)
 
 
+@pytest.mark.long
 def test_rebuilds_a_lost_ledger(harness: RelayHarness) -> None:
     ids = harness.write(20)
     drain(harness.relay())
@@ -125,6 +127,7 @@ def test_inspection_is_bounded_and_preserves_group_progress(harness: RelayHarnes
     assert harness.one(acked) == 2
 
 
+@pytest.mark.long
 def test_backfills_a_new_consumer_with_trimmed_events(harness: RelayHarness) -> None:
     ids = harness.write(10)
     drain(harness.relay())
@@ -133,6 +136,7 @@ def test_backfills_a_new_consumer_with_trimmed_events(harness: RelayHarness) -> 
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+@pytest.mark.long
 def test_events_are_selected(harness: RelayHarness) -> None:
     first = harness.write(3, key="A")
     other = harness.write(2, key="B", type="limited")
@@ -180,6 +184,7 @@ def test_replay_concurrent_with_a_relay_loses_nothing(harness: RelayHarness) -> 
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+@pytest.mark.long
 def test_batch_selection_includes_late_commits(harness: RelayHarness) -> None:
     """Late commits have low positions but belong to later batches."""
     relay = harness.relay(batch_rows=3)

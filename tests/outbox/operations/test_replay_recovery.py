@@ -166,6 +166,7 @@ signal.pause()
 """
 
 
+@pytest.mark.long
 def test_resuming_after_a_kill_omits_nothing(harness: RelayHarness, tmp_path: Path) -> None:
     ids = harness.write(400, payload={"x": "x" * 200})
     drain(harness.relay())

@@ -18,6 +18,7 @@ from tests.support.restore import expire_lease
 from tests.support.restores import TAKEOVER
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
 @pytest.mark.parametrize("name", ["eu", None])
 def test_retired_outbox_is_dropped_and_can_return(shards, name, order):
@@ -40,6 +41,7 @@ def test_retired_outbox_is_dropped_and_can_return(shards, name, order):
     assert shards.known() == {name or "": False, "us": False}
 
 
+@pytest.mark.long
 def test_ledger_cleanup_continues_after_the_last_outbox_is_retired(shards):
     shard, worker = shards.add("eu"), shards.worker()
     shards.publish(shard)
@@ -73,6 +75,7 @@ def test_resting_relay_behind_a_pooler_prevents_the_retirement(shards, monkeypat
         retire(shard.settings())
 
 
+@pytest.mark.long
 def test_unfinished_events_prevent_the_retirement(shards):
     shard, worker = shards.add("eu"), shards.worker()
     shards.publish(shard)
@@ -90,6 +93,7 @@ def test_unfinished_events_prevent_the_retirement(shards):
     assert retire(shard.settings(), force=True) == ("eu", [TOPIC, "queue/mail"])
 
 
+@pytest.mark.long
 def test_restore_keeps_a_retired_outbox_until_it_has_served_the_backfill(shards):
     worker = shards.worker()
     worker.run_once()
@@ -108,6 +112,7 @@ def test_restore_keeps_a_retired_outbox_until_it_has_served_the_backfill(shards)
     shards.apply(worker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["eu", "", "named-later"])
 def test_command_retires_an_outbox_whose_database_is_gone(shards, name, monkeypatch):
     gone, other, worker = shards.add("eu" if name == "eu" else None), shards.add("us"), shards.worker()

@@ -141,6 +141,7 @@ def in_slow_handler(site: OutboxAndConsumer, after: int, count: int) -> Iterator
         thread.join()
 
 
+@pytest.mark.long
 @everywhere
 def test_healthy_consumer_is_running_until_its_workers_stop(site: OutboxAndConsumer) -> None:
     site.publish(3)
@@ -165,6 +166,7 @@ def test_worker_that_changes_its_writer_counts_once(site: OutboxAndConsumer, mon
     assert site.state().workers == 1
 
 
+@pytest.mark.long
 @everywhere
 def test_pause_names_the_operator_and_outlasts_the_workers(
     site: OutboxAndConsumer, monkeypatch: pytest.MonkeyPatch
@@ -198,6 +200,7 @@ def test_pause_of_an_earlier_version_is_shown(site: OutboxAndConsumer) -> None:
     assert site.state().detail == "Paused by an operator since 2020-01-02T03:04:05Z."
 
 
+@pytest.mark.long
 @everywhere
 @pytest.mark.parametrize(
     ("error", "setting"),
@@ -213,6 +216,7 @@ def test_pause_by_a_limit_names_it(site: OutboxAndConsumer, error: Exception, se
     assert not site.problems(max_age_seconds=0.001).keys() & {"consumer-absent", "consumer-stalled"}
 
 
+@pytest.mark.long
 @everywhere
 def test_consumer_that_is_busy_with_retries_is_failing(site: OutboxAndConsumer) -> None:
     site.publish(12)
@@ -222,6 +226,7 @@ def test_consumer_that_is_busy_with_retries_is_failing(site: OutboxAndConsumer) 
     assert "consumer-absent" not in site.problems(max_age_seconds=0.001)
 
 
+@pytest.mark.long
 def test_slow_handler_is_never_absent(site: OutboxAndConsumer) -> None:
     with in_slow_handler(site, after=0, count=3):
         assert site.state().state == "catching up"
@@ -230,6 +235,7 @@ def test_slow_handler_is_never_absent(site: OutboxAndConsumer) -> None:
         assert site.problems(max_age_seconds=0.001).keys() == {"consumer-stalled"}
 
 
+@pytest.mark.long
 def test_every_view_shows_the_same_backlog(site: OutboxAndConsumer) -> None:
     with in_slow_handler(site, after=30, count=47):
         assert status(site.harness.settings()).streams[0].groups[0].unacknowledged == 17, "the batch has 47"
@@ -241,6 +247,7 @@ def test_every_view_shows_the_same_backlog(site: OutboxAndConsumer) -> None:
         assert "catching up, 1 worker. 17 unprocessed events" in site.consumer("status", "wallet")
 
 
+@pytest.mark.long
 @own_database
 def test_backfill_explains_an_unread_stream(site: OutboxAndConsumer) -> None:
     site.worker()
@@ -251,6 +258,7 @@ def test_backfill_explains_an_unread_stream(site: OutboxAndConsumer) -> None:
     assert site.problems(max_age_seconds=0.001).keys() == {"consumer-gap"}
 
 
+@pytest.mark.long
 def test_refused_copy_is_failing(site: OutboxAndConsumer) -> None:
     site.worker().close()
     site.publish(2, "5 min")
@@ -260,6 +268,7 @@ def test_refused_copy_is_failing(site: OutboxAndConsumer) -> None:
     assert "drop-group" not in str(site.problems())
 
 
+@pytest.mark.long
 def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: OutboxAndConsumer) -> None:
     site.worker().close()
     site.publish(2, "5 min")
@@ -269,6 +278,7 @@ def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: OutboxAnd
     assert (site.state().state, "topic-unknown" in found, "drop-group" in str(found)) == ("running", True, False)
 
 
+@pytest.mark.long
 def test_killed_worker_is_not_catching_up(site: OutboxAndConsumer) -> None:
     site.worker()
     site.publish(3, "30 s")
@@ -285,6 +295,7 @@ def test_killed_worker_is_not_catching_up(site: OutboxAndConsumer) -> None:
     assert list(check_lines([], states)) == ["ok    no errors, but consumer wallet is failing"]
 
 
+@pytest.mark.long
 def test_stopped_consumer_has_failed_but_is_not_failing(site: OutboxAndConsumer) -> None:
     site.publish(12)
     site.run_until(worker := site.worker(raising(TimeoutError())), "failing")
@@ -293,12 +304,14 @@ def test_stopped_consumer_has_failed_but_is_not_failing(site: OutboxAndConsumer)
     assert (site.state().state, "has failed with" in site.problems()["consumer-failing"]) == ("absent", True)
 
 
+@pytest.mark.long
 def test_running_consumer_mentions_its_dead_letters(site: OutboxAndConsumer) -> None:
     site.publish(1)
     worker = site.worker(raising(Reject("no")))
     eventually(lambda: worker.run_once() is not None and site.state().detail == "No backlog; 1 dead letter.")
 
 
+@pytest.mark.long
 @own_database
 def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: OutboxAndConsumer) -> None:
     site.worker()

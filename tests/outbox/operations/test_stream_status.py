@@ -57,6 +57,7 @@ def test_status_reports_group_progress(harness: RelayHarness) -> None:
     assert group.idle_seconds is not None
 
 
+@pytest.mark.long
 def test_status_without_redis_reports_postgresql_data(harness: RelayHarness) -> None:
     harness.transport().open(GROUP, [TOPIC])
     harness.write(25)
@@ -79,6 +80,7 @@ def test_status_without_redis_reports_postgresql_data(harness: RelayHarness) -> 
     assert "NOT IN REDIS" not in shown.stdout
 
 
+@pytest.mark.long
 def test_status_counts_dead_letters_and_retries(harness: RelayHarness) -> None:
     for name in (GROUP, "other"):
         harness.transport().open(name, [TOPIC])
@@ -156,6 +158,7 @@ def test_status_includes_replay_streams(harness: RelayHarness) -> None:
     assert replay_streams() == [(side, GROUP, 0, 0, 0, 1)], "the dead letter remains"
 
 
+@pytest.mark.long
 def test_status_counts_undelivered_events_after_external_deletion(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open(GROUP, [TOPIC])

@@ -126,6 +126,7 @@ def test_unknown_event_exits_with_code_3(harness: RelayHarness) -> None:
     assert (found.steps[-1].state, "may not have committed" in found.steps[-1].do) == ("unknown", True)
 
 
+@pytest.mark.long
 def test_command_finds_a_key_that_is_a_uuid(harness: RelayHarness) -> None:
     key = str(uuid.uuid4()).upper()
     (event_id,) = harness.write(1, key=key)
@@ -146,6 +147,7 @@ def test_events_of_a_key_get_their_own_batches(harness: RelayHarness) -> None:
     assert [found.sealed for found in traces] == [True] * 11 + [False]
 
 
+@pytest.mark.long
 def test_outcomes_are_read_before_the_consumer_tables_are_migrated(harness: RelayHarness) -> None:
     (event_id,) = harness.write(1)
     drain(harness.relay())
@@ -162,6 +164,7 @@ def test_finds_an_id_without_a_timestamp(harness: RelayHarness) -> None:
     assert trace_event(harness, str(event_id)).event is not None
 
 
+@pytest.mark.long
 def test_finds_the_batch_of_a_late_commit(harness: RelayHarness) -> None:
     """Its position is before those of batches that were sealed long before its own."""
     late = harness.connect()
@@ -185,6 +188,7 @@ def test_finds_the_batch_of_a_late_commit(harness: RelayHarness) -> None:
     assert (found.sealed, found.batch, states(found)[1]) == (True, None, ("relay", "done"))
 
 
+@pytest.mark.long
 def test_traces_a_job(harness: RelayHarness) -> None:
     (event_id,) = harness.write(1, topic="queue/mail")
     drain(harness.relay())
@@ -216,6 +220,7 @@ def test_traces_an_event_missing_from_redis(harness: RelayHarness) -> None:
     assert ("stream", "unknown") in states(without)
 
 
+@pytest.mark.long
 def test_command_prints_the_payload_only_on_request(harness: RelayHarness) -> None:
     (event_id,) = harness.write(1, payload={"secret": 1})
     drain(harness.relay())

@@ -121,6 +121,7 @@ def test_application_keeps_its_access_until_an_operator_decides(site: DatabaseWi
     assert site.accessible(role) == set()
 
 
+@pytest.mark.long
 def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWithRoles) -> None:
     anon, analyst = site.role("anon"), site.role("analyst")
     site.grant_by_default(anon)

@@ -118,6 +118,7 @@ def test_sampling_detects_a_blocked_session(harness: RelayHarness) -> None:
         thread.join(60)
 
 
+@pytest.mark.long
 def test_expiry_check_locks_no_partition_while_it_waits_for_the_outbox(harness: RelayHarness) -> None:
     """A drop locks the outbox first. The opposite order would block all writers until the drop's lock timeout."""
     store = Store()

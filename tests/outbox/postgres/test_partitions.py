@@ -86,6 +86,7 @@ def test_detached_partition_is_logged_once_and_relay_continues(
     assert harness.one("SELECT count(*) FROM ONLY public.outbox_default") == 502, "rows in the detached range"
 
 
+@pytest.mark.long
 def test_unmanaged_partitions_are_used_without_overlap(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """Covers other names, a different width, a distant range, another schema and an unbounded range."""
     harness.db.execute("""
@@ -115,6 +116,7 @@ def test_unmanaged_partitions_are_used_without_overlap(harness: RelayHarness, ca
     assert set(made) - set(names(harness)) == dropped, "only managed partitions may be dropped"
 
 
+@pytest.mark.long
 def test_missing_default_partition_is_logged_and_creation_continues(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -137,6 +139,7 @@ def test_missing_default_partition_is_logged_and_creation_continues(
     assert harness.one("SELECT count(*) FROM public.outbox_default") == 3, "detached rows must not be deleted"
 
 
+@pytest.mark.long
 def test_renamed_default_partition_is_used(harness: RelayHarness) -> None:
     harness.db.execute("ALTER TABLE public.outbox_default RENAME TO rest")
     harness.write(3)
@@ -149,6 +152,7 @@ def test_renamed_default_partition_is_used(harness: RelayHarness) -> None:
     assert harness.one("SELECT count(*) FROM public.rest") == 0
 
 
+@pytest.mark.long
 def test_failed_partition_creation_does_not_stop_processing(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -197,6 +201,7 @@ def test_attach_timeouts_back_off(
     assert logged_actions(caplog) == ["partition_too_slow"]
 
 
+@pytest.mark.long
 def test_partition_with_dependents_does_not_block_retention(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -210,6 +215,7 @@ def test_partition_with_dependents_does_not_block_retention(
     assert [name for name in names(harness) if name < "outbox_3"] == ["outbox_0_1000"]
 
 
+@pytest.mark.long
 def test_detached_events_do_not_block_republishing(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     """Redis loses unacknowledged events whose partition is detached. The remaining events are published."""
     Store().partitions.create(harness.db, 1000, 3)
@@ -287,6 +293,7 @@ def test_a_ledger_without_a_default_partition(harness: RelayHarness, caplog: pyt
     worker.close()
 
 
+@pytest.mark.long
 def test_partition_of_another_owner_is_skipped(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     role = f"relay_{secrets.token_hex(4)}"
     harness.db.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{role}'")  # type: ignore[arg-type]

@@ -143,6 +143,7 @@ def consume(role_env: RoleEnvironment, login: str, consumer: Consumer = ledger) 
         worker.close()
 
 
+@pytest.mark.long
 def test_roles_work_without_public_execute(role_env: RoleEnvironment) -> None:
     """Recording and partition creation work when EXECUTE is revoked from PUBLIC."""
     role_env.db.execute("REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA public FROM PUBLIC")

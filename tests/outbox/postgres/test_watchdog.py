@@ -80,6 +80,7 @@ def test_the_backend_of_a_dropped_connection_releases_its_locks(stack, proxy, da
         eventually(lambda: other.execute("SELECT pg_try_advisory_xact_lock(1)").fetchone()[0])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("proxy", ["direct", "pooled"], indirect=True)
 def test_a_statement_that_waits_for_a_lock_continues(stack, proxy, database_url, questions, caplog):
     statement, release = block(stack, database_url, watched(stack, proxy.url))
@@ -104,6 +105,7 @@ def test_a_statement_that_queued_in_a_pooler_continues(stack, database_url, own_
     assert statement.result().rowcount == 1
 
 
+@pytest.mark.long
 def test_a_connection_that_stops_while_it_sends_is_dropped(stack, proxy, questions, caplog):
     def deafen(_number):
         proxy.deafen()  # the chunk is still forwarded
@@ -122,11 +124,13 @@ def test_a_connection_that_stops_while_it_receives_is_dropped(stack, proxy, ques
         connection.execute("SELECT repeat('x', 1000) FROM generate_series(1, 50000)")
 
 
+@pytest.mark.long
 def test_a_large_result_that_arrives_slowly_continues(stack, proxy, questions):
     connection, proxy.delay_seconds = watched(stack, proxy.url), 0.005
     assert connection.execute("SELECT repeat('x', 1000) FROM generate_series(1, 50000)").rowcount == 50000
 
 
+@pytest.mark.long
 def test_a_default_role_does_not_hide_the_backend(stack, own_postgres, questions):
     server = own_postgres()
     with psycopg.connect(server.url) as admin:
@@ -141,6 +145,7 @@ def test_a_default_role_does_not_hide_the_backend(stack, own_postgres, questions
     assert statement.result().rowcount == 1
 
 
+@pytest.mark.long
 def test_a_frozen_server_ends_even_a_handlers_statement(stack, own_postgres, questions, monkeypatch, caplog):
     monkeypatch.setattr(watchdog, "_DEADLINE_TICKS", 3)
     server = own_postgres()
@@ -180,6 +185,7 @@ def test_a_watched_connection_is_closed_with_its_last_reference(database_url):
         gc.enable()
 
 
+@pytest.mark.long
 def test_a_relay_replaces_its_connection(stack, proxy, database_url, redis_url, prefix, questions, caplog):
     harness = stack.enter_context(RelayHarness(database_url, redis_url, prefix))
     relay, pool = harness.relay(database_url=proxy.url), stack.enter_context(ThreadPoolExecutor(1))

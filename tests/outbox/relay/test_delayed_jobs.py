@@ -221,6 +221,7 @@ def test_two_relays_release_a_job_once(site: DelayedQueue) -> None:
     assert (site.outbox(QUEUE), site.work()) == ([str(job_id)] * 2, {job_id: 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("new_epoch", [False, True])
 def test_copy_lost_in_a_restore_is_made_again(site: DelayedQueue, new_epoch: bool) -> None:
     job_id = site.record()

@@ -197,6 +197,7 @@ def test_new_group_receives_entries_deleted_before_its_discovery(harness: RelayH
     assert late.take() == ids
 
 
+@pytest.mark.long
 def test_standby_relay_repairs_missing_entries(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(4)
@@ -247,6 +248,7 @@ def test_a_replay_does_not_hide_that_entries_are_missing(harness: RelayHarness) 
     assert set(group.take()) == {*ids} - {ids[1]}, "the unacknowledged and the replayed events"
 
 
+@pytest.mark.long
 def test_inspection_alternates_with_publishing(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """New events are published between time slices."""
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0)

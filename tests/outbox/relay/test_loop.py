@@ -102,6 +102,7 @@ def test_sigterm_stops_an_idle_relay(harness: RelayHarness) -> None:
     assert process.wait(60) == 0
 
 
+@pytest.mark.long
 def test_sigterm_stops_the_relay_after_batches_in_flight(harness: RelayHarness) -> None:
     harness.fill(2000)
     blocker = harness.connect()

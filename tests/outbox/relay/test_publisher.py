@@ -82,6 +82,7 @@ def test_o_48_script_flush(own_valkey: Callable[..., ValkeyServer], database_url
         assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
 def test_lanes_keep_each_key_in_order_and_cannot_be_changed(harness: RelayHarness) -> None:
     for number in range(40):
         harness.write(key=f"k{number % 8}", topic="pay")

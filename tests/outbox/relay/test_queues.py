@@ -116,6 +116,7 @@ def test_unacknowledged_jobs_are_republished_after_a_flush(queue: QueueSetup) ->
     assert (queue.acked, queue.transport.inspect(MAIL).missing) == (4, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "end", ["ready:normal", "ready:high", "processing", "claims", "delayed", "batches", "relay", "completed", "job"]
 )
@@ -143,6 +144,7 @@ def test_deleted_queue_key_is_repaired(queue: QueueSetup, end: str) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_restored_older_dump_is_brought_up_to_date(queue: QueueSetup) -> None:
     ids = queue.record(7)
     queue.work(2)
@@ -162,6 +164,7 @@ def test_a_restored_older_dump_is_brought_up_to_date(queue: QueueSetup) -> None:
     assert (queue.acked, queue.transport.inspect(MAIL).missing) == (5, 0)
 
 
+@pytest.mark.long
 def test_new_epoch_republishes_jobs_not_recorded_as_acknowledged(queue: QueueSetup) -> None:
     """Outstanding jobs are not duplicated. Finished jobs are redelivered for the ledger to deduplicate."""
     ids = queue.record(9)

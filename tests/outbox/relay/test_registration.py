@@ -20,6 +20,7 @@ def test_invalid_name_is_rejected(shards, name):
         shards.add(name)
 
 
+@pytest.mark.long
 def test_second_database_is_refused_a_name_and_can_take_another(shards):
     shards.publish(shards.add("eu"))
     second = shards.add(None, start=False)
@@ -30,6 +31,7 @@ def test_second_database_is_refused_a_name_and_can_take_another(shards):
     shards.apply(shards.worker())
 
 
+@pytest.mark.long
 def test_changed_name_is_refused_and_an_unset_one_is_the_stored_one(shards):
     shard = shards.add("eu")
     shard.stop()
@@ -54,6 +56,7 @@ def test_copy_of_a_used_outbox_is_refused_a_name(shards):
     assert copy.one("SELECT count(*) FROM outbox_name") == 0
 
 
+@pytest.mark.long
 def test_new_epoch_gives_the_name_to_a_replacement(shards):
     old, new = shards.add("eu"), shards.add(None, start=False)
     shards.publish(old)
@@ -68,6 +71,7 @@ def test_new_epoch_gives_the_name_to_a_replacement(shards):
     assert set(new.outbox()) <= set(new.ids(NAMED))
 
 
+@pytest.mark.long
 def test_existing_outbox_keeps_its_streams_and_shares_the_topic_that_it_was_refused(shards):
     owner, second = shards.add(None), shards.add(None, start=False)
     second.db.execute("UPDATE outbox_epoch SET opened_at = now()")  # both come from one template
@@ -84,6 +88,7 @@ def test_existing_outbox_keeps_its_streams_and_shares_the_topic_that_it_was_refu
     assert {shards.origins[each] for each in refused} == {"eu"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [(OutboxRegistry, "claim"), (NameQueries, "save"), (OutboxRegistry, "register")])
 def test_lost_reply_in_any_step_loses_nothing(shards, monkeypatch, step):
     shard, original = shards.add(None, start=False), getattr(*step)
@@ -101,6 +106,7 @@ def test_lost_reply_in_any_step_loses_nothing(shards, monkeypatch, step):
     shards.apply(shards.worker())
 
 
+@pytest.mark.long
 def test_late_outbox_trims_nothing_until_a_stopped_consumer_has_found_it(shards):
     shards.publish(shards.add(None))
     audit_database = shards.database()
@@ -116,6 +122,7 @@ def test_late_outbox_trims_nothing_until_a_stopped_consumer_has_found_it(shards)
     shards.run(audit, until=lambda: not late.length(NAMED))
 
 
+@pytest.mark.long
 def test_dropped_group_is_not_declared_again(shards):
     shards.worker().run_once()
     shard = shards.add("eu")

@@ -36,6 +36,7 @@ def _lose_data(harness):
     harness.redis.delete(*harness.redis.scan_iter(f"{harness.prefix}*"))
 
 
+@pytest.mark.long
 def test_resting_relay_renews_its_lease_every_ten_seconds(harness):
     relay, _ = _rested(harness, acknowledged=True)
     stamps = set()
@@ -52,6 +53,7 @@ def test_unacknowledged_events_are_republished_within_a_second(harness):
     assert harness.redis.xlen(key) == 2
 
 
+@pytest.mark.long
 def test_data_loss_ends_the_rest_at_the_next_renewal(harness):
     relay, key = _rested(harness, acknowledged=True)
     _lose_data(harness)

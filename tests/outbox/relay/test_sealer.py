@@ -31,6 +31,7 @@ def test_batches_for_many_streams_are_larger(harness: RelayHarness) -> None:
     assert sizes[1:] == [16, 16, 8], "four events per stream"
 
 
+@pytest.mark.long
 def test_new_relay_resumes_after_the_newest_batch(harness: RelayHarness) -> None:
     for _ in range(3):
         harness.write(5)
@@ -38,6 +39,7 @@ def test_new_relay_resumes_after_the_newest_batch(harness: RelayHarness) -> None
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
 def test_publishing_changes_no_rows_and_writes_little_wal(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:

@@ -167,6 +167,7 @@ def test_frozen_relay_loses_the_lock(harness: RelayHarness, monkeypatch: pytest.
     assert harness.ids() == ids != []
 
 
+@pytest.mark.long
 def test_schemas_have_their_own_lock_and_channel(harness: RelayHarness) -> None:
     schemas.upgrade(harness.database_url, "outbox", schema="Other")
     heard = listener(harness)
@@ -202,6 +203,7 @@ def test_relay_behind_a_pooler_does_not_take_the_lock(
     assert not asleep.is_set()
 
 
+@pytest.mark.long
 def test_producers_can_prepare_transactions(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:
@@ -227,6 +229,7 @@ def test_producer_needs_no_privilege_on_functions(harness: RelayHarness, functio
     producer.rollback()
 
 
+@pytest.mark.long
 def test_producers_stop_notifying_when_the_queue_fills(
     own_postgres: Callable[..., PostgresServer], redis_url: str
 ) -> None:
@@ -243,6 +246,7 @@ def test_producers_stop_notifying_when_the_queue_fills(
         assert notifications(harness, heard) == 0
 
 
+@pytest.mark.long
 def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
     own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
 ) -> None:

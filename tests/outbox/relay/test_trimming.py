@@ -109,6 +109,7 @@ def test_o_26_group_missing_from_redis_prevents_trimming(harness: RelayHarness) 
     assert harness.ids() == ids
 
 
+@pytest.mark.long
 def test_inspection_reads_few_large_entries(harness: RelayHarness) -> None:
     """The inspection script blocks other Redis clients."""
     relay, groups = eager_relay(harness), [ManualGroup(harness, name) for name in ("one", "two", "three")]

@@ -52,6 +52,7 @@ def random_url(rng: random.Random) -> str:
     return url.render_as_string(hide_password=False)
 
 
+@pytest.mark.long
 def test_urls_that_sqlalchemy_writes_keep_their_meaning() -> None:
     rng = random.Random(0)
     for _ in range(2000):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 
 import psycopg
+import pytest
 
 from outbox.store import Store
 from tests.outbox.store.window_reader import Reader
@@ -34,6 +35,7 @@ def test_new_partitions_take_over_default_partition_rows(harness: RelayHarness) 
     assert Store().partitions.create(harness.db, 20, 2) == 0
 
 
+@pytest.mark.long
 def test_partitions_are_created_during_writes(harness: RelayHarness) -> None:
     stop, failures, written = threading.Event(), [], []
 

@@ -60,6 +60,7 @@ def test_rolled_back_rows_and_subtransactions(harness: RelayHarness) -> None:
     reader.assert_repeatable()
 
 
+@pytest.mark.long
 def test_a_prepared_transaction_is_read_when_it_is_committed(
     own_postgres: Callable[..., PostgresServer], redis_url: str
 ) -> None:
@@ -77,6 +78,7 @@ def test_a_prepared_transaction_is_read_when_it_is_committed(
         reader.assert_repeatable()
 
 
+@pytest.mark.long
 def test_interleaved_transactions_are_read_exactly_once_in_position_order_of_their_window(
     harness: RelayHarness,
 ) -> None:
@@ -124,6 +126,7 @@ def test_sealed_batches_always_return_the_same_rows(harness: RelayHarness) -> No
     reader.assert_repeatable()
 
 
+@pytest.mark.long
 def test_uncommitted_bulk_rows_are_not_walked(harness: RelayHarness) -> None:
     bulk, reader = harness.connect(), Reader(harness)
     harness.write()

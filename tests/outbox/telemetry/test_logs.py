@@ -124,6 +124,7 @@ if children[0]: os.waitpid(children[0], 0)
 """
 
 
+@pytest.mark.long
 def test_processes_and_threads_write_whole_lines() -> None:
     result = subprocess.run(
         [sys.executable, "-c", _CONCURRENT_WRITERS], cwd=ROOT, capture_output=True, text=True, check=True
@@ -162,6 +163,7 @@ os.kill(fork, signal.SIGKILL)
 """
 
 
+@pytest.mark.long
 def test_frozen_lock_holder_does_not_block_logging() -> None:
     command = [sys.executable, "-c", _FROZEN]
     with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True) as process:

@@ -85,6 +85,7 @@ def headers(harness: StreamHarness) -> list[dict[str, str]]:
     ]
 
 
+@pytest.mark.long
 def test_trace_spans_producer_relay_and_handler(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     """The trace continues into events that the handler records."""
     shop = Consumer("shop", topics=[TOPIC])
@@ -129,6 +130,7 @@ def test_trace_spans_producer_relay_and_handler(harness: StreamHarness, spans: I
     assert receipt.context.trace_id == request_context.trace_id
 
 
+@pytest.mark.long
 def test_frozen_dataclass_exception_survives_the_span(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     @dataclass(frozen=True)
     class Declined(Exception):
@@ -148,6 +150,7 @@ def test_frozen_dataclass_exception_survives_the_span(harness: StreamHarness, sp
     assert (span.attributes or {})["error.type"] == "Declined"
 
 
+@pytest.mark.long
 def test_batch_span_links_to_its_events(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     """Each context is linked once, up to the SDK's limit. The publish span names the lane."""
     shop, requests = Consumer("shop", topics=[TOPIC]), []
@@ -176,6 +179,7 @@ def test_batch_span_links_to_its_events(harness: StreamHarness, spans: InMemoryS
     assert publish.attributes["messaging.destination.partition.id"] in ("0", "1")
 
 
+@pytest.mark.long
 def test_handler_failure_sets_error_status(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     shop = Consumer("shop", topics=[TOPIC])
 
@@ -199,6 +203,7 @@ def test_handler_failure_sets_error_status(harness: StreamHarness, spans: InMemo
     assert not trace.get_current_span().get_span_context().is_valid, "the span must be detached"
 
 
+@pytest.mark.long
 def test_async_handlers_and_jobs_are_traced(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     mail = Consumer("mail", queues=["mail"])
 
@@ -281,6 +286,7 @@ class FailingProcessor(SpanProcessor):
         raise RuntimeError("broken")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("component", ["processor", "propagator", "provider"])
 def test_tracing_failure_does_not_affect_processing(
     harness: StreamHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, component: str

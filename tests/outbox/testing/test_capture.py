@@ -234,6 +234,7 @@ def forwarding() -> Consumer:
     return consumer
 
 
+@pytest.mark.long
 def test_events_of_handlers_count_when_they_are_applied(
     outbox_engine: sa.Engine, outbox_run: Callable[..., Counter[str]], outbox_events: CapturedEvents
 ) -> None:
@@ -249,6 +250,7 @@ def test_rehearsal_inside_capture(engine: sa.Engine, outbox_events: CapturedEven
     assert [each.payload["n"] for each in result.recorded] == numbers(outbox_events) == [10, 30]
 
 
+@pytest.mark.long
 def test_outbox_run_in_an_async_test(outbox_engine: sa.Engine, outbox_run: Callable[..., Counter[str]]) -> None:
     consumer = Consumer("waits", topics=["payments"])
 

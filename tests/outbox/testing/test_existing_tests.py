@@ -276,6 +276,7 @@ class Browser(unittest.TestCase):
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("runner", "imports"), [("unittest", "from outbox import record"), ("pytest -p pytest_outbox", "")]
 )

@@ -46,6 +46,7 @@ def test_o_89_events_go_to_the_schema_they_are_meant_for(url: str, name: str) ->
     assert (here, rows(url)) == ((3,), [])
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Did not recognize type")  # xid8, pg_snapshot: by SQLAlchemy's reflection
 def test_o_89_schema_translate_map_applies_to_events(empty_database_url: str) -> None:
     for name in ("public", "tenant"):
@@ -58,6 +59,7 @@ def test_o_89_schema_translate_map_applies_to_events(empty_database_url: str) ->
         assert connection.execute(query).fetchone() == (0, 1)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Did not recognize type", "ignore:Can't validate argument")  # SQLAlchemy reflection
 def test_alembic_autogenerate_ignores_managed_tables(database_url: str) -> None:
     from alembic.autogenerate import compare_metadata
@@ -75,6 +77,7 @@ def test_alembic_autogenerate_ignores_managed_tables(database_url: str) -> None:
         ]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Did not recognize type")  # xid8, pg_snapshot: by SQLAlchemy's reflection
 @pytest.mark.parametrize("name", ["public", "TenantA", "té"])
 def test_metadata_matches_the_migrations(empty_database_url: str, name: str) -> None:

@@ -87,7 +87,7 @@ def _run_in_copy(arguments: argparse.Namespace) -> int:
     os.dup2(log, 1)
     os.dup2(log, 2)
     runner = Runner(arguments, out)
-    status = pytest.main([*arguments.tests, "-q", "-k", TEST_FILTER], plugins=[runner])
+    status = pytest.main([*arguments.tests, "-q", "-m", "not extended", "-k", TEST_FILTER], plugins=[runner])
     if status not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         runner.log(f"pytest ended with {status!r}: see {arguments.build}/pytest-{arguments.part}.log")
         return 2

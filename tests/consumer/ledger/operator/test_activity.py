@@ -50,6 +50,7 @@ def test_small_ledger_is_counted_exactly(db, zone):
     assert counts.start.minute in (0, 30)
 
 
+@pytest.mark.long
 def test_large_ledger_is_sampled_evenly_and_a_quiet_consumer_in_it_is_counted(db, monkeypatch):
     monkeypatch.setattr(activity, "_FEW_ROWS", 100)
     fill(db, 60_000, 12, 8)
@@ -64,6 +65,7 @@ def test_large_ledger_is_sampled_evenly_and_a_quiet_consumer_in_it_is_counted(db
     assert (quiet.applied, quiet.is_estimate) == (directly(db, quiet, "quiet"), False)
 
 
+@pytest.mark.long
 def test_each_failed_event_counts_once_and_outlasts_its_dead_letter(db, database_url, outbox_run):
     wallet = Consumer("wallet", topics=["payments"], retry=Retry(first_seconds=600))
 

@@ -193,6 +193,7 @@ def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
     assert taken == [True, True]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("frequent_thread_switches")
 # An interrupt can arrive in a weak reference callback. Python discards it there, and the watchdog raises it again.
 @pytest.mark.filterwarnings("ignore:(?s).*_Interrupt:pytest.PytestUnraisableExceptionWarning")

@@ -67,6 +67,7 @@ def test_prepared_inserts_recognize_duplicates_and_stale_versions(app):
     assert sorted(map(int, app.bank.notes)) == NUMBERS
 
 
+@pytest.mark.long
 def test_a_handler_that_deallocates_statements_runs_once_and_ends_their_use(app):
     calls, counts = [], []
 

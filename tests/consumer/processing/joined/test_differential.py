@@ -21,6 +21,7 @@ SEEDS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [pytest.param(range(6), id="few"), *SEEDS])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 def test_sqlalchemy(bank, driver, seeds):

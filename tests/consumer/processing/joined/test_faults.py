@@ -234,6 +234,7 @@ def test_stale_connections_after_a_restart_fail_no_event(system: JoinedSystem) -
     system.assert_settled(1, 2, 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("system", ["psycopg2", "psycopg"], indirect=True)
 def test_a_pool_of_stale_connections_is_not_an_outage(system: JoinedSystem) -> None:
     """The application opened them, for example in its lifespan or in hooks. Each outage would cost a backoff."""

@@ -100,6 +100,7 @@ def test_failure_blocks_only_its_key(app, bank):
     assert bank.notes == ["b1", "a1", "a2"]
 
 
+@pytest.mark.long
 def test_long_key_backlog_is_parked_and_released_in_order(app, bank):
     failing, consumer, notes = {f"0 {AWKWARD}"}, app.consumer(), [f"{n} {AWKWARD}" for n in range(60)]
 

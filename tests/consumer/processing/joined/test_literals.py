@@ -19,6 +19,7 @@ VALUES = st.one_of(
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("standard_strings", ["on", "off"])
 def test_values_survive(postgres_url, standard_strings):
     with psycopg.connect(postgres_url, options=f"-c standard_conforming_strings={standard_strings}") as connection:

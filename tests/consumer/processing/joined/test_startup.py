@@ -129,6 +129,7 @@ def test_unreachable_database_is_an_outage(app, bank):
         start(bank, noting(Application(bank, app.driver, url)))
 
 
+@pytest.mark.long
 def test_printed_grants_are_sufficient(app, bank):
     role = f"App {secrets.token_hex(4)}"
     bank.connection.execute(f"""CREATE ROLE "{role}" LOGIN PASSWORD 'x'""")

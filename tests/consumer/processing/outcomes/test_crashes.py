@@ -152,6 +152,7 @@ def test_requeued_copies_without_an_event_id_are_applied_once(database: Database
     assert (database.effects, database.waiting, database.processed) == (1, {}, {"applied": 1})
 
 
+@pytest.mark.long
 def test_abandoned_lease_is_not_starved(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -239,6 +239,7 @@ def test_deadlocks_are_retried_immediately(state: str, database: Database, engin
     assert len(tries) == 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("raw", [True, False], ids=["psycopg", "session"])
 def test_concurrent_migration_costs_no_attempt(raw: bool, database: Database, start: Callable[..., Worker]) -> None:
     """The migration changes the columns of a prepared statement. The connection stays in use."""

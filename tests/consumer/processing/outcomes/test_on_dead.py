@@ -54,6 +54,7 @@ def actions(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.__dict__.get("action", "") for record in caplog.records]
 
 
+@pytest.mark.long
 def test_runs_once_for_every_reason_with_an_event(bank: Bank, caplog: pytest.LogCaptureFixture) -> None:
     app, seen = rejecting(), {}
     app.on("state", order=Order.NEXT)(lambda event, session: None)

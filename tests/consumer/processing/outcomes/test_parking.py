@@ -80,6 +80,7 @@ def test_o_34_unknown_type_is_dead_lettered_after_the_grace_period(
     assert dict(zip(kept[::2], kept[1::2], strict=True)) == unknown
 
 
+@pytest.mark.long
 def test_unknown_type_is_logged_once(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -250,6 +251,7 @@ def test_next_needs_a_key_and_a_version(
     assert database.dead == [reason]
 
 
+@pytest.mark.long
 def test_concurrent_processes_leave_no_version_parked(
     database: Database, database_url: str, start: Callable[..., Worker]
 ) -> None:

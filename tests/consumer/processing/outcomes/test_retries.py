@@ -144,6 +144,7 @@ def test_failure_does_not_keep_its_batch_in_memory(database: Database, engine: s
         worker.close()
 
 
+@pytest.mark.long
 def test_repeated_failure_logs_are_rate_limited(
     start: Callable[..., Worker], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -289,6 +290,7 @@ def test_backoff_doubles_on_the_database_clock(database: Database, engine: sqlal
         assert longest * 0.75 <= pause <= longest + 0.1
 
 
+@pytest.mark.long
 def test_jitter_spreads_retries(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(fails(FailingHandler(ValueError()), Retry(attempts=100, first_seconds=100)), engine)
     assert processor.process(deliveries(*(entry("bad") for _ in range(20)))) == [RETRY] * 20

@@ -105,6 +105,7 @@ def test_on_commit_runs_once_after_the_commit(bank, caplog):
     assert "hook_failed" in errors(caplog)
 
 
+@pytest.mark.long
 def test_on_commit_does_not_run_if_the_commit_fails(bank):
     def handle(event, session):
         transaction.on_commit(lambda: note("hook"))
@@ -169,6 +170,7 @@ def test_unreachable_alias_delays_only_its_events_until_it_is_available(bank, ad
     assert processor.process([delivery("noted", "other")]) == ["applied"]
 
 
+@pytest.mark.long
 def test_errors_are_classified_and_show_no_row_values(bank, caplog):
     secret = "card-4711"
 

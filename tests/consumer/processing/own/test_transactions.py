@@ -85,6 +85,7 @@ def _misused(misuse: Callable[[Any], Any], raw: bool, database: Database, engine
     return first
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("misuse", MISUSES.values(), ids=MISUSES.keys())
 def test_a_handler_that_ends_its_session_applies_nothing(
     misuse: Callable[[Any], Any], database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture

@@ -53,6 +53,7 @@ def run_until_crash(transport: MemoryTransport, worker: Worker) -> None:
     expire_claims(transport)
 
 
+@pytest.mark.long
 def test_crashing_event_is_isolated_after_two_deliveries(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

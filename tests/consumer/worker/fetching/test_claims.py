@@ -73,6 +73,7 @@ def claimed_until(site: ConsumerHarness, claim_seconds: float) -> float:
     return float(now - entry["time_since_delivered"] / 1000 + claim_seconds)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "kind"),
     [("stream", "sleeping"), ("stream", "CPU-bound"), ("stream", "blocked event loop"), ("queue", "sleeping")],

@@ -40,6 +40,7 @@ def client(redis_url: str, prefix: str) -> Iterator[redis.Redis]:
         client.delete(prefix, *client.scan_iter(f"{prefix}*", count=1000))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [pytest.param(1, marks=pytest.mark.extended), 4])
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 def test_reads_and_claims(client, redis_url, prefix, start, kind, number):

@@ -64,6 +64,7 @@ def test_o_37_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamH
     assert (site.effects, site.pending()) == (4, 0)
 
 
+@pytest.mark.long
 def test_idle_deliveries_of_a_crashed_consumer_are_reclaimed(site: StreamHarness) -> None:
     """Reclaiming uses XPENDING IDLE and XCLAIM, and only after the claims expire."""
     site.add(*(entry() for _ in range(3)))

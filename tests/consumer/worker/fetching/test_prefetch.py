@@ -51,6 +51,7 @@ def run_until_prefetched(worker: Worker, transport: MemoryTransport) -> None:
     eventually(lambda: transport.pending("ledger", TOPIC) == EVENTS - FIRST)
 
 
+@pytest.mark.long
 def test_prefetched_deliveries_of_a_killed_worker_are_reclaimed(
     database: Database, start: Callable[..., Worker]
 ) -> None:
@@ -77,6 +78,7 @@ def test_stop_releases_prefetched_deliveries_without_counting_them(
     assert transport.claim("ledger", "third", TOPIC, 60, EVENTS).deliveries == []
 
 
+@pytest.mark.long
 def test_many_streams_are_read_one_fetch_at_a_time_in_turn_and_in_order(start: Callable[..., Worker]) -> None:
     transport, lanes, batches = MemoryTransport(), streams_of(TOPIC, 4), list[list[Envelope]]()
     for lane in lanes:
@@ -224,6 +226,7 @@ def test_prefetched_event_is_stale_after_a_newer_version(database: Database, sta
     assert worker.run_once() == {APPLIED: EVENTS - FIRST - 1, STALE: 1}
 
 
+@pytest.mark.long
 def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypatch):
     consumer, calls = Consumer("ledger", topics=[TOPIC]), []
     consumer.on("credited", raw=True)(lambda event, connection: calls.append(event.id))
@@ -239,6 +242,7 @@ def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypa
     assert transport.pending("ledger", TOPIC) == 32 - 8  # the next read was for four fetches
 
 
+@pytest.mark.long
 def test_batch_ends_early_when_events_become_slow(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def run_now(scene, previous=None):
     return QUERIES.run_now(scene.production.db, "interest", datetime.now(UTC), previous)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("handler", "outcome", "after_expiry"), [(note, "completed", None), (reject, "failed", "failed")]
 )
@@ -64,6 +65,7 @@ def test_outcome_before_and_after_the_ledger_row_expires(started, handler, outco
     assert listed(scene) == [("scheduled", after_expiry)]
 
 
+@pytest.mark.long
 def test_retrying_run_blocks_the_schedule_once_a_tick_is_due(started):
     scene, worker = started(periodic(fail, retry=Retry(first_seconds=600)))
     miss(scene.production, 1)
@@ -75,6 +77,7 @@ def test_retrying_run_blocks_the_schedule_once_a_tick_is_due(started):
     assert listed(scene) == [("due", "cancelled")]
 
 
+@pytest.mark.long
 def test_run_in_progress_blocks_the_schedule_only_if_it_is_long(started):
     seen = []
 
@@ -113,6 +116,7 @@ def test_table_without_the_topic_is_listed(started):
     assert listed(scene) == [("scheduled", None)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("handler", "state"), [(note, "scheduled"), (fail, "blocked")])
 def test_removed_schedule_leaves_the_list_and_returns_after_a_rollback(started, handler, state):
     consumer = periodic(handler, retry=Retry(first_seconds=600))
@@ -127,6 +131,7 @@ def test_removed_schedule_leaves_the_list_and_returns_after_a_rollback(started, 
     assert (ids(1)[0] in scene.production.effects()) == (handler is note)
 
 
+@pytest.mark.long
 def test_run_now_uses_the_schedules_queue_and_keeps_the_ticks(started):
     consumer, seen = Consumer("ledger", queues=[TOPIC, "other"]), []
     consumer.periodic(every=PERIOD, type="interest", queue="other", catch_up=True)(lambda job, _: seen.append(job))
@@ -156,6 +161,7 @@ def test_runs_do_not_overlap(started):
     assert not run_now(scene, job_id)
 
 
+@pytest.mark.long
 def test_form_adds_one_run_and_needs_write_access(started):
     scene, worker = started(periodic())
     url, path = scene.production.url, "/consumers/ledger/"
@@ -181,6 +187,7 @@ def test_form_adds_one_run_and_needs_write_access(started):
 # --- warnings ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_warning_is_omitted_for_a_paused_consumer(started):
     scene, _ = started(periodic())
     make_due(scene, 1)
@@ -191,6 +198,7 @@ def test_warning_is_omitted_for_a_paused_consumer(started):
     assert warnings(scene) == []
 
 
+@pytest.mark.long
 def test_warning_is_omitted_for_a_stopped_consumer_only_if_that_is_reported(started):
     scene, worker = started(periodic())
     worker.close()

@@ -79,6 +79,7 @@ def started(scenes):
     return start
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("catch_up", "expected"), [(False, 1), (True, 3)])
 def test_missed_ticks_run_once_and_a_new_schedule_has_none(started, catch_up, expected):
     seen = []
@@ -106,6 +107,7 @@ def test_scheduled_task_runs_with_its_defaults(started):
     assert seen == [30]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_catching_up_runs_one_tick_at_a_time_without_waiting_for_a_poll(started, concurrency):
     seen = []
@@ -120,6 +122,7 @@ def test_catching_up_runs_one_tick_at_a_time_without_waiting_for_a_poll(started,
     assert seen == [(tick, [1]) for tick in ticks(10)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_job_without_a_transaction_runs(started, concurrency):
     ran = []
@@ -131,6 +134,7 @@ def test_job_without_a_transaction_runs(started, concurrency):
     assert ran == [1]
 
 
+@pytest.mark.long
 def test_workers_that_see_the_same_ticks_add_them_once(started, monkeypatch):
     scene, first = started(periodic(catch_up=True))
     workers = [first, scene.worker(), scene.worker()]
@@ -155,6 +159,7 @@ def test_workers_that_see_the_same_ticks_add_them_once(started, monkeypatch):
     assert scene.production.effects() == ids(3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("commits", [False, True], ids=["lost request", "lost reply"])
 def test_failed_statement_neither_loses_nor_repeats_a_tick(started, monkeypatch, commits):
     scene, worker = started(periodic(catch_up=True))
@@ -172,6 +177,7 @@ def test_failed_statement_neither_loses_nor_repeats_a_tick(started, monkeypatch,
     eventually(lambda: (worker.run_once(), scene.production.effects())[1] == ids(2))
 
 
+@pytest.mark.long
 def test_tick_survives_a_crash_and_the_loss_of_redis_and_is_no_failure(started, monkeypatch):
     scene, worker = started(periodic())
     miss(scene.production, 1)
@@ -185,6 +191,7 @@ def test_tick_survives_a_crash_and_the_loss_of_redis_and_is_no_failure(started, 
     assert scene.production.effects() == ids(1)
 
 
+@pytest.mark.long
 def test_ticks_wait_for_an_unfinished_job(started):
     def fail(job, session):
         raise ValueError
@@ -201,6 +208,7 @@ def test_ticks_wait_for_an_unfinished_job(started):
     eventually(lambda: step(other) or len(scene.production.effects()) >= 2)
 
 
+@pytest.mark.long
 def test_dead_tick_can_be_inspected_and_requeued(started):
     def reject(job, session):
         raise Reject("not today")
@@ -216,6 +224,7 @@ def test_dead_tick_can_be_inspected_and_requeued(started):
     assert scene.production.effects() == [job_id]
 
 
+@pytest.mark.long
 def test_paused_consumer_adds_no_jobs(started):
     scene, worker = started(periodic())
     Pauses("ledger").begin(scene.production.db)
@@ -227,6 +236,7 @@ def test_paused_consumer_adds_no_jobs(started):
     assert scene.production.effects() == ids(1)
 
 
+@pytest.mark.long
 def test_two_definitions_run_a_shared_tick_once(started):
     scene, old = started(periodic(catch_up=True))
     step(new := scene.worker(consumer=periodic(every=PERIOD / 2, catch_up=True)))
@@ -238,6 +248,7 @@ def test_two_definitions_run_a_shared_tick_once(started):
     assert ids(1)[0] in scene.production.effects()
 
 
+@pytest.mark.long
 def test_removed_schedule_is_forgotten_after_a_day(started):
     scene, worker = started(periodic())
     other = scene.worker(consumer=Consumer("ledger", queues=[TOPIC]))
@@ -250,6 +261,7 @@ def test_removed_schedule_is_forgotten_after_a_day(started):
     assert not column(scene.production, "SELECT type FROM consumer_schedules")
 
 
+@pytest.mark.long
 def test_refused_copy_runs_no_ticks(started):
     scene, worker = started(periodic())
     copy = scene.database()
@@ -262,6 +274,7 @@ def test_refused_copy_runs_no_ticks(started):
     assert not column(copy, "SELECT event_id FROM processed_messages")
 
 
+@pytest.mark.long
 def test_no_queries_between_ticks_or_without_schedules(started, monkeypatch):
     scene, worker = started(periodic())
     monkeypatch.setattr(Schedules, "load", lambda *_: pytest.fail("queried the schedules"))
@@ -270,6 +283,7 @@ def test_no_queries_between_ticks_or_without_schedules(started, monkeypatch):
     step(scene.worker(consumer=Consumer("ledger", queues=[TOPIC])))
 
 
+@pytest.mark.long
 def test_status_and_dashboard_show_the_last_and_next_run(scenes):
     scene = scenes(consumer=periodic())
     database = scene.production
@@ -288,6 +302,7 @@ def test_status_and_dashboard_show_the_last_and_next_run(scenes):
     assert following[:10] in page
 
 
+@pytest.mark.long
 def test_queue_with_only_schedules_is_not_reported_as_misspelt(started):
     scene, _ = started(periodic())
     report = output(scene, outbox_app, "status")

@@ -133,6 +133,7 @@ def test_long_backlog_drains_without_waiting_for_the_next_poll(keys, monkeypatch
     keys.expect({"a": list(range(1, 12))}, keys.worker(check_seconds=60))
 
 
+@pytest.mark.long
 def test_event_parked_while_the_last_retry_commits_is_woken(keys):
     owner, other = keys.worker(concurrency=1), keys.worker()  # the owner must not start the retry
     keys.errors["a", 1] = ValueError("bug")

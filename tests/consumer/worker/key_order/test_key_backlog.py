@@ -31,6 +31,7 @@ def parked(keys, worker, count):
     keys.run_until(lambda: len(keys.reasons()) == count, worker)
 
 
+@pytest.mark.long
 def test_blocked_key_is_parked_in_a_few_transactions_and_released_in_order(keys):
     worker, numbers = keys.worker(), range(1, 301)
     block(keys, worker)
@@ -64,6 +65,7 @@ def test_event_parked_in_bulk_is_stored_like_one_parked_alone(keys):
     assert (rows[0]["key"], rows[0]["version"], rows[0]["outcome"]) == (key, 7, "waiting")
 
 
+@pytest.mark.long
 def test_duplicates_and_unknown_types_keep_their_places(keys):
     worker = keys.worker()
     block(keys, worker)
@@ -77,6 +79,7 @@ def test_duplicates_and_unknown_types_keep_their_places(keys):
     keys.expect({"a": list(range(1, 9))}, keys.worker(keys.consumer("changed", "new")))
 
 
+@pytest.mark.long
 def test_no_event_is_parked_ahead_of_a_locked_one(keys):
     worker = keys.worker(claim_seconds=0.2)
     block(keys, worker)
@@ -90,6 +93,7 @@ def test_no_event_is_parked_ahead_of_a_locked_one(keys):
     keys.expect({"a": list(range(1, 11)), "b": [1]}, worker)
 
 
+@pytest.mark.long
 def test_parked_events_survive_a_lost_acknowledgement_and_redis_losing_its_data(keys, monkeypatch):
     def fail(*_):
         raise TransportUnavailable("unavailable", "ECONN")
@@ -108,6 +112,7 @@ def test_parked_events_survive_a_lost_acknowledgement_and_redis_losing_its_data(
     keys.expect({"a": list(range(1, 21))}, worker)
 
 
+@pytest.mark.long
 def test_failure_during_the_release_leaves_no_lease_behind(keys):
     """A lease that passed to an event which the worker has dropped would here last ten minutes."""
     worker = keys.worker()
@@ -125,6 +130,7 @@ def test_failure_during_the_release_leaves_no_lease_behind(keys):
     keys.expect({"a": list(range(1, 41))}, worker)
 
 
+@pytest.mark.long
 @concurrent
 def test_stop_during_the_release_leaves_no_lease_behind(keys):
     """The running transaction passes its lease to the next event, whose row cannot be released meanwhile."""
@@ -155,6 +161,7 @@ def test_event_that_is_made_due_does_not_overtake_the_dead_letter(keys):
     assert keys.calls == [("a", 0)]
 
 
+@pytest.mark.long
 @concurrent
 def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch, caplog):
     caplog.set_level("INFO")
@@ -194,6 +201,7 @@ def test_key_that_delays_no_other_is_not_set_aside(keys, monkeypatch, key_count,
     assert keys.column("SELECT is_called FROM message_failures_id_seq") == [False]
 
 
+@pytest.mark.long
 @concurrent
 def test_keys_in_the_chunk_of_a_slow_handler_continue(keys, monkeypatch):
     monkeypatch.setattr("consumer.worker.running.pool._CHUNK_SECONDS", 3600)
@@ -214,6 +222,7 @@ def test_keys_in_the_chunk_of_a_slow_handler_continue(keys, monkeypatch):
     assert len(keys.calls) == 83
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [1], indirect=True)
 def test_slow_backlog_takes_turns_with_new_events(keys, monkeypatch):
     worker = keys.worker()
@@ -228,6 +237,7 @@ def test_slow_backlog_takes_turns_with_new_events(keys, monkeypatch):
     assert keys.calls.index(("b", 1)) < 5
 
 
+@pytest.mark.long
 @concurrent
 def test_lane_moves_without_waiting_for_its_fetched_events(keys):
     keys.lanes, first_calls, later_calls = 2, Gate(), Gate()

@@ -47,6 +47,7 @@ def test_lane_is_assigned_only_to_a_worker_that_reads_its_topic():
     assert assign([Member(A, ["old"], []), Member(B, ["old", "x", "y"], ["x", "y"])]) == {"old": A, "x": B, "y": B}
 
 
+@pytest.mark.long
 def test_lanes_are_spread_and_move_when_a_worker_stops(keys):
     keys.lanes, names = 4, [f"k{n}" for n in range(8)]
     first, second = keys.worker(), keys.worker()

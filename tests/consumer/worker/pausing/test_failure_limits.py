@@ -58,6 +58,7 @@ def warnings(caplog):
     return [(each.reason, each.type) for each in caplog.records if getattr(each, "action", "") == "limit_reached"]
 
 
+@pytest.mark.long
 @each_limit
 @pytest.mark.parametrize("types", [["index", "purge", "credited"], ["*"]], ids=["three types", "catch-all"])
 def test_failing_types_do_not_stop_a_healthy_one(scenes, caplog, types, error, reason):
@@ -72,6 +73,7 @@ def test_failing_types_do_not_stop_a_healthy_one(scenes, caplog, types, error, r
     assert reported_pauses(scene, worker, observed) == [False] * 3
 
 
+@pytest.mark.long
 @each_limit
 def test_consumer_of_one_job_type_pauses(scenes, caplog, error, reason):
     scene, observed = scenes(consumer=consumer_of(["index"], error)), []

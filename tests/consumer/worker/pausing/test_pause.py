@@ -71,6 +71,7 @@ def assert_idle(worker: Worker) -> None:
     assert not any(worker.run_once() for _ in range(5))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["topics", "queues"])
 def test_fetched_deliveries_wait_uncounted(shop: Deployment, monkeypatch: pytest.MonkeyPatch, source: str) -> None:
     monkeypatch.setattr(serial, "_LONG_FETCH_SECONDS", 0.0)
@@ -154,6 +155,7 @@ def test_key_order_holds_through_a_pause_and_failures(
     assert seen == [0, 1, 2, 3, 3, 4, 5, "dead"]  # the dead letter holds up its key
 
 
+@pytest.mark.long
 def test_leased_retries_are_released(shop: Deployment, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serial, "_LONG_FETCH_SECONDS", 0.0)
     app = Consumer("shop", topics=["orders"])

@@ -405,6 +405,7 @@ def test_first_consumer_skips_nothing(
     assert not warnings(caplog)
 
 
+@pytest.mark.long
 def test_registered_consumer_is_not_late(site: BackfillHarness) -> None:
     site.start_relay()
     site.deliver(3)
@@ -441,6 +442,7 @@ def test_invalid_start_is_rejected(options: dict[str, Any]) -> None:
         Consumer("late", **options)
 
 
+@pytest.mark.long
 def test_slower_of_two_first_consumers_skips_nothing(site: BackfillHarness, caplog: pytest.LogCaptureFixture) -> None:
     site.start_relay()
     slow = site.start_worker(handlers("slow"), batch_size=1)
@@ -461,6 +463,7 @@ def test_slower_of_two_first_consumers_skips_nothing(site: BackfillHarness, capl
     assert not warnings(caplog)
 
 
+@pytest.mark.long
 def test_slow_preparation_does_not_shorten_a_page(site, monkeypatch):
     ids = [site.write()[0] for _ in range(4)]
     site.start_relay(batch_rows=1)

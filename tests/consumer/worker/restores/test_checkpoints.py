@@ -14,6 +14,7 @@ from tests.support.relay_harness import TOPIC, clerk, ledger
 from tests.support.restores import actions, back_up_then_apply, check, refusal
 
 
+@pytest.mark.long
 def test_lost_reply_to_a_checkpoint_is_no_restore(scene, monkeypatch, caplog):
     worker, advance = scene.worker(), Checkpoints.advance
     scene.apply(worker, 1)
@@ -70,6 +71,7 @@ def restart_postgres(monkeypatch, name):
     monkeypatch.setattr("consumer.ledger.checkpoints._SERVER", f"'{name}'::text")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_lost_commits", [False, True], ids=["restart", "failover"])
 def test_second_restart_between_the_checks_of_a_new_worker_is_no_copy(scene, monkeypatch, caplog, has_lost_commits):
     old, new = scene.worker(), scene.worker()
@@ -87,6 +89,7 @@ def test_second_restart_between_the_checks_of_a_new_worker_is_no_copy(scene, mon
     assert "copy_refused" not in actions(caplog)
 
 
+@pytest.mark.long
 def test_checkpoints_that_reach_redis_after_a_restart_are_no_copy(scene, monkeypatch, caplog):
     *old, new = (scene.worker() for _ in range(3))
     late, save = [], CheckpointStore.save_verified
@@ -109,6 +112,7 @@ def test_checkpoints_that_reach_redis_after_a_restart_are_no_copy(scene, monkeyp
     assert actions(caplog) == set()
 
 
+@pytest.mark.long
 def test_earlier_wait_does_not_count_toward_a_later_refusal(scene, monkeypatch):
     old, new = scene.worker(), scene.worker()
     check(old)
@@ -121,6 +125,7 @@ def test_earlier_wait_does_not_count_toward_a_later_refusal(scene, monkeypatch):
     assert not refusal(new).is_copy
 
 
+@pytest.mark.long
 def test_complete_copy_is_refused_while_production_runs_a_slow_handler(scene):
     check(production := scene.worker())
     staging = scene.worker(scene.database(scene.production.backup()))
@@ -160,6 +165,7 @@ def test_rolling_restart_opens_no_gap_and_leaves_no_old_checkpoints(scene, caplo
     assert (scene.production.gaps(), actions(caplog)) == ([], set())
 
 
+@pytest.mark.long
 def test_writers_expire_unless_redis_still_refers_to_them(scene, caplog):
     scene.apply(scene.worker(), 1)
     scene.production.db.execute("INSERT INTO consumer_checkpoints VALUES ('ledger', gen_random_uuid(), 1)")

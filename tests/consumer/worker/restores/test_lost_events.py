@@ -138,6 +138,7 @@ def begin(failover, order, **settings):
     return worker, first
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 @pytest.mark.parametrize("order", list(Order))
 def test_unread_lost_event_is_dead_lettered(failover, order, concurrency):
@@ -151,6 +152,7 @@ def test_unread_lost_event_is_dead_lettered(failover, order, concurrency):
     assert not failover.reconcile().extra
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
 def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     worker, first = begin(failover, order)
@@ -166,6 +168,7 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     assert failover.letters() == [(each, "lost_applied") for each in lost]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_loses_data", [False, True])
 def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis_loses_data):
     redis, checkpoints = failover.outbox.redis, f"{failover.outbox.key()}:checkpoints:ledger"
@@ -199,6 +202,7 @@ def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis
     assert ("error", "events-lost") in [problem[:2] for problem in failover.problems()]
 
 
+@pytest.mark.long
 def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
     worker, _ = begin(failover, Order.LATEST, dead_letter_limit=1)
     failover.publish(Order.LATEST, 1, key="B, C")
@@ -219,6 +223,7 @@ def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
     assert (failover.letters(), failover.problems()) == ([], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [RuntimeError, Reject])
 @pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
 def test_lost_event_that_has_failed_is_dead_lettered_as_lost_and_frees_its_key(failover, order, error):
@@ -233,6 +238,7 @@ def test_lost_event_that_has_failed_is_dead_lettered_as_lost_and_frees_its_key(f
     assert failover.own.db.execute("SELECT FROM message_failures").fetchall() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("redis_loses_data", [False, True])
 @pytest.mark.parametrize("was_applied", [False, True])
 def test_lost_event_that_is_recorded_again_is_applied_once(failover, was_applied, redis_loses_data):
@@ -254,6 +260,7 @@ def test_lost_event_that_is_recorded_again_is_applied_once(failover, was_applied
     assert (failover.effects(), failover.letters()) == ([*first, lost, *third], [])
 
 
+@pytest.mark.long
 def test_only_a_lost_event_without_a_version_can_be_requeued(failover):
     worker, first = begin(failover, Order.NEXT)
     failover.publish(Order.NEXT, 2)
@@ -271,6 +278,7 @@ def test_only_a_lost_event_without_a_version_can_be_requeued(failover):
     assert failover.effects()[len(first) + 1 :] == applied + unversioned
 
 
+@pytest.mark.long
 def test_event_whose_batch_alone_was_lost_is_applied(failover, caplog):
     worker, first = begin(failover, Order.NEXT)
     unsealed = failover.outbox.write(type="NEXT", version=2)
@@ -282,6 +290,7 @@ def test_event_whose_batch_alone_was_lost_is_applied(failover, caplog):
     assert "events_lost" not in actions(caplog)
 
 
+@pytest.mark.long
 def test_replayed_event_is_not_lost(failover, caplog):
     worker, first = begin(failover, Order.ANY)
     first += failover.publish(Order.ANY, 2) + failover.publish(Order.ANY, 3)
@@ -294,6 +303,7 @@ def test_replayed_event_is_not_lost(failover, caplog):
     assert [each.ids for each in records(caplog, "events_lost")] == [lost]
 
 
+@pytest.mark.long
 def test_replay_to_the_consumer_before_the_failover_does_not_revive_a_lost_event(failover):
     worker, first = begin(failover, Order.LATEST)
     lost = failover.publish(Order.LATEST, 2)
@@ -303,6 +313,7 @@ def test_replay_to_the_consumer_before_the_failover_does_not_revive_a_lost_event
     assert (failover.effects(), failover.letters()) == (first, [(*lost, "lost")])
 
 
+@pytest.mark.long
 def test_second_restore_to_an_earlier_point_lists_older_events(failover):
     worker, first = begin(failover, Order.LATEST)
     earlier, lost = failover.backup, failover.publish(Order.LATEST, 2)
@@ -318,6 +329,7 @@ def test_second_restore_to_an_earlier_point_lists_older_events(failover):
     assert failover.effects() == first + lost + committed
 
 
+@pytest.mark.long
 def test_sequence_that_has_passed_a_lost_version_is_not_set_back(failover, monkeypatch):
     with monkeypatch.context() as patch:  # as a worker of an earlier release
         patch.setattr(LostEntries, "read", lambda *_: {})
@@ -332,6 +344,7 @@ def test_sequence_that_has_passed_a_lost_version_is_not_set_back(failover, monke
     assert failover.effects()[-1:] == following
 
 
+@pytest.mark.long
 def test_version_is_revoked_again_after_the_consumers_database_reverts(failover, monkeypatch):
     monkeypatch.setattr("tests.support.restores.RESTORED", (*RESTORED, "entity_versions"))
     worker, first = begin(failover, Order.LATEST)
@@ -355,6 +368,7 @@ def test_version_is_revoked_again_after_the_consumers_database_reverts(failover,
     assert failover.effects() == first + lost + committed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_replay", [False, True])
 def test_outbox_that_is_too_large_to_scan(failover, monkeypatch, caplog, has_replay):
     """Only the newest rows are searched, which would be wrong for replayed events."""
@@ -380,6 +394,7 @@ def test_outbox_that_is_too_large_to_scan(failover, monkeypatch, caplog, has_rep
     assert failover.outbox.redis.xlen(failover.outbox.key() + ":lost") == (0 if has_replay else 1)
 
 
+@pytest.mark.long
 def test_backfill_from_a_lost_position_begins_at_the_failover(failover):
     worker, _ = begin(failover, Order.ANY)
     failover.publish(Order.ANY, 2)
@@ -404,6 +419,7 @@ def test_backfill_from_a_lost_position_begins_at_the_failover(failover):
     assert (failover.own.gaps(), republished) == ([], len(later))
 
 
+@pytest.mark.long
 def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover):
     failover.publish(Order.ANY, 1)
     failover.back_up()
@@ -415,6 +431,7 @@ def test_new_consumer_has_no_dead_letters_for_entries_it_never_receives(failover
     assert (failover.effects(), failover.letters()) == (committed, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("owner", "step", "error"),
     [
@@ -446,6 +463,7 @@ def failing_after(function, error):
     return call
 
 
+@pytest.mark.long
 def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch):
     worker, first = begin(failover, Order.NEXT)
     lost = failover.publish(Order.NEXT, 2)
@@ -468,6 +486,7 @@ def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog
     assert (failover.effects(), actions(caplog) & {"lost_events_denied"}) == (first, {"lost_events_denied"})
 
 
+@pytest.mark.long
 def test_list_spans_pages_and_expires_with_the_ledger(failover, monkeypatch):
     monkeypatch.setattr("outbox.transport.stream.lost._PAGE", 2)
     monkeypatch.setattr("outbox.transport.stream.lookup._PAGE", 2)
@@ -494,6 +513,7 @@ def lose_trimmed_versions(failover, order):
     return worker, applied
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
 def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, order):
     worker, applied = lose_trimmed_versions(failover, order)
@@ -510,6 +530,7 @@ def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, o
     assert failover.reconcile().lost_versions == []
 
 
+@pytest.mark.long
 def test_sequence_without_retained_events_is_repaired_once_it_has_one(failover):
     worker, _ = lose_trimmed_versions(failover, Order.NEXT)
     failover.outbox.db.execute("UPDATE outbox SET key = 'other'")

@@ -42,6 +42,7 @@ def resting(scene):
     return worker
 
 
+@pytest.mark.long
 def test_resting_worker_stays_active_without_commits(scene, resting):
     committed = _checkpoints(scene)
     scene.age()
@@ -52,6 +53,7 @@ def test_resting_worker_stays_active_without_commits(scene, resting):
     scene.apply(resting, 1)
 
 
+@pytest.mark.long
 def test_copy_with_every_checkpoint_is_refused(scene, resting):
     copy = scene.database(scene.production.backup())
     newcomer = scene.worker(copy)
@@ -62,6 +64,7 @@ def test_copy_with_every_checkpoint_is_refused(scene, resting):
     assert len(copy.effects()) == len(scene.ids) - 1
 
 
+@pytest.mark.long
 def test_copy_replaces_a_stopped_database_without_a_gap(scene, resting):
     resting.close()
     moved = scene.database(scene.production.backup())
@@ -69,6 +72,7 @@ def test_copy_replaces_a_stopped_database_without_a_gap(scene, resting):
     assert "restored" not in moved.gaps()
 
 
+@pytest.mark.long
 def test_worker_on_the_same_database_joins_at_once_and_wakes_the_other(scene, resting, caplog):
     [(writer, seq)] = _checkpoints(scene)
     scene.worker().run_once()
@@ -77,6 +81,7 @@ def test_worker_on_the_same_database_joins_at_once_and_wakes_the_other(scene, re
     assert actions(caplog) == set()
 
 
+@pytest.mark.long
 def test_restore_is_found_within_the_takeover_period(scene, resting):
     scene.production.restore(scene.backup)
     _run(resting, TAKEOVER)
@@ -84,12 +89,14 @@ def test_restore_is_found_within_the_takeover_period(scene, resting):
     scene.apply(resting, 1)
 
 
+@pytest.mark.long
 def test_lost_checkpoint_is_saved_again_within_the_takeover_period(scene, resting):
     scene.redis.delete(scene.key)
     _run(resting, TAKEOVER)
     assert len(scene.writers()) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_repaired_first", [True, False])
 @pytest.mark.parametrize("consumer", [ledger, ordered], ids=["unordered", "ordered"])
 def test_redis_loses_its_data_while_the_relay_and_the_worker_rest(scene, consumer, is_repaired_first):
@@ -121,6 +128,7 @@ def test_redis_loses_its_data_while_the_relay_and_the_worker_rest(scene, consume
     assert scene.production.effects() == sorted(scene.ids)
 
 
+@pytest.mark.long
 def test_resting_worker_that_cannot_commit_yields_to_a_successor(scene, resting, monkeypatch):
     def fail(*_):
         raise DatabaseUnavailable("the disk hangs")
@@ -133,6 +141,7 @@ def test_resting_worker_that_cannot_commit_yields_to_a_successor(scene, resting,
     assert not refusal(successor).is_copy
 
 
+@pytest.mark.long
 def test_resting_standby_takes_over_the_lane_of_a_worker_that_leaves(scene):
     owner, standby = (scene.worker(consumer=ordered, takeover_seconds=TAKEOVER) for _ in range(2))
     scene.apply(owner, 1)

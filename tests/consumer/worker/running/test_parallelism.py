@@ -66,6 +66,7 @@ def crediting(gate):
     return consumer
 
 
+@pytest.mark.long
 def test_the_limit_holds_while_handlers_make_progress(harness, limited, monkeypatch):
     monkeypatch.setattr("consumer.worker.running.pool._WAITING_SECONDS", 3600)
     gate = harness.gate()
@@ -103,6 +104,7 @@ def test_the_estimate_gets_the_times_of_each_chunk(harness, monkeypatch):
     assert others == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_job", "ahead", "chunk"), [(False, 102, 25), (True, 25, 13)], ids=["events", "jobs"])
 def test_chunks_grow_but_jobs_are_fetched_no_further_ahead(harness, limited, monkeypatch, is_job, ahead, chunk):
     """Two of eight handlers run 128 items a second each. Chunks last 200 ms; the fetch covers 400 or 100 ms."""

@@ -60,6 +60,7 @@ def check_both_sides(harness, gate, calls, consumer, jobs):
     assert results(harness, jobs) == sorted(calls) == list(range(len(jobs)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["session", "no transaction", "async"])
 @pytest.mark.parametrize(
     "settings", [{"durable_commits": False}, {"durable_commits": True}, {"concurrency": 2}], ids=str
@@ -71,6 +72,7 @@ def test_other_jobs_complete(harness, kind, settings):
     check_both_sides(harness, gate, calls, consumer, jobs)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])
 def test_other_jobs_complete_on_the_applications_connection(harness, driver):
     gate, calls, jobs = harness.gate(), [], harness.jobs(60)
@@ -81,6 +83,7 @@ def test_other_jobs_complete_on_the_applications_connection(harness, driver):
     check_both_sides(harness, gate, calls, consumer, jobs)
 
 
+@pytest.mark.long
 def test_failed_acknowledgement_is_repeated_during_the_slow_job(harness, monkeypatch):
     gate, calls, jobs, failures = harness.gate(), [], harness.jobs(60), []
     ack = Router.ack
@@ -98,6 +101,7 @@ def test_failed_acknowledgement_is_repeated_during_the_slow_job(harness, monkeyp
     assert failures
 
 
+@pytest.mark.long
 def test_job_whose_commit_was_lost_is_not_acknowledged(harness):
     gate, calls, jobs = harness.gate(), [], harness.jobs(60)
     consumer = Consumer("ledger", queues=["mail"])

@@ -89,6 +89,7 @@ def test_versions_of_one_key_run_in_order_without_being_parked(harness):
     assert harness.count("SELECT is_called FROM message_failures_id_seq") is False
 
 
+@pytest.mark.long
 def test_batch_handlers_get_batches(harness):
     consumer, sizes = Consumer("ledger", topics=["accounts"]), []
     consumer.on_batch("credited")(lambda events, session: sizes.append(len(events)))
@@ -99,6 +100,7 @@ def test_batch_handlers_get_batches(harness):
     assert max(sizes) > 100
 
 
+@pytest.mark.long
 def test_failures_are_retried_and_each_effect_commits_once(harness):
     consumer, failed = Consumer("ledger", topics=["accounts"], retry=Retry(first_seconds=0.01)), set()
 
@@ -224,6 +226,7 @@ def test_invalid_limit_is_refused(name, value):
         ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused", **{name: value})
 
 
+@pytest.mark.long
 def test_retries_that_wait_behind_a_slow_one_keep_their_leases_without_concurrency(harness, monkeypatch):
     monkeypatch.setattr("consumer.worker.renewal._RENEWALS", 12_000)  # every 50 ms
     gate, consumer = harness.gate(), Consumer("ledger", topics=["accounts"])

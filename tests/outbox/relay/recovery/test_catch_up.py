@@ -254,6 +254,7 @@ def test_progress_is_known_after_an_acknowledged_stream_was_lost(harness: RelayH
     assert (state.missing, {group.acked for group in state.groups}) == (0, {1})
 
 
+@pytest.mark.long
 def test_stream_recreated_by_a_consumer_is_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)

@@ -53,6 +53,7 @@ def test_an_unknown_marker_opens_a_new_epoch_and_the_older_relay_refuses(
         assert harness.ids()[length:] == more
 
 
+@pytest.mark.long
 def test_concurrent_relays_open_one_epoch_per_timeline(harness: RelayHarness) -> None:
     store = Store()
     assert not store.epochs.follow_timeline(harness.db)
@@ -116,6 +117,7 @@ def test_lost_events_are_reported_once_up_to_the_scan_limit(
     assert "at least 3" in logged.getMessage()
 
 
+@pytest.mark.long
 def test_only_events_missing_from_the_outbox_are_reported_lost(
     harness: RelayHarness, empty_database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:

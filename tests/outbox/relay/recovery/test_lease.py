@@ -110,6 +110,7 @@ def test_replay_from_a_copy_is_refused(harness: RelayHarness, copy: RelayHarness
     assert harness.length() == 2
 
 
+@pytest.mark.long
 def test_short_overlap_ends_when_the_old_relay_stops(
     harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -162,6 +163,7 @@ def test_refused_copy_does_not_win_the_race_after_data_loss(harness: RelayHarnes
     assert not contents(harness)
 
 
+@pytest.mark.long
 def test_refusal_does_not_apply_to_another_key_prefix(copy: RelayHarness) -> None:
     refuse(copy.relay())
     copy.db.execute("UPDATE public.outbox_lease SET permanent = true")
@@ -188,6 +190,7 @@ def test_displaced_production_reports_it_until_new_epoch(
     assert harness.one("SELECT refused_at, permanent FROM public.outbox_lease") == (None, False)
 
 
+@pytest.mark.long
 def test_database_in_an_older_epoch_does_not_take_an_expired_lease(
     harness: RelayHarness, copy: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +203,7 @@ def test_database_in_an_older_epoch_does_not_take_an_expired_lease(
     assert drain(harness.relay()).published == 1
 
 
+@pytest.mark.long
 def test_relays_of_one_database_share_the_lease(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     relays = [harness.relay(), harness.relay()]
     for number in range(6):

@@ -148,6 +148,7 @@ def test_base_backup_started_beside_production_is_refused(
     assert restarted.ids() == restarted.outbox()
 
 
+@pytest.mark.long
 def test_acknowledgements_from_another_timeline_are_ignored(
     database_url: str, empty_database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:

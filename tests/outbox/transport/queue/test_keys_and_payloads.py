@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 
+import pytest
+
 from outbox.envelope import uuid7, wire
 from outbox.transport import Delivery, ListTransport, MemoryTransport, Part
 from outbox.transport.types import Settled
@@ -91,6 +93,7 @@ def test_o_68_o_69_payload_bytes_are_preserved(backend: Queue) -> None:
     seen(transport.claim(GROUP, "two", MAIL, 0, 10).deliveries)
 
 
+@pytest.mark.long
 def test_large_fetch_keeps_each_jobs_fields_and_outcome(backend: Queue) -> None:
     """Claims and outcomes travel as flat lists. These exceed the 8,000 values that Lua can unpack."""
     headers = [{f"h{each}": str(number) for each in range(number % 3)} for number in range(2000)]

@@ -29,6 +29,7 @@ def test_o_13_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> Non
     assert {d.count for d in again} == {2}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("claims", ["overdue", "lost"])
 def test_o_13_o_39_reclaim_requeues_at_most_128_jobs_per_queue(backend: Queue, claims: str) -> None:
     """Scripts block the server, so requeuing and claim recreation run in consecutive bounded batches."""
