@@ -37,16 +37,16 @@ failures: $(DEMO_READY)  ## compare a naive implementation with this one in clas
 # Without cached bytecode, every worker and subprocess compiles its imports again.
 core test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
 
-core: $(READY)  ## run the tests that guard the guarantees (about 2 minutes)
+core: $(READY)  ## run the tests that guard the guarantees
 	@$(BIN)/python -m pytest -m 'core and not extended' $(WORKERS) $(ARGS)
 
-test: $(READY)  ## run the quick and the core tests on embedded servers, or on DATABASE_URL and REDIS_URL (about 4 minutes)
+test: $(READY)  ## run the quick and the core tests on embedded servers, or on DATABASE_URL and REDIS_URL
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants (about 13 minutes)
+test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants
 	@$(BIN)/python -m pytest -m 'not extended' $(WORKERS) $(ARGS)
 
-test-long: $(READY)  ## run every test, including extended variants (about 25 minutes)
+test-long: $(READY)  ## run every test, including extended variants
 	@$(BIN)/python -m pytest -m '' $(WORKERS) $(ARGS)
 
 lint: $(READY)  ## check style, formatting and import layers
