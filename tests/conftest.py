@@ -94,7 +94,7 @@ def partitioned_template(postgres_url: str, _outbox_template: str) -> Iterator[s
 
 @pytest.fixture
 def database_template(_outbox_template: str) -> str:
-    """The template of `database_url`. Directories whose tests start relays and workers use `partitioned_template`."""
+    """The template of `database_url`. Some directories, such as ``consumer``, use `partitioned_template` instead."""
     return _outbox_template
 
 
@@ -145,7 +145,7 @@ def new_database_url(postgres_url: str, _outbox_template: str) -> Iterator[Calla
 
 @pytest.fixture
 def other_databases(postgres_url: str, database_template: str, _admin_connection: Any) -> Iterator[Callable[[], str]]:
-    """A factory of more databases like `database_url`."""
+    """A factory of more databases from the template of `database_url`, which last until the end of the test."""
     with ExitStack() as stack:
         yield lambda: stack.enter_context(
             new_database(postgres_url, template=database_template, connect=_admin_connection)

@@ -33,7 +33,10 @@ class CachedPostgres(PostgresServer):
             _templates[self._initdb] = _copy(data, Path(folder, "data"))
 
     def close(self) -> None:
-        """Also reap the processes of a killed server, which this process adopts once it has a fork server."""
+        """Also reap the processes of a killed server, which this process adopts once it has a fork server.
+
+        Otherwise hundreds of zombies accumulate, and slow down every listing of processes.
+        """
         super().close()
         for child in children():
             if child.name() == "postgres" and child.status() == psutil.STATUS_ZOMBIE:

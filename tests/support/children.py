@@ -8,7 +8,7 @@ import psutil
 
 
 def children() -> list[psutil.Process]:
-    """On Linux, this omits those that other threads started, and is much cheaper than psutil's search."""
+    """Return the direct children. On Linux, only the main thread's are listed, which is much cheaper."""
     listing = Path(f"/proc/self/task/{os.getpid()}/children")
     if not listing.exists():
         return psutil.Process().children()

@@ -52,7 +52,7 @@ def finished(result):
 def show(*values):
     print(json.dumps(values))
 """
-#: The modules that every command needs, and that Django can import without settings.
+#: Costly modules that Django can import without settings. django-stubs-ext imports those of django.contrib.
 _PRELOADED = (
     "django.contrib.admin",
     "django.contrib.sitemaps",

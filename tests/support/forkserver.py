@@ -2,7 +2,7 @@
 
 Imports cost about a second of CPU time per process, and the tests start thousands. A `Child` has the same arguments,
 directory, environment, descriptors, parent and exit status as a process started by `subprocess.Popen`.
-A test of what a command imports, or of the interpreter's own startup, must use `subprocess` instead.
+A test of a command's imports, or of the interpreter's startup, stream buffering or shutdown, must use `subprocess`.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def _serve(requests: socket.socket) -> dict[str, Any]:
 
 
 def _fork_orphan(requests: socket.socket) -> bool:
-    """Fork twice, so that the client adopts the new process, and send it the ID. Returns True in that process."""
+    """Fork twice, so that the client adopts the new process. Returns True in the new process only."""
     pid_reader, pid_writer = os.pipe()
     if intermediate := os.fork():
         os.close(pid_writer)
@@ -202,7 +202,10 @@ def _renumber(descriptors: list[int], numbers: list[int]) -> None:
 
 
 def _fork_own_server() -> socket.socket | None:
-    """Give this process a fork server, before it imports an application. Returns the requests in that server only."""
+    """Give this process a fork server, before it imports an application.
+
+    Returns the server's socket in the new server, and None in the caller.
+    """
     from outbox.cli import children
 
     ours, theirs = _new_connection()
@@ -222,11 +225,12 @@ def _fork_own_server() -> socket.socket | None:
 
 def _run(request: dict[str, Any]) -> None:
     """Run the command as a new interpreter would."""
-    from setproctitle import setproctitle
-
     arguments = request["arguments"]
     environment = request["environment"]
-    setproctitle(" ".join([sys.executable, *arguments]))
+    with suppress(ModuleNotFoundError):  # the environments of the version matrix lack it
+        from setproctitle import setproctitle
+
+        setproctitle(" ".join([sys.executable, *arguments]))
     if request["session"]:
         os.setsid()
     os.chdir(request["folder"])
@@ -270,9 +274,11 @@ def main() -> None:
     descriptor, *preload = sys.argv[1:]
     ending = _Ending()
     atexit.register(ending.skip_teardown)  # before the imports, so that it runs after every other exit function
-    for module in (*_PRELOADED, *preload):
+    for module in _PRELOADED:
         with suppress(ModuleNotFoundError):  # earlier releases lack some
             importlib.import_module(module)
+    for module in preload:
+        importlib.import_module(module)
     gc.collect()
     gc.freeze()  # otherwise a child's garbage collector would copy the shared pages
     request = _serve(socket.socket(fileno=int(descriptor)))

@@ -1,19 +1,24 @@
-"""A database that tests use one after another, because emptying it costs much less than cloning another."""
+"""A database that tests use one after another, because emptying it costs much less than cloning another.
+
+Its cumulative statistics are not reset, and it has one more session than a new database.
+"""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 
 import psycopg
 from psycopg import sql
 
+from tests.support.cpu_time import uncharged
 from tests.support.waiting import eventually
 
-#: DDL and GRANT write to at least one of these catalogs, or to pg_class.
+#: With pg_class, the catalogs of the objects that tests define. Comments, collations and casts are not watched.
 _CATALOGS = (
-    "pg_attrdef", "pg_attribute", "pg_constraint", "pg_default_acl", "pg_event_trigger", "pg_extension", "pg_index",
-    "pg_inherits", "pg_namespace", "pg_policy", "pg_proc", "pg_publication", "pg_rewrite", "pg_sequence",
+    "pg_attrdef", "pg_attribute", "pg_constraint", "pg_default_acl", "pg_enum", "pg_event_trigger", "pg_extension",
+    "pg_index", "pg_inherits", "pg_namespace", "pg_policy", "pg_proc", "pg_publication", "pg_rewrite", "pg_sequence",
     "pg_statistic_ext", "pg_trigger", "pg_type",
 )  # fmt: skip
 #: A value that changes with each committed insert, update or delete in a table.
@@ -26,11 +31,12 @@ _DEFINITIONS = " UNION ALL ".join(
         "pg_db_role_setting WHERE setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database())",
     )
 )
-#: Our own TRUNCATE changes this too, so it is read separately. ANALYZE sets reltuples without a new row version.
+#: Separate, because `reset` must read it again after TRUNCATE. ANALYZE sets reltuples without a new row version.
 _RELATIONS = "SELECT count(*), sum(xmin::text::bigint), sum(reltuples::float8) FROM pg_class"
 #: User objects have OIDs from 16384. A table also has pages if its rows were deleted or rolled back.
 _USED = """
     SELECT oid::regclass::text FROM pg_class WHERE oid >= 16384 AND relkind = %s AND pg_relation_size(oid) > 0
+    ORDER BY pg_class.oid  -- referenced tables first
 """
 _DISCONNECT = """
     SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
@@ -43,28 +49,35 @@ class SharedDatabases:
 
     def __init__(self, clone: Callable[..., AbstractContextManager[str]]) -> None:
         self._clone = clone
-        self._idle: dict[tuple[str, str], tuple[SharedDatabase, ExitStack]] = {}
+        self._pid = os.getpid()
+        self._idle: dict[tuple[str, str], tuple[_ResettableDatabase, ExitStack]] = {}
 
     @contextmanager
     def use(self, template: str, tables: str) -> Iterator[str]:
-        database, cleanup = self._idle.pop((template, tables), None) or self._create(template, tables)
+        """Yield the URL of a database with these tables."""
+        is_shared = os.getpid() == self._pid  # the forks of the mutation tests exit without calling `close`
+        idle = self._idle.pop((template, tables), None) if is_shared else None
+        database, cleanup = idle or self._create(template, tables)
         with cleanup:
             yield database.url
-            if database.reset():
+            if is_shared and database.reset():
                 self._idle[template, tables] = database, cleanup.pop_all()
+            else:
+                with uncharged():  # our session's CPU time shows only now, but belongs to all its users
+                    cleanup.close()
 
     def close(self) -> None:
         for _, cleanup in self._idle.values():
             cleanup.close()
 
-    def _create(self, template: str, tables: str) -> tuple[SharedDatabase, ExitStack]:
+    def _create(self, template: str, tables: str) -> tuple[_ResettableDatabase, ExitStack]:
         with ExitStack() as cleanup:
             url = cleanup.enter_context(self._clone(template=template))
-            database = cleanup.enter_context(closing(SharedDatabase(url, tables)))
+            database = cleanup.enter_context(closing(_ResettableDatabase(url, tables)))
             return database, cleanup.pop_all()
 
 
-class SharedDatabase:
+class _ResettableDatabase:
     """Creates the tables, remembers the contents of the database, and keeps one connection to it."""
 
     def __init__(self, url: str, tables: str) -> None:
@@ -94,8 +107,10 @@ class SharedDatabase:
             # Unlike DELETE, this leaves no free space that would change the physical order of later rows.
             self._connection.execute(f"TRUNCATE {', '.join(changed)} CASCADE")
             self._relations = self._query(_RELATIONS)
-        for table in self._rows.keys() - unchanged:
-            self._load(table)
+            still_used = self._used("r")
+            for table in self._rows:
+                if table not in still_used:
+                    self._load(table)
         return True
 
     def close(self) -> None:

@@ -11,9 +11,9 @@ from tests.support import forkserver
 PROGRAM = """
 import atexit, os, sys, threading
 atexit.register(print, "at exit")
-threading.Timer(0.05, print, ["a thread has finished"]).start()
 print(__name__, sys.argv[1:], os.getppid(), os.environ["GIVEN"], os.getcwd() in sys.path)
 os.write(int(os.environ["DESCRIPTOR"]), b"x")
+threading.Timer(0.05, print, ["a thread has finished"]).start()
 exec(sys.argv[1])
 """
 

@@ -1,4 +1,4 @@
-"""No test can tell what the previous user of a shared database did."""
+"""A shared database is restored or replaced after each use."""
 
 from contextlib import closing
 from functools import partial
@@ -12,7 +12,9 @@ from tests.support.shared_database import SharedDatabases
 TABLES = """
     CREATE TABLE seeded (id int PRIMARY KEY, balance int);
     CREATE TABLE unused (id serial, seeded_id int REFERENCES seeded);
-    INSERT INTO seeded VALUES (1, 0), (2, 0)
+    CREATE TABLE dependent (seeded_id int REFERENCES seeded);
+    INSERT INTO seeded VALUES (1, 0), (2, 0);
+    INSERT INTO dependent VALUES (2)
 """
 
 
@@ -27,7 +29,7 @@ def use(postgres_url):
     [
         "INSERT INTO unused (seeded_id) VALUES (1)",
         "UPDATE seeded SET balance = 5 WHERE id = 1",
-        "DELETE FROM seeded",
+        "DELETE FROM seeded WHERE id = 1",
         "BEGIN; INSERT INTO unused DEFAULT VALUES; ROLLBACK",
         "BEGIN; LOCK seeded; INSERT INTO unused DEFAULT VALUES",
     ],
@@ -39,6 +41,7 @@ def test_rows_and_sequences_are_restored(use, statement):
     with closing(left_open), use() as again, psycopg.connect(again) as connection:
         assert again == url
         assert connection.execute("SELECT * FROM seeded").fetchall() == [(1, 0), (2, 0)]
+        assert connection.execute("SELECT * FROM dependent").fetchall() == [(2,)]
         assert connection.execute("INSERT INTO unused DEFAULT VALUES RETURNING id, ctid").fetchall() == [(1, "(0,1)")]
 
 

@@ -130,7 +130,7 @@ def test_commands_use_the_settings(project):
 
 
 def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
-    project.is_forked = False
+    project.is_forked = False  # the one test in which the worker starts new interpreters, as in production
     project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
     project.configure("""
         import os

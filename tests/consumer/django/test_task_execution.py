@@ -389,6 +389,7 @@ _ROUTER = """
 """
 
 
+@pytest.mark.parametrize("database_template", ["template0"])
 def test_tasks_are_stored_where_the_routers_put_them(project, empty_databases):
     project.configure(_ROUTER)
     project.configure("DATABASES['tasks'] = DATABASES['default']")
@@ -403,6 +404,7 @@ def test_tasks_are_stored_where_the_routers_put_them(project, empty_databases):
     assert "outbox_consumer.W002" in project.manage("check").stderr
 
 
+@pytest.mark.parametrize("database_template", ["template0"])
 def test_dumpdata_and_flush_leave_calls_with_their_jobs(project):
     project.module("work", "@task\ndef note(): write('ran')")
     project.manage("migrate", "outbox_consumer", "0001")  # as released

@@ -43,6 +43,11 @@ def database_template(_outbox_template: str) -> str:
     return _outbox_template
 
 
+@pytest.fixture
+def shared_tables() -> None:
+    """Not shared, because some of these tests read the database's statistics."""
+
+
 @pytest.mark.long
 def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
     """100,000 rows instead of two million; prepared statements with generic plans too, as after many executions."""
@@ -134,6 +139,7 @@ def test_rows_go_to_the_partition_of_their_time(
     assert drain(worker, transport, deliveries=3) == {DUPLICATE: 3}
 
 
+@pytest.mark.long
 def test_partitions_are_created_once_and_receive_existing_rows(database: Database, engine: sqlalchemy.Engine) -> None:
     Processor(wallet(), engine).process(deliveries(entry(), entry()))
     where = "SELECT DISTINCT tableoid::regclass::text FROM public.processed_messages"

@@ -2,8 +2,10 @@
 
 import json
 import signal
+import subprocess
 import sys
 from contextlib import ExitStack, suppress
+from functools import partial
 
 import psutil
 import psycopg
@@ -39,6 +41,8 @@ def slow(event, session):
 
 
 class WorkerWithRelay(ExitStack):
+    popen = staticmethod(partial(Child, fork_commands=True))
+
     def __init__(self, folder, database_url, redis_url, prefix):
         super().__init__()
         self.folder, self.ids = folder, []
@@ -49,10 +53,10 @@ class WorkerWithRelay(ExitStack):
 
     def start(self, *options, **variables):
         with (self.folder / "log").open("a") as log:
-            process = Child(
+            process = self.popen(
                 [sys.executable, "-m", "consumer", "run", "shop:shop", "--relay", *options], cwd=self.folder,
                 env=environment() | self._variables | {name: str(value) for name, value in variables.items()},
-                stdout=log, stderr=log, fork_commands=True,
+                stdout=log, stderr=log,
             )  # fmt: skip
         self.callback(kill, process)
         return process
@@ -117,6 +121,8 @@ def test_second_copy_continues_when_the_first_is_killed(site):
 
 @pytest.mark.parametrize(("drain_seconds", "code"), [(100, 0), (0.1, 75)])
 def test_sigterm_drains_the_consumers_and_then_stops_the_relay(site, drain_seconds, code):
+    if not code:
+        site.popen = subprocess.Popen  # one case starts new interpreters, as in production
     process = site.start("--log-format=json", CONSUMER_DRAIN_SECONDS=drain_seconds)
     site.record(type="slow")
     eventually((site.folder / "running").exists)

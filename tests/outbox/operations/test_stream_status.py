@@ -18,7 +18,6 @@ from outbox.operations.replay import Selection, replay
 from outbox.transport import StreamTransport, replay_stream
 from tests.outbox.operations.status import GROUP, command, publish_and_persist
 from tests.outbox.operations.stops import RecordedWaits
-from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 
@@ -32,6 +31,7 @@ def test_status_counts_unsealed_events_before_any_relay_runs(harness: RelayHarne
     assert all(0 <= age < 60 for _, age in found.unsealed.values())
 
 
+@pytest.mark.long
 def test_status_reports_group_progress(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open(GROUP, [TOPIC])
@@ -216,7 +216,7 @@ def test_full_disk_prints_a_one_line_error(
 ) -> None:
     monkeypatch.setenv("PYTHONUNBUFFERED", unbuffered)
     with Path("/dev/full").open("w") as there:
-        full = forkserver.run(
+        full = subprocess.run(
             [sys.executable, "-m", "outbox", "status"],
             cwd=ROOT,
             env=os.environ | {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url},

@@ -76,8 +76,12 @@ class Runner:
         write_json(path, read_json(path) | {name: output})
 
     def _warm_up(self, session: pytest.Session) -> None:
-        """Set up the servers and the template database before forking."""
-        wanted = [{"_outbox_template", "outbox_redis_url"}, {"server_urls"}]
+        """Set up the servers and the template databases before forking."""
+        wanted = [
+            {"_outbox_template", "outbox_redis_url"},
+            {"partitioned_template", "_shared_databases"},
+            {"server_urls"},
+        ]
         for item in session.items:
             names = set(getattr(item, "fixturenames", ()))
             if found := next((selected for selected in wanted if selected <= names), None):

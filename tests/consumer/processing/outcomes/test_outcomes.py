@@ -409,6 +409,8 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
             barrier.wait(60)
             outcomes[which] += processor.process(batch[::-1] if which else batch)
 
+    deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()"
+    deadlocks_before = database.one(deadlocks)
     threads = [threading.Thread(target=run, args=(which,), daemon=True) for which in range(2)]
     for thread in threads:
         thread.start()
@@ -424,4 +426,4 @@ def test_two_consumers_of_a_name_share_keys_without_deadlock(database: Database,
     assert set(database.all("SELECT balance, version FROM public.accounts")) == {(rounds, rounds - 1)}
     # Backend statistics are complete once the sessions have ended.
     eventually(lambda: not database.one("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'deadlock?'"))
-    assert database.one("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
+    assert database.one(deadlocks) == deadlocks_before
