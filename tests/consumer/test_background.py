@@ -170,6 +170,7 @@ def test_async_handler_uses_the_consumers_lifespan(shop: Shop) -> None:
     assert loops == [loops[0], loops[0], "closed"]
 
 
+@pytest.mark.long
 def test_lifespan_error_is_raised_on_entry(shop: Shop) -> None:
     @shop.consumer.lifespan
     def lifespan() -> Iterator[None]:
@@ -180,6 +181,7 @@ def test_lifespan_error_is_raised_on_entry(shop: Shop) -> None:
     assert service_threads() == []
 
 
+@pytest.mark.long
 def test_application_starts_while_redis_is_unavailable(shop: Shop) -> None:
     with shop.services(redis_url=f"redis://127.0.0.1:{refusing_port()}") as services:
         assert services.is_healthy

@@ -37,6 +37,7 @@ def shop(outbox_engine: Engine) -> dict[str, Any]:
     return run("task", Session=sessionmaker(outbox_engine), mail_receipt=Mock(return_value=None))
 
 
+@pytest.mark.long
 def test_moved_task_runs_after_the_commit(shop: dict[str, Any], outbox_run: Any) -> None:
     with shop["Session"]() as session:
         shop["pay"](session, SimpleNamespace(id=7))

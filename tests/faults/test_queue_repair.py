@@ -68,6 +68,7 @@ def test_reconcile_repairs_jobs_completed_in_redis_but_missing_from_the_ledger(p
     pipeline.run(worker, lambda: pipeline.status(lost) == "completed")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [False, True], ids=["new", "lost"])
 def test_o_53_worker_registers_and_drains_its_queue_when_memory_is_full(pipeline: JobPipeline, lost: bool) -> None:
     pipeline.record(*[job() for _ in range(3)])

@@ -202,6 +202,7 @@ def test_status_replay_and_doctor_support_queues(pipeline: JobPipeline) -> None:
         assert "group-missing" not in levels
 
 
+@pytest.mark.long
 def test_directly_enqueued_job_runs_once(pipeline: JobPipeline) -> None:
     seen: list[Envelope] = []
     once, later = job(priority="high"), job(run_at=timedelta(days=1))

@@ -40,6 +40,7 @@ def test_each_printed_group_selects_its_members(cli: DeadLetterCommands, command
     assert (group["error"], group["place"], group["count"]) == ("Bank.Declined", "bank.py:3 in pay", 1)
 
 
+@pytest.mark.long
 def test_error_accepts_names_places_and_messages(cli: DeadLetterCommands) -> None:
     expected = {
         "KeyError": [1, 2, 3, 4],

@@ -197,6 +197,7 @@ def test_only_unfinished_jobs_are_cancelled(jobs: JobCommands, worker: Worker) -
     assert "is already cancelled" in jobs.output("cancel", "mailer", ready)
 
 
+@pytest.mark.long
 def test_a_claimed_job_does_not_start_after_cancellation(jobs: JobCommands, worker: Worker) -> None:
     job_id = jobs.job("fails")
     jobs.claim(1)
@@ -207,6 +208,7 @@ def test_a_claimed_job_does_not_start_after_cancellation(jobs: JobCommands, work
     assert jobs.count("SELECT count(*) FROM public.message_failures") == 0
 
 
+@pytest.mark.long
 def test_repeating_an_interrupted_cancellation_removes_the_job_from_redis(jobs: JobCommands, worker: Worker) -> None:
     job_id = jobs.job()
     jobs.db.execute(

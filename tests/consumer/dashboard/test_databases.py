@@ -157,6 +157,7 @@ def test_connect_timeout_keeps_the_password_callback() -> None:
     assert source.login("ops", None) == ("ops", PASSWORD)
 
 
+@pytest.mark.long
 def test_name_with_a_slash_has_pages(database_url: str, outbox_run: Callable[..., Any]) -> None:
     consumer = Consumer("billing/eu", topics=["payments"])
 

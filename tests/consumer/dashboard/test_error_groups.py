@@ -88,6 +88,7 @@ def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows
     assert rows.numbers() == [3, 4, 5]
 
 
+@pytest.mark.long
 def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     page = browser.get("/consumers/wallet/").text
     retries = [(action, fields) for action, fields in forms(page) if action.endswith("/retry")]

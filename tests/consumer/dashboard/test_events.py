@@ -113,6 +113,7 @@ def test_key_that_is_a_uuid_is_found(harness: RelayHarness, key: str) -> None:
     assert (list(outcomes(page)), "transaction" in page) == (written, False)
 
 
+@pytest.mark.long
 def test_key_that_is_also_an_event_id_is_reached_from_the_event(harness: RelayHarness) -> None:
     order = uuid.uuid4()
     written = harness.write(1, id=order, key=str(order)) + harness.write(1, key=str(order))

@@ -154,6 +154,7 @@ def test_jobs_added_after_the_confirmation_are_not_cancelled(mailer):
     assert list(map(mailer.status, waiting + delayed + later)) == ["cancelled", "cancelled", "waiting", "ready"]
 
 
+@pytest.mark.long
 def test_cancellation_continues_after_the_time_limit(mailer, monkeypatch):
     monkeypatch.setattr(job_pages, "_ACTION_SECONDS", -1)
     monkeypatch.setattr("consumer.operations.jobs.by_task._BATCH_JOBS", 2)
@@ -171,6 +172,7 @@ def test_an_empty_selection_is_not_the_whole_list(mailer):
     assert (page.status_code, "No job is selected" in page.text) == (400, True)
 
 
+@pytest.mark.long
 def test_an_action_on_failed_jobs_returns_to_the_list_of_their_task(mailer):
     _, failed = mailer.enqueue("charge", "charge")
     mailer.run_until(lambda: mailer.status(failed) == "failed")
@@ -179,6 +181,7 @@ def test_an_action_on_failed_jobs_returns_to_the_list_of_their_task(mailer):
     assert browser.post("/dead/mailer/discard", data=form(confirmation)).location == url
 
 
+@pytest.mark.long
 def test_a_reader_gets_no_actions(mailer):
     (job_id,), browser = mailer.enqueue("a"), mailer.client(dashboard_read_only=True)
     for path in ("/jobs/mail/", f"/jobs/mail/{job_id}"):

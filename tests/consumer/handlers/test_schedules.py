@@ -65,6 +65,7 @@ def schedule(**options):
         ("30 * * * *", "2026-10-24T23:10", ["23:30", "00:30", "01:30", "02:30"]),
     ],
 )
+@pytest.mark.long
 def test_ticks_across_daylight_saving_changes(cron, start, expected, catch_up, zone):
     berlin, ran = schedule(cron=cron, timezone=zone, catch_up=catch_up), []
     since = at(start)

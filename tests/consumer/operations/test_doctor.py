@@ -145,6 +145,7 @@ def test_missing_database_privileges_are_reported(harness: RelayHarness) -> None
         harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.long
 def test_missing_ledger_partitions_are_reported(harness: RelayHarness) -> None:
     assert check(harness, "ledger-partitions").level == "warning"
     consume(harness)
@@ -307,6 +308,7 @@ def test_missing_redis_permissions_are_reported(harness: RelayHarness, own_valke
         assert f"{TOPIC}:0, {TOPIC}:1, {TOPIC}:2 and 6 more" in found.what
 
 
+@pytest.mark.long
 def test_a_short_idle_transaction_timeout_causes_a_warning(harness: RelayHarness) -> None:
     assert check(harness, "idle-limit").level == "ok"
 

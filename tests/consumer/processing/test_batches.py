@@ -63,6 +63,7 @@ def batches(handler: Any, **options: Any) -> Consumer:
     return consumer
 
 
+@pytest.mark.long
 def test_batch_handler_receives_all_events_in_one_call(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = BatchHandler()
     some = [entry("many", subject=f"{n % 7}") for n in range(40)]
@@ -72,6 +73,7 @@ def test_batch_handler_receives_all_events_in_one_call(database: Database, engin
     assert database.effects == 41
 
 
+@pytest.mark.long
 def test_only_failing_events_of_a_batch_are_retried(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = BatchHandler()
     bad = {3, 17, 18}

@@ -24,6 +24,7 @@ def test_own_handlers_and_ignored_types_take_precedence(bank: Bank, caplog: pyte
     assert (seen, caplog.records) == ([("own", "a"), ("other", "c")], [])
 
 
+@pytest.mark.long
 def test_wakes_parked_events(bank, start):
     app = Consumer("bank", topics=["bank"])
     assert Processor(app, bank.engine()).process([delivery("a"), delivery("b")]) == [PARKED, PARKED]

@@ -170,6 +170,7 @@ def test_abort_rolls_back_and_refuses_another_transaction(engine, bank):
     assert bank.notes == []
 
 
+@pytest.mark.long
 def test_checks_are_quiet_until_the_ledger_refuses_writes(engine, bank):
     engine.transactions.check_same_server()
     engine.transactions.check_writable()

@@ -112,6 +112,7 @@ def test_handlers_of_every_kind_have_results(
     }  # fmt: skip
 
 
+@pytest.mark.long
 def test_result_is_reported_after_a_redis_outage_unless_the_worker_dies(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:

@@ -22,6 +22,7 @@ def raw(request, postgres_url):
         yield connection
 
 
+@pytest.mark.long
 def test_values_arrive_as_with_psycopg(raw):
     pipeline = Pipeline(raw)
     for value in VALUES:

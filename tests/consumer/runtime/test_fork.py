@@ -192,6 +192,7 @@ def in_a_child(work: Callable[[], object]) -> str:
     return reported
 
 
+@pytest.mark.long
 def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
     database_url: str, redis_url: str, prefix: str
 ) -> None:

@@ -267,6 +267,7 @@ def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: C
         assert worker.run_once() == {APPLIED: 1}
 
 
+@pytest.mark.long
 def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     consumer = wallet()

@@ -51,6 +51,7 @@ def positions(scene):
     return scene.production.db.execute("SELECT * FROM consumer_positions ORDER BY stream").fetchall()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [TIMEOUT, PROXY_ERROR], ids=["node", "proxy"])
 def test_delivery_is_not_acknowledged_without_its_checkpoint(scene, failing, caplog, error):
     worker = scene.worker()
@@ -129,6 +130,7 @@ def test_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
     scene.apply(worker, 0)
 
 
+@pytest.mark.long
 def test_unavailable_reports_are_neither_denied_nor_empty(scene, failing, caplog):
     failing[REPORTS_KEY] = TIMEOUT
     scene.apply(scene.worker(), 1)

@@ -177,6 +177,7 @@ def test_worker_that_dies_while_it_adds_an_outbox_skips_nothing(shards, monkeypa
     shards.apply(shards.worker("audit", database), database=database)
 
 
+@pytest.mark.long
 def test_pending_gap_holds_the_retention_of_its_outbox_only(shards):
     eu, us, worker = shards.add("eu"), shards.add("us"), shards.worker()
     shards.publish(eu), shards.publish(us)

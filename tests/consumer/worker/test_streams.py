@@ -115,6 +115,7 @@ def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
     eventually(lambda: relay.run_once() and site.redis.xlen(site.key()) <= 1)  # the newest one stays
 
 
+@pytest.mark.long
 def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) -> None:
     """Checks the commands with MONITOR, and the ledger from another session at each XACK."""
     site.record(*five_credits())
@@ -237,6 +238,7 @@ def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     assert len({hashlib.sha256(data).digest() for data in (recorded.data, stored, fields[b"data"], seen[0].data)}) == 1
 
 
+@pytest.mark.long
 def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> None:
     payloads: list[Any] = [None, {}, [], "", 0, False]
     seen: list[Any] = []

@@ -97,6 +97,7 @@ def test_one_outage_does_not_skip_the_other_server(
     assert single(findings, "redis-rights").level == "ok"
 
 
+@pytest.mark.long
 def test_checks_are_read_only(harness: RelayHarness) -> None:
     harness.write(3)
     drain(harness.relay())

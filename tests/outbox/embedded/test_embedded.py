@@ -319,6 +319,7 @@ def test_valkey_settings(own_valkey: Callable[..., ValkeyServer]) -> None:
 
 
 @pytest.mark.parametrize("kind", [PostgresServer, ValkeyServer])
+@pytest.mark.long
 def test_a_failed_start_shows_the_log_and_leaves_nothing(
     kind: type[EmbeddedServer], open_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

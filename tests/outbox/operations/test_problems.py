@@ -184,6 +184,7 @@ def test_summaries_read_a_bounded_number_of_rows(harness: RelayHarness) -> None:
     assert any("at least 10,000" in each.what for each in current(harness))
 
 
+@pytest.mark.long
 def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
     assert run(harness, "status", "--check").exit_code == 0
     harness.write(1)

@@ -62,11 +62,6 @@ class AgingOutbox(BackfillHarness):
 
 
 @pytest.fixture
-def database_template(_outbox_template: str) -> str:
-    return _outbox_template
-
-
-@pytest.fixture
 def site(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[AgingOutbox]:
     monkeypatch.setattr("outbox.relay.retention._LIMIT", 70)
     monkeypatch.setattr("outbox.store.retention._SCANNED_POSITIONS", 200)

@@ -34,6 +34,7 @@ def test_group_progress_is_stored(harness: RelayHarness) -> None:
     assert acked(harness) == 3
 
 
+@pytest.mark.long
 def test_o_26_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = eager_relay(harness, batch_rows=5, stream_keep_seconds=0, observer=seen.append)

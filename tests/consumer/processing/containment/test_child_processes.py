@@ -31,6 +31,7 @@ def test_a_call_leaves_the_standard_library_untouched():
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+@pytest.mark.long
 def test_multiprocessing_is_killed_but_not_a_process_pool(method):
     context, call = multiprocessing.get_context(method), ChildProcesses()
     with ProcessPoolExecutor(1, context) as pool, call:

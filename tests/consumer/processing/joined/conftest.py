@@ -2,8 +2,16 @@ import pytest
 
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
 
+#: One synchronous and one asynchronous driver. With the others, the tests of `app` are `long`.
+_QUICK = ("psycopg", "asyncpg")
 
-@pytest.fixture(params=[*SYNC_DRIVERS, *ASYNC_DRIVERS])
+
+@pytest.fixture(
+    params=[
+        each if each in _QUICK else pytest.param(each, marks=pytest.mark.long)
+        for each in (*SYNC_DRIVERS, *ASYNC_DRIVERS)
+    ]
+)
 def app(request, bank):
     return Application(bank, request.param)
 

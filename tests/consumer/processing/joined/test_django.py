@@ -76,6 +76,7 @@ def test_closing_the_connection_does_not_leave_the_transaction(bank):
     assert customers(bank) == list("0123")
 
 
+@pytest.mark.long
 def test_iterator_survives_caught_errors(bank):
     for name in "abc":
         create(name)

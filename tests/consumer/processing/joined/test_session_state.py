@@ -63,6 +63,7 @@ def test_listener_added_after_the_database_was_first_read(async_app, bank):
     assert connected == [True]
 
 
+@pytest.mark.long
 def test_temporary_table_is_dropped_at_the_applications_commit(app, bank):
     def stage(event):
         for body in "ab":

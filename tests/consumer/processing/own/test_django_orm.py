@@ -63,6 +63,7 @@ def add_alias():
         del connections["other"], connections.settings["other"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("raw", [False, True])
 def test_only_applied_events_leave_rows(bank, raw):
     def handle(event, session):
@@ -88,6 +89,7 @@ def test_atomic_is_a_savepoint(bank):
     assert customers(bank) == ["1"]
 
 
+@pytest.mark.long
 def test_on_commit_runs_once_after_the_commit(bank, caplog):
     seen = []
 
@@ -145,6 +147,7 @@ def test_pooled_alias_joins(bank, add_alias):
     assert bank.notes == ["1", "1"]
 
 
+@pytest.mark.long
 def test_another_database_keeps_its_own_connection(bank, empty_database_url, add_alias):
     with Bank(empty_database_url) as other:
         add_alias(other.connection.info.dbname)

@@ -97,6 +97,7 @@ def refusing(database: Database) -> None:
     database.connection.execute("ALTER TABLE public.accounts ADD CHECK (balance >= 0)")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("handler", [refused, refused_statement])
 def test_constraint_violation_fails_only_its_own_event(
     handler: Any, database: Database, engine: sqlalchemy.Engine

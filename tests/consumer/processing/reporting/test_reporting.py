@@ -89,6 +89,7 @@ def test_no_payload_is_logged(
     assert handler.__name__ in caplog.text  # the error location
 
 
+@pytest.mark.long
 def test_dead_letter_log_names_the_event(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

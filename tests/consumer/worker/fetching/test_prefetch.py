@@ -217,6 +217,7 @@ def test_prefetch_survives_a_deleted_group(database: Database, start: Callable[.
     assert database.effects == EVENTS
 
 
+@pytest.mark.long
 def test_prefetched_event_is_stale_after_a_newer_version(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
     worker = start(batch_consumer(Order.LATEST), transport, claim_seconds=60)

@@ -102,6 +102,7 @@ def test_run_with_an_expired_lease_is_running_only_while_its_row_is_locked(start
     assert listed(scene) == [("scheduled", "waiting")]
 
 
+@pytest.mark.long
 def test_tick_without_a_worker_is_due_and_then_overdue(started):
     scene, _ = started(periodic())
     make_due(scene, 1)
@@ -144,6 +145,7 @@ def test_run_now_uses_the_schedules_queue_and_keeps_the_ticks(started):
     assert column(scene.production, "SELECT next_tick FROM consumer_schedules") == [ticks(1)[0] + PERIOD]
 
 
+@pytest.mark.long
 def test_runs_do_not_overlap(started):
     scene, _ = started(periodic())
     miss(scene.production, 1)

@@ -91,6 +91,7 @@ def test_missed_ticks_run_once_and_a_new_schedule_has_none(started, catch_up, ex
     assert [(job.run_at, str(job.id)) for job in seen] == list(zip(ticks(expected), ids(expected), strict=True))
 
 
+@pytest.mark.long
 def test_scheduled_task_runs_with_its_defaults(started):
     consumer, seen = Consumer("ledger", queues=[TOPIC]), []
 

@@ -37,6 +37,7 @@ def block(keys, worker):
     keys.errors.clear()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("error", [ValueError("bug"), RetryLater(0.01)], ids=["failure", "RetryLater"])
 def test_retrying_event_holds_up_its_key_across_types(keys, error):
     worker = keys.worker(keys.consumer("changed", "closed"))
@@ -62,6 +63,7 @@ def test_later_fetch_does_not_overtake_a_blocked_key(keys):
     keys.expect({"b": [1]}, worker)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("action", "history"), [(dead_letters.requeue, [1, 2, 3, 4, 5]), (dead_letters.discard, [1, 3, 4, 5])]
 )
@@ -73,6 +75,7 @@ def test_requeue_or_discard_releases_the_key_in_order(keys, action, history):
     keys.expect({"a": history, "b": [1, 2]}, worker)
 
 
+@pytest.mark.long
 def test_dead_letter_with_a_callback_holds_up_its_key(keys):
     consumer, seen = keys.consumer(), []
     consumer.on_dead(lambda event, _failure, _session: seen.append(event.payload))
@@ -83,6 +86,7 @@ def test_dead_letter_with_a_callback_holds_up_its_key(keys):
     assert seen == [2]
 
 
+@pytest.mark.long
 def test_forgotten_event_can_be_delivered_again(keys):
     worker = keys.worker()
     block(keys, worker)
@@ -167,6 +171,7 @@ def test_replayed_event_waits_for_the_running_handler_of_its_key(keys):
     assert seen == [LOCKED]
 
 
+@pytest.mark.long
 def test_unknown_type_holds_its_key_until_it_has_a_handler(keys):
     old = keys.worker()
     keys.add("a", 1, type="opened")
@@ -188,6 +193,7 @@ def test_unordered_and_ignored_types_pass_a_blocked_key(keys):
     assert keys.reasons() == ["key_blocked"] * 2
 
 
+@pytest.mark.long
 def test_backlog_drains_after_the_handler_stops_being_ordered(keys):
     worker = keys.worker()
     block(keys, worker)

@@ -182,6 +182,7 @@ def test_hot_key_is_set_aside_for_the_other_keys(keys, monkeypatch, caplog):
     assert caplog.text.count("key 'hot' of topic wallets is hot") == 1
 
 
+@pytest.mark.long
 @concurrent
 @pytest.mark.parametrize(("key_count", "per_key"), [(1, 12), (2, 25)], ids=["fits in memory", "moves fast"])
 def test_key_that_delays_no_other_is_not_set_aside(keys, monkeypatch, key_count, per_key):

@@ -132,6 +132,7 @@ def test_entries_read_before_redis_loses_data_do_not_overtake(keys):
     keys.expect({"a": [1, 2]}, worker)
 
 
+@pytest.mark.long
 def test_locked_event_holds_up_only_its_key(keys, caplog):
     worker = keys.worker(claim_seconds=0.2, batch_size=2)
     keys.add("a", 1, 2, 3)
@@ -143,6 +144,7 @@ def test_locked_event_holds_up_only_its_key(keys, caplog):
     keys.expect({"a": [1, 2, 3, 4], "b": [1, 2]}, worker)
 
 
+@pytest.mark.long
 def test_suspected_poison_messages_keep_their_place(keys):
     keys.add("a", 1, 2, 3, 4, 5)
     stream = keys.stream_key()

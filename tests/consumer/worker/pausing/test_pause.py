@@ -186,6 +186,7 @@ def test_pause_extends_parking_deadlines(shop: Deployment) -> None:
     assert 3300 < seconds <= 3600
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("schema", ["public", "elsewhere"])
 def test_pause_is_not_reported_as_a_stall(shop: Deployment, schema: str) -> None:
     """With the schema `elsewhere`, status cannot read the consumer's tables and relies on the worker's report."""
@@ -210,6 +211,7 @@ def test_pause_is_not_reported_as_a_stall(shop: Deployment, schema: str) -> None
     assert (health.status, current.since in health.why) == ("ok", True)
 
 
+@pytest.mark.long
 def test_role_without_the_privilege_keeps_consuming(shop: Deployment, caplog: pytest.LogCaptureFixture) -> None:
     role = f"role_{uuid.uuid4().hex}"
     shop.db.execute(f"CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")

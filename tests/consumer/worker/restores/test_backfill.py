@@ -187,6 +187,7 @@ def test_backfill_needs_only_the_generated_acl(database_url: str, own_valkey: Ca
         assert site.applied() == ids
 
 
+@pytest.mark.long
 def test_earlier_acl_keeps_delivering_with_one_warning(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -391,6 +392,7 @@ def test_skipped_events_are_reported_until_resolved(
     assert sorted(site.applied()) == sorted(received[1:] if remedy == "dismiss" else skipped + received)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", [None, "earliest"])
 @pytest.mark.parametrize("before", [0, 6])
 def test_first_consumer_skips_nothing(

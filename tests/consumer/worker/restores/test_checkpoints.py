@@ -184,6 +184,7 @@ def test_checkpoints_ignore_the_default_isolation_level(scene):
         assert connection.execute("SHOW lock_timeout").fetchone() == ("0",)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["redis7", "valkey9"])
 def test_checkpoints_are_saved_when_redis_is_full(scenes, own_valkey, name):
     scene = scenes(own_valkey(name).url)
@@ -197,6 +198,7 @@ def test_checkpoints_are_saved_when_redis_is_full(scenes, own_valkey, name):
     assert scene.redis.hget(scene.key, "verified").decode() == scene.redis.info("server")["run_id"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("denied", [(), ("-hset",), ("-hgetall",)])
 def test_worker_continues_without_checkpoints_if_the_acl_denies_them(scenes, own_valkey, caplog, denied):
     server = own_valkey()

@@ -545,6 +545,7 @@ def test_sequence_without_retained_events_is_repaired_once_it_has_one(failover):
     assert not repair_lost_version(LostEvents("ledger"), failover.own.db, found), "the key has changed meanwhile"
 
 
+@pytest.mark.long
 def test_versions_from_another_outbox_are_not_lost(failover):
     worker, _ = begin(failover, Order.LATEST)
     failover.publish(Order.LATEST, 2, topic="other")

@@ -264,6 +264,7 @@ def test_failover_during_a_backfill_does_not_skip_its_page(scene):
     scene.apply(worker, 0)
 
 
+@pytest.mark.long
 def test_unused_topic_is_not_reported_after_a_restore(scene):
     consumer = Consumer("ledger", topics=[TOPIC, "refunds"])
     consumer.on("credited")(note)

@@ -91,6 +91,7 @@ def test_timeout_fails_only_its_own_job(harness, concurrency):
     assert harness.count("SELECT error_class FROM dead_letters") == "HandlerTimeout"
 
 
+@pytest.mark.long
 def test_transactional_jobs_that_wait_for_a_connection_delay_no_other_job(harness):
     gate, consumer = harness.gate(), mailer(harness.gate(is_open=True))
     consumer.job("bill")(lambda job, session: gate.hold(job))

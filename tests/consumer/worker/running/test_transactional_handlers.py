@@ -31,6 +31,7 @@ def gated(gate, **options):
     return consumer
 
 
+@pytest.mark.long
 def test_handlers_run_at_once_and_fetch_no_more_than_they_can_start(harness):
     gate = harness.gate()
     harness.events(30)
@@ -42,6 +43,7 @@ def test_handlers_run_at_once_and_fetch_no_more_than_they_can_start(harness):
     assert (gate.peak, harness.effects, set(gate.calls.values())) == (5, 30, {1})
 
 
+@pytest.mark.long
 def test_connections_are_bounded(harness):
     gate = harness.gate()
     harness.events(30)
@@ -54,6 +56,7 @@ def test_connections_are_bounded(harness):
     assert harness.connections() <= 4
 
 
+@pytest.mark.long
 def test_slow_handler_delays_no_other_event(harness):
     gate = harness.gate()
     harness.events(1)
@@ -79,6 +82,7 @@ def test_burst_after_quick_events_is_shared_among_threads_and_workers(harness, m
     assert set(gate.calls.values()) == {1}
 
 
+@pytest.mark.long
 def test_versions_of_one_key_run_in_order_without_being_parked(harness):
     consumer, seen = Consumer("ledger", topics=["accounts"]), []
     consumer.on("credited", order=Order.NEXT)(lambda event, session: seen.append((event.version, event.delivery_count)))
@@ -168,6 +172,7 @@ def test_stop_finishes_running_handlers_and_starts_no_other(harness):
     harness.applied(33)
 
 
+@pytest.mark.long
 def test_abandon_rolls_back_every_running_handler(harness):
     gate = harness.gate()
     harness.events(3)
@@ -182,6 +187,7 @@ def test_abandon_rolls_back_every_running_handler(harness):
     assert harness.effects == 3
 
 
+@pytest.mark.long
 def test_slow_handlers_fail_readiness_only_when_they_fill_every_slot(harness):
     gate = harness.gate()
     harness.events(1)

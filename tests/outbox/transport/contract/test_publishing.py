@@ -220,6 +220,7 @@ def test_o_70_replies_are_independent_of_client_configuration(backend: Any) -> N
     assert transport.claim(GROUP, "c1", "a", 0, 10) == Claim([], [], None)
 
 
+@pytest.mark.long
 def test_a_large_batch_is_published_whole_and_in_order(backend: Any) -> None:
     assert backend.transport.publish([part(1, events=3000)]) == [marker(1)]
     assert in_stream(backend) == [f"1.{n}" for n in range(3000)]
