@@ -39,5 +39,5 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     if over:
         terminalreporter.section(f"quick tests over the CPU budget of {budget:g} s: {len(over)}")
         for seconds, test in sorted(over, reverse=True)[:_LISTED]:
-            terminalreporter.write_line(f"{seconds:.1f} s {test}")
+            terminalreporter.write_line(f"{seconds:.2f} s {test}")
         terminalreporter.write_line("Make them cheaper or, as a last resort, mark them `long`.")

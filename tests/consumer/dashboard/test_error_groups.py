@@ -107,6 +107,7 @@ def test_waiting_groups_are_retried_and_given_up(browser: FlaskClient, rows: Dea
 
 
 @pytest.mark.parametrize("action", ["requeue", "discard", "retry", "give-up"])
+@pytest.mark.long
 def test_an_action_continues_where_it_stopped(
     browser: FlaskClient, rows: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
