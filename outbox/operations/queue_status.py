@@ -9,9 +9,10 @@ from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import reported_counts, stored_consumers
 from outbox.operations.models import QueueStatus
-from outbox.operations.stream_status import count_failures, groups_by_stream
+from outbox.operations.stream_status import count_failures
 from outbox.postgres import connections
 from outbox.settings import RelaySettings
+from outbox.store import groups_by_stream
 from outbox.transport import Marker, queue_of
 
 

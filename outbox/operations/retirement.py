@@ -7,17 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from outbox.errors import SettingsError, TransportError
+from outbox.errors import SettingsError
 from outbox.operations.connections import opened
-from outbox.operations.stream_status import STATUS_COUNT_LIMIT, groups_by_stream
+from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.recovery.lease import RENEW_SECONDS
 from outbox.relay.recovery.succession import EXPIRY_SECONDS
 from outbox.relay.streams import is_other_outbox
 from outbox.settings import RelaySettings
-from outbox.store import Connection, Store
+from outbox.store import Connection, Store, groups_by_stream
 from outbox.text.counts import format_count
 from outbox.transport import Router, is_queue, replay_stream, streams_of, topic_of
 from outbox.transport.naming import Namespace
+from outbox.transport.types import or_raise
 
 
 def retire(settings: RelaySettings, name: str | None = None, *, force: bool = False) -> tuple[str | None, list[str]]:
@@ -99,9 +100,8 @@ def _retire_other(transport: Router, name: str, force: bool) -> list[str]:
     absent = [each for report in reports for each in report.absent_outboxes or ()]
     retired = {(each.topic, name) for each in absent if (each.outbox or "") == name}
     unnamed_streams = []
-    for topic, entries in registry.read(sorted({topic for report in reports for topic in report.topics})).items():
-        if isinstance(entries, TransportError):
-            raise entries
+    for topic, reply in registry.read(sorted({topic for report in reports for topic in report.topics})).items():
+        entries = or_raise(reply)
         if name in entries:
             retired.add((topic, name))
         # A named outbox may have kept unnamed streams. Every lane count uses one of these two.

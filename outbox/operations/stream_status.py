@@ -27,7 +27,7 @@ from outbox.postgres import connections
 from outbox.relay.recovery.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
-from outbox.store import Connection, Group, Store, StoredPause, StreamHead, moves
+from outbox.store import Connection, Store, StoredPause, StreamHead, groups_by_stream, moves
 from outbox.transport import GroupState, Marker, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 from outbox.transport.types import or_raise
@@ -296,13 +296,6 @@ def _stream_status(
         groups,
         shares[observed.unowned][1] if observed.unowned else None,
     )
-
-
-def groups_by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
-    found: dict[str, dict[str, int]] = {}
-    for group in groups:
-        found.setdefault(group.stream, {})[group.name] = group.acked
-    return found
 
 
 def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredState) -> list[ReplayStreamStatus]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from outbox.errors import OtherOutbox, SettingsError, StaleRelay, TransportError
 from outbox.relay.context import RelayContext
 from outbox.scheduler import Timer
-from outbox.store import Connection, StreamHead
+from outbox.store import Connection, StreamHead, groups_by_stream
 from outbox.transport import Marker, Transport, is_queue, topic_of
 
 
@@ -108,13 +108,9 @@ class Streams(dict[str, Stream]):
 
     def load_groups(self, connection: Connection) -> None:
         """Load every group's progress."""
-        for stream in self.values():
-            stream.acked = {}
-        self.declared = {}
-        for group in self._context.store.groups.all(connection):
-            self.declared.setdefault(group.stream, {})[group.name] = group.acked
-            if group.stream in self:
-                self[group.stream].acked[group.name] = group.acked
+        self.declared = groups_by_stream(self._context.store.groups.all(connection))
+        for name, stream in self.items():
+            stream.acked = dict(self.declared.get(name, {}))
 
 
 def check_marker_owners(

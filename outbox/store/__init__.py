@@ -23,7 +23,7 @@ from outbox.store.batches import BatchQueries, StreamHead, StreamPart
 from outbox.store.delayed import DelayedCopy, DelayedQueries
 from outbox.store.epochs import EpochQueries
 from outbox.store.events import EventQueries, OutboxRow, Recorded, SealedBatch, SelectionSummary
-from outbox.store.groups import Group, GroupProgress, GroupQueries
+from outbox.store.groups import Group, GroupProgress, GroupQueries, groups_by_stream
 from outbox.store.inserts import insert, insert_expression
 from outbox.store.leases import LeaseQueries
 from outbox.store.names import NameQueries
@@ -69,6 +69,7 @@ __all__ = [
     "StreamPart",
     "Window",
     "database_facts",
+    "groups_by_stream",
     "insert",
     "insert_expression",
     "is_readable",

@@ -5,7 +5,7 @@ Invariant: ``acked`` never decreases, except when `outbox.store.moves` finds tha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from outbox.store.statements import Connection, Queries
@@ -28,6 +28,14 @@ class GroupProgress:
     name: str
     silent_seconds: float
     events: int
+
+
+def groups_by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
+    """Return the last acknowledged batch by stream and group."""
+    found: dict[str, dict[str, int]] = {}
+    for group in groups:
+        found.setdefault(group.stream, {})[group.name] = group.acked
+    return found
 
 
 class GroupQueries(Queries):
