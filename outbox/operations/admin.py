@@ -17,6 +17,7 @@ from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.transport import Router, streams_of, topic_of
 from outbox.transport.reports import ConsumerStatus
+from outbox.transport.types import or_raise
 
 _DROP_ATTEMPTS, _DROP_DELAY_SECONDS = 20, 0.25
 #: A group that polled within this period is active. Consumers poll at least every 30 seconds.
@@ -142,9 +143,8 @@ def _survey(
 def _take_streams(store: Store, connection: Connection, transport: Router, streams: list[str]) -> int:
     """Open an epoch that is later than those of the streams, become their owner, and return the epoch."""
     epochs = [store.epochs.current(connection)]
-    for found in transport.markers(streams).values() if streams else ():
-        if isinstance(found, TransportError):
-            raise found
+    for reply in transport.markers(streams).values() if streams else ():
+        found = or_raise(reply)
         epochs.append(found.epoch if found else 0)
     store.epochs.open(connection, max(epochs) + 1)
     transport.own(streams, store.epochs.identity(connection))

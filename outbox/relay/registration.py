@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 
-from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable, TransportError
+from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
@@ -24,6 +24,7 @@ from outbox.transport import Transport, is_queue, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
 from outbox.transport.redis.outboxes import OutboxRegistry
+from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.relay")
 
@@ -100,7 +101,10 @@ class Registrar:
 
     def _select(self, namespace: Namespace) -> None:
         if namespace != self._context.namespace:
-            select_namespace(self._context.transport, namespace)
+            select = capabilities_of(self._context.transport).select_namespace
+            if select is None:
+                raise _unsupported(self._context.transport)
+            select(namespace)
             self._context.namespace = namespace
 
     def _verify_claim(self, connection: Connection) -> None:
@@ -134,9 +138,8 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
     consumed = {group.stream for group in store.groups.all(connection)}
     streams = sorted(consumed.union(head.stream for head in store.batches.heads(connection)))
     used, foreign = set[str](), set[str]()
-    for stream, owner in transport.owners(streams).items():
-        if isinstance(owner, TransportError):
-            raise owner
+    for stream, reply in transport.owners(streams).items():
+        owner = or_raise(reply)
         if owner and owner != identity:
             foreign.add(topic_of(stream))
         elif owner or stream in consumed:
@@ -159,14 +162,6 @@ def assign_name(
         raise name_taken(name)
     store.names.save(connection, proposed, identity)
     return store.names.namespace(connection, name)
-
-
-def select_namespace(transport: Transport, namespace: Namespace) -> None:
-    """Make the transport address an outbox's streams by their local names."""
-    select = capabilities_of(transport).select_namespace
-    if select is None:
-        raise _unsupported(transport)
-    select(namespace)
 
 
 def name_taken(name: str) -> SettingsError:

@@ -40,7 +40,7 @@ from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, m
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, run_command
-from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait
+from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait, or_raise
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
 
@@ -112,7 +112,8 @@ class RelayedTransport:
         self._servers.close()
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
-        return dict(zip(streams, self._publish([(stream, ("", "")) for stream in streams]), strict=True))
+        replies = self._script(self._PUBLISH, [(stream, ("", "")) for stream in streams])
+        return dict(zip(streams, map(_marker, replies), strict=True))
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
         return PreparedRuns(runs, packed(runs))
@@ -162,8 +163,7 @@ class RelayedTransport:
             [(stream, (b"HSET", f"{self._key(stream)}:relay", "outbox", outbox)) for stream in streams]
         )
         for reply in replies:
-            if isinstance(reply, TransportError):
-                raise reply
+            or_raise(reply)
 
     def confirm(self, streams: Sequence[str]) -> None:
         self._check_version()
@@ -230,9 +230,6 @@ class RelayedTransport:
                 )
                 found += f" within {self._wait.timeout_seconds:g} s"
             raise NotYetSafe(f"Redis: publishing is paused until published events are durable: {found}", name.decode())
-
-    def _publish(self, calls: Sequence[tuple[str, tuple[Any, ...]]]) -> list[Marker | TransportError | None]:
-        return [_marker(reply) for reply in self._script(self._PUBLISH, calls)]
 
     def memory_share(self) -> float | None:
         """In a cluster, report the fullest reachable node. With evenly spread lanes, the others are close to it."""
