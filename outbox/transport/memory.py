@@ -329,11 +329,7 @@ class MemoryTransport:
                 pending.delivered_at, pending.count = float("-inf"), delivery.count - 1
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        with self._changed:
-            owned = self._owned_by(group, consumer, deliveries)
-            for pending, delivery in owned:
-                pending.delivered_at, pending.count = time.monotonic(), delivery.count
-            return [delivery for _, delivery in owned]
+        return self.inherit(group, consumer, consumer, deliveries)
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         with self._changed:

@@ -184,8 +184,7 @@ class StreamTransport(RelayedTransport):
         self._update_pending(group, consumer, [(d, d.count - 1) for d in deliveries], _LONG_IDLE_MS)
 
     def recount(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
-        owned = self._update_pending(group, consumer, [(d, d.count) for d in deliveries], 0)
-        return [d for d in deliveries if d.receipt in (owned[d.stream] or ())]
+        return self.inherit(group, consumer, consumer, deliveries)
 
     def left(self, group: str, consumer: str, stream: str, count: int) -> list[Delivery]:
         pending = self._command(stream, b"XPENDING", self._key(stream), group, "-", "+", count, consumer)
