@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
@@ -35,7 +35,7 @@ def opened(
         prefix=settings.key_prefix,
         timeout_seconds=redis_seconds or settings.redis_timeout_seconds,
     )
-    try:
+    with closing(transport):
         url = settings.database_url.get_secret_value()
         with connections.connect(url, "outbox operations", autocommit=True) as connection:
             store = Store(settings.schema_name)
@@ -43,5 +43,3 @@ def opened(
                 schemas.check_revision(connection, "outbox", settings.schema_name)
                 transport.select_namespace(store.names.namespace(connection, settings.name))
             yield store, connection, transport
-    finally:
-        transport.close()

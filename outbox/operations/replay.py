@@ -228,8 +228,7 @@ class _ReplayPublisher:
             parameters["after"] = rows[-1][POSITION]
 
     def steps(self, pages: Callable[[], Iterator[list[Row]]], start: int) -> Iterator[Step]:
-        done = False
-        while not done:
+        while True:
             events = 0
             try:
                 for rows in pages():
@@ -239,9 +238,8 @@ class _ReplayPublisher:
                     if self._rate:  # no burst to compensate for time spent waiting
                         self._due = max(self._due, time.monotonic()) + len(rows) / self._rate
                     yield Step(events, int(rows[-1][POSITION]))
-                done = bool(self._with_retries(self._check))
-                if not done:
-                    return
+                self._with_retries(self._check)
+                return
             except _EntriesLost as error:
                 _log.warning("%s lost replayed entries; restarting the replay", error, extra={"action": "replay_lost"})
                 self._seen.clear()

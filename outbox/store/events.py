@@ -211,13 +211,13 @@ class EventQueries:
 
     def find(self, connection: Connection, event_id: uuid.UUID, after: int, last: int) -> OutboxRow | None:
         """Return the first row with this ID at positions (after, last]. Scans that primary key range."""
-        with connection.cursor(binary=True) as cursor:
-            row = cursor.execute(
-                self._sql(
-                    f"{_OUTBOX_ROW} WHERE position > %s AND position <= %s AND event_id = %s ORDER BY position LIMIT 1"
-                ),
-                (after, last, event_id),
-            ).fetchone()
+        row = connection.execute(
+            self._sql(
+                f"{_OUTBOX_ROW} WHERE position > %s AND position <= %s AND event_id = %s ORDER BY position LIMIT 1"
+            ),
+            (after, last, event_id),
+            binary=True,
+        ).fetchone()
         return OutboxRow(*row) if row else None
 
     def newest(

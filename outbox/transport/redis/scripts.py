@@ -19,7 +19,6 @@ class Script:
 
     text: str
     sha: str
-    name: str = ""
 
     @classmethod
     def of(cls, *names: str, flags: str = "") -> Script:
@@ -27,8 +26,8 @@ class Script:
         text = (f"#!lua flags={flags}\n" if flags else "") + "".join(
             (files("outbox.transport") / f"{name}.lua").read_text(encoding="utf-8") for name in names
         )
-        script = cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest(), names[-1])
-        LOADED[script.name] = script
+        script = cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
+        LOADED[names[-1]] = script
         return script
 
     def dry_run(self) -> str:
@@ -37,7 +36,7 @@ class Script:
         return f"{flags}\ndo return 0 end\n{body}"
 
 
-#: Every script by name, for the doctor commands.
+#: Every script by the name of its last file, for the doctor commands.
 LOADED: dict[str, Script] = {}
 
 
