@@ -243,10 +243,7 @@ class ProcessedMessages(ConsumerQueries):
             SELECT event_id, outcome, processed_at FROM {processed_messages}
             WHERE consumer = %s AND processed_at >= %s ORDER BY event_id
         """
-        with connection.cursor(name="processed", binary=True) as cursor:
-            cursor.itersize = 5000
-            cursor.execute(qualify(self.schema, statement), (self.consumer, since))
-            yield from cursor
+        yield from self._iterate(connection, "processed", statement, (self.consumer, since))
 
 
 def insert_key(schema: str) -> str:

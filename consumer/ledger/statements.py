@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -96,6 +96,15 @@ class ConsumerQueries:
         while cursor.nextset():
             pass
         return cursor.fetchall() if cursor.description else []
+
+    def _iterate(
+        self, connection: Connection, cursor_name: str, statement: str, parameters: Any, fetch_rows: int = 5000
+    ) -> Iterator[tuple[Any, ...]]:
+        """Yield the rows of a server-side cursor, which fetches `fetch_rows` at a time. Requires a transaction."""
+        with connection.cursor(name=cursor_name, binary=True) as cursor:
+            cursor.itersize = fetch_rows
+            cursor.execute(qualify(self.schema, statement), parameters)
+            yield from cursor
 
 
 @lru_cache(maxsize=1024)

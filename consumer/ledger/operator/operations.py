@@ -28,12 +28,7 @@ from consumer.ledger.operator.selection import (
 )
 from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.ledger.session import read_only_snapshot
-from consumer.ledger.statements import (
-    Connection,
-    ConsumerQueries,
-    qualify,
-    uuid_array,
-)
+from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
 from outbox.envelope import QUEUE_PREFIX
 
 #: The table, topic and failure time of dead letters and of waiting events.
@@ -114,10 +109,7 @@ class Operations(ConsumerQueries):
         self, connection: Connection, columns: str, rows: str, parameters: Parameters, fetch_rows: int
     ) -> Iterator[tuple[Any, ...]]:
         statement = f"SELECT * FROM (SELECT {columns} {rows}) selected ORDER BY id"
-        with connection.cursor(name="failed_messages", binary=True) as cursor:
-            cursor.itersize = fetch_rows
-            cursor.execute(qualify(self.schema, statement), parameters)
-            yield from cursor
+        yield from self._iterate(connection, "failed_messages", statement, parameters, fetch_rows)
 
     def numbers(
         self, connection: Connection, selection: Selection, by_version: bool, *, waiting: bool = False
@@ -141,10 +133,7 @@ class Operations(ConsumerQueries):
         statement = f"""
             SELECT id, {first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
         """
-        with connection.cursor(name="numbers", binary=True) as cursor:
-            cursor.itersize = 5000
-            cursor.execute(qualify(self.schema, statement), parameters)
-            yield from cursor
+        yield from self._iterate(connection, "numbers", statement, parameters)
 
     def kinds(
         self, connection: Connection, selection: Selection, max_kinds: int, *, waiting: bool = False
