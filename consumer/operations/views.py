@@ -350,9 +350,8 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         outcome = item.outcomes.get(consumer, "not processed")
         yield f"  ledger    consumer {consumer}: {outcome}" + (" (superseded or expired)" if outcome == "stale" else "")
     for _, failure, _ in item.waiting:
-        next_attempt = "-" if failure.next_attempt_at is None else format_time(failure.next_attempt_at)
         attempts = describe_attempts(failure.attempts)
-        yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {next_attempt}"
+        yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {_optional_time(failure.next_attempt_at)}"
         yield from _error_lines(failure)
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)

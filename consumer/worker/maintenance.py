@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 import psycopg
 import sqlalchemy
 
+from consumer.handlers.options import DAY_SECONDS
 from consumer.ledger import Connection
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.processing.errors import brief
@@ -17,7 +18,7 @@ from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
-from consumer.worker.subscription import DAY_SECONDS, Subscription, retention_days_needed
+from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line

@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
+from consumer.handlers.options import DAY_SECONDS
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
@@ -18,7 +19,6 @@ from outbox.transport.redis.replies import is_refusal
 
 _log, _claims_log = logging.getLogger("consumer.worker"), logging.getLogger("consumer.claims")
 
-DAY_SECONDS = 86_400
 _LANES_SECONDS = 10.0
 #: Interval for repeating the warning about an unreadable stream.
 _REMIND_SECONDS = 60.0

@@ -11,6 +11,7 @@ from consumer.ledger.statements import (
     uuid_array,
 )
 from outbox.errors import SettingsError
+from outbox.text.exceptions import storable
 
 Parameters = dict[str, Any]
 
@@ -65,7 +66,8 @@ class Selection:
     def __post_init__(self) -> None:
         for name in _TEXT_FILTERS:
             value = getattr(self, name)
-            if value is not None and not _is_text(value):
+            # Undecodable terminal input arrives as lone surrogates.
+            if value is not None and storable(value) != value:
                 raise SettingsError(f"{name}: must be Unicode text without NUL")
         for name in ("since", "until"):
             value = getattr(self, name)
@@ -189,12 +191,3 @@ def where_clause(
         "consumer": consumer,
     }
     return "WHERE " + " AND ".join(clauses), parameters
-
-
-def _is_text(text: str) -> bool:
-    """Return whether PostgreSQL can store the text. Undecodable terminal input arrives as lone surrogates."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return "\x00" not in text

@@ -17,13 +17,14 @@ import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from consumer.handlers.options import DAY_SECONDS
 from consumer.ledger import Connection, DeadLetter, LeasedRetry
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
 from consumer.worker.context import WorkerContext
-from consumer.worker.subscription import DAY_SECONDS, Subscription
+from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
