@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Annotated
 
@@ -268,8 +268,6 @@ def _cancel_selections(
         raise typer.Exit(3)
 
 
-@contextmanager
-def _open_admin(schema: str | None) -> Iterator[JobAdmin]:
+def _open_admin(schema: str | None) -> AbstractContextManager[JobAdmin]:
     settings = load_settings(schema)
-    with open_job_admin(settings, settings.schema_name) as admin:
-        yield admin
+    return open_job_admin(settings, settings.schema_name)

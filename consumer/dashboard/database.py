@@ -68,12 +68,10 @@ class ConsumerDatabase:
         self.label = f"{server}/{address.get('dbname', '')} (schema {schema})"
         self.names = CachedQuery(self.read_names, max_age_seconds=1)
 
-    @contextmanager
-    def connect(self) -> Iterator[Connection]:
+    def connect(self) -> Connection:
         """Open a connection in autocommit mode."""
         url = self.settings.database_url.get_secret_value()
-        with connections.connect(url, "outbox dashboard", autocommit=True) as connection:
-            yield connection
+        return connections.connect(url, "outbox dashboard", autocommit=True)
 
     def read_names(self) -> set[str] | None:
         """Return its consumers and the topics of their queues, or None if it has no consumer tables."""

@@ -73,13 +73,13 @@ class WorkerPool:
         results: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
 
         def work(name: str, worker: Worker) -> None:
-            error: BaseException | None = None
             try:
                 worker.run()
-            except BaseException as caught:
-                error = caught
+            except BaseException as error:
                 _log.error("%s failed; stopping the other workers", name, extra={"action": "worker_failed"})
-            results.put(error)
+                results.put(error)
+            else:
+                results.put(None)
 
         for name, worker in zip(self.heartbeats, self.workers, strict=True):
             context = thread_context(copy_context())

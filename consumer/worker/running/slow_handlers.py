@@ -6,6 +6,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from consumer.handlers import Registered
@@ -71,7 +72,9 @@ class SlowHandlerLog:
         with self._lock:
             self._calls.add(call)
             if not self._polling:
-                self._start_polling()
+                with suppress(RuntimeError):  # the thread limit must not fail the event; the next call tries again
+                    threading.Thread(target=self._poll, name="slow-handlers", daemon=True).start()
+                    self._polling = True
 
     def end(self, call: HandlerCall) -> None:
         with self._lock:
@@ -88,13 +91,6 @@ class SlowHandlerLog:
     def oldest(self) -> HandlerCall | None:
         with self._lock:
             return min(self._calls, key=lambda call: call.started, default=None)
-
-    def _start_polling(self) -> None:
-        try:
-            threading.Thread(target=self._poll, name="slow-handlers", daemon=True).start()
-        except RuntimeError:  # the thread limit must not fail the event; the next call tries again
-            return
-        self._polling = True
 
     def _poll(self) -> None:
         pause = threading.Event()  # time.sleep fails under libfaketime, which applications use in their tests
