@@ -15,7 +15,7 @@ DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
 DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire combinations crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -108,6 +108,10 @@ models: $(READY)  ## compare random operations with a reference model: make mode
 
 fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
 	@$(BIN)/python -m tests.proof.fuzz $(ARGS)
+
+combinations: export PYTHONDONTWRITEBYTECODE =
+combinations: $(READY)  ## run one application over every pair of stacks, launchers, routes and faults, resumably; see ARGS=--help
+	@$(BIN)/python -m tests.proof.combinations $(ARGS)
 
 crash-points: $(READY)  ## crash each process at every server round trip (minutes); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)

@@ -5,6 +5,7 @@ Each connection has one thread per direction. Mode changes apply to subsequent t
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 import time
@@ -15,6 +16,9 @@ from urllib.parse import urlsplit
 
 When = Literal["before", "after"]
 
+#: The BackendKeyData message of PostgreSQL, up to the first byte of the process ID.
+_BACKEND_KEY = re.compile(rb"K\x00\x00\x00\x0c\x00")
+
 
 class Proxy:
     """Listens on a free port and forwards to `host`:`port`.
@@ -24,6 +28,8 @@ class Proxy:
         drop_replies: Forward requests but drop replies.
         delay_seconds: Delay per chunk from the server.
         delay_requests_seconds: Delay per chunk from the client.
+        request_bytes_per_second: The speed of each connection towards the server. None is unlimited.
+        hides_process_ids: Tell PostgreSQL clients a wrong process ID, as managed proxies do.
         cuts: Number of connections closed by `cut_at`.
         lies: Substitutions in replies. Each replacement must have the length of the original.
         stall_replies_at: Stop reading a connection's replies at a chunk that contains this.
@@ -35,6 +41,8 @@ class Proxy:
         self.port: int = self._server.getsockname()[1]
         self.deaf = self.drop_replies = False
         self.delay_seconds = self.delay_requests_seconds = 0.0
+        self.request_bytes_per_second: float | None = None
+        self.hides_process_ids = False
         self.cuts = 0
         self.lies: dict[bytes, bytes] = {}
         self.stall_replies_at: bytes | None = None
@@ -123,6 +131,8 @@ class Proxy:
                     break
                 if self.delay_requests_seconds:
                     time.sleep(self.delay_requests_seconds)
+                if speed := self.request_bytes_per_second:
+                    time.sleep(len(data) / speed)
                 link.cut_at_reply = cut_point == "after"
                 link.server.sendall(data)
         self._finish(link)
@@ -140,6 +150,8 @@ class Proxy:
                     time.sleep(self.delay_seconds)
                 for original, replacement in self.lies.items():
                     data = data.replace(original, replacement)
+                if self.hides_process_ids and not link.has_started:
+                    data, link.has_started = _BACKEND_KEY.subn(b"K\x00\x00\x00\x0c\x01", data, count=1)
                 link.client.sendall(data)
         if not link.hides_close:
             self._finish(link)
@@ -178,7 +190,7 @@ class _Link:
 
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
         self.client, self.server = client, server
-        self.cut_at_reply = self.half_open = self.hides_close = False
+        self.cut_at_reply = self.half_open = self.hides_close = self.has_started = False
 
 
 def _disconnect(connection: socket.socket) -> None:
