@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -37,6 +36,7 @@ from outbox.cli.commands import (
     service_lifecycle,
     stop_on_signals,
 )
+from outbox.cli.interpreter import python_command
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
 from outbox.retry import Stop
@@ -121,7 +121,7 @@ def run(
         consumers, settings = load(None)
         if settings.processes > 1:  # the application has set the variable, and its import must not precede a fork
             arguments = [*_forwarded_options(context), f"--processes={settings.processes}", *targets]
-            _replace_process("-P", "-m", "consumer", "run", *arguments)
+            python_command("consumer", "run", *arguments).replace_process()
         _run_in_process(consumers, settings, other_loops)
         names = [consumer.name for consumer in consumers]
     for name in names:
@@ -154,12 +154,6 @@ def _processes_from_environment() -> int:
     """Return CONSUMER_PROCESSES before the application is imported. `_load` reports an invalid value."""
     value = os.environ.get("CONSUMER_PROCESSES", "").strip()
     return int(value) if value.isdecimal() else 1
-
-
-def _replace_process(*arguments: str) -> NoReturn:
-    """Start Python again with these arguments, under the same process ID."""
-    sys.stdout.flush()
-    os.execv(sys.executable, [sys.executable, *arguments])
 
 
 def _load_settings(

@@ -9,11 +9,11 @@ import mmap
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Self
 
+from outbox.cli.interpreter import python_command
 from outbox.retry import PARENT_VARIABLE, Stop, is_supervised
 from outbox.telemetry.health import HEARTBEAT_BYTES
 from outbox.telemetry.logs import print_error
@@ -40,10 +40,11 @@ class ChildCommand:
         heartbeat_file = heartbeat_file or _inherited_heartbeat_file()
         self.name = " ".join((package, *arguments[:1]))
         self._stop_seconds = stop_seconds
-        # Without -P, a consumer.py in the current directory would shadow the package.
+        variables = {PARENT_VARIABLE: str(os.getpid()), _HEARTBEAT_VARIABLE: str(heartbeat_file or "")}
+        command = python_command(package, *arguments, variables=variables)
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", package, *arguments],
-            env={**os.environ, PARENT_VARIABLE: str(os.getpid()), _HEARTBEAT_VARIABLE: str(heartbeat_file or "")},
+            command.arguments,
+            env=command.environment,
             pass_fds=[heartbeat_file] if heartbeat_file else [],
             start_new_session=True,
         )

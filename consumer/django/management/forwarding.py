@@ -6,14 +6,13 @@ It starts a new interpreter, because ``consumer run --processes`` must fork befo
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
-import sys
 from typing import Any
 
 from django.core.management import BaseCommand, CommandError, CommandParser
 
 from consumer.django import configuration
+from outbox.cli.interpreter import python_command
 from outbox.errors import SettingsError
 
 
@@ -42,11 +41,10 @@ class ForwardingCommand(BaseCommand):
 
     def handle(self, *arguments: str, **_: Any) -> None:
         arguments = arguments[1:] if arguments[:1] == ("--",) else arguments
-        command, environment = [sys.executable, "-P", "-m", self.package, *arguments], checked_environment()
+        command = python_command(self.package, *arguments, variables=checked_environment())
         if self._is_command_line:
-            sys.stdout.flush()
-            os.execve(sys.executable, command, environment)
-        done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True)  # from call_command
+            command.replace_process()
+        done = subprocess.run(command.arguments, env=command.environment, stdout=subprocess.PIPE, text=True)
         self.stdout.write(done.stdout, ending="")
         if done.returncode:
             raise CommandError(f"{self.package} exited with code {done.returncode}", returncode=done.returncode)
