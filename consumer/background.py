@@ -17,7 +17,6 @@ import psycopg
 from consumer.handlers import Consumer
 from consumer.operations.startup import examine_all
 from consumer.processing.aio.event_loop import HandlerLoop, running_handlers
-from consumer.processing.containment.child_processes import share_process
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.startup import default_settings
 from consumer.processing.wrapper import thread_context
@@ -89,8 +88,8 @@ class BackgroundServices:
         if not consumers and not relay:
             raise SettingsError("BackgroundServices has nothing to run: pass a consumer, or relay=True")
         check_distinct(consumers)
-        if enabled and consumers:
-            install_listeners()  # the application may be serving requests by the time the workers start
+        if enabled:
+            install_listeners(*consumers)  # the application may be serving requests by the time the workers start
         self._consumers, self._relay, self._observer = consumers, relay, observer
         self._settings, self._relay_settings = settings, relay_settings
         self._enabled = enabled
@@ -148,7 +147,6 @@ class BackgroundServices:
                 "To run the application without servers, as in tests, use BackgroundServices(enabled=False)."
             )
             raise
-        share_process()
         self._threads = _ServiceThreads(self._consumers, settings, relay_settings, self._observer)
         return self._threads
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
@@ -16,6 +17,8 @@ from outbox.settings import check_schema
 from outbox.settings.values import clean
 
 _LABEL = "outbox_consumer"
+#: Passes `database` to commands, which do not load the apps and routers that may choose it.
+_ALIAS_VARIABLE = "_OUTBOX_DATABASE_ALIAS"
 
 
 def setting() -> Any:
@@ -67,13 +70,23 @@ def database_url() -> str:
     return DjangoDatabase(database()).url()
 
 
+def connection_parameters() -> dict[str, Any]:
+    """In a command of `command_environment`: return the parameters with which Django would connect now."""
+    try:
+        return connections[os.environ[_ALIAS_VARIABLE]].get_connection_params()
+    except ImproperlyConfigured:  # only manage.py can load the settings, so the command keeps the login that it got
+        return {}
+
+
 def command_environment() -> dict[str, str]:
-    """Return the environment in which ``outbox`` and ``consumer`` use this project's settings and find its modules."""
+    """Return the variables with which ``outbox`` and ``consumer`` use this project's settings and find its modules."""
     from outbox.settings.environment import OVERRIDES  # loads pydantic, which web processes do not need
 
     given = variables()
     if not given.keys() & {"DATABASE_URL", "DATABASE_URL_FILE"}:
         given["DATABASE_URL"] = database_url()
-    environment = {**os.environ, **{OVERRIDES.get(name, name): value for name, value in given.items()}}
+        given[f"{OVERRIDES['DATABASE_URL']}_PROVIDER"] = f"{__name__}:connection_parameters"
+        given[_ALIAS_VARIABLE] = database()
+    environment = {OVERRIDES.get(name, name): value for name, value in given.items()}
     environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))  # manage.py may extend it
     return environment

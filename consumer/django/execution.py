@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -62,7 +63,8 @@ class _QueueConsumer(JournaledConsumer):
 
     def _connect(self) -> Iterator[None]:
         """Provide a connection with Django's login. It is never used while a task's transaction is open."""
-        url, options = configuration.database_url(), {"prepare_threshold": "direct", "on_connect": watchdog.watch}
+        url = configuration.database_url()
+        options = {"prepare_threshold": "direct", "on_connect": partial(watchdog.watch, url=url)}
         engine = connections.engine(url, f"consumer {self.name} calls", options, pool_size=1, max_overflow=0)
         self._gateway = Gateway(engine, Ledger(self.name))
         yield

@@ -122,10 +122,9 @@ def report_separate_commit(fix: str) -> None:
         call.report(fix)
 
 
-def on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
-    call, context = _current.get(), arguments[-1]
-    if call and call._is_running and context:
-        call._executing(context.root_connection, statement)
+def on_execute(connection: Connection, statement: str) -> None:
+    if (call := _current.get()) and call._is_running:
+        call._executing(connection, statement)
 
 
 def _on_commit(connection: Connection) -> None:

@@ -38,7 +38,7 @@ class Pipeline:
     """Executes statements on one connection. Those with values are prepared if the connection prepares statements.
 
     Args:
-        watch: The context in which `execute` waits for the server.
+        watch: The context in which `execute` sends statements and waits for their results.
     """
 
     def __init__(self, raw: psycopg.Connection[Any], watch: AbstractContextManager[None] | None = None) -> None:
@@ -53,20 +53,20 @@ class Pipeline:
         requests: list[tuple[object, bytes] | None] = []  # per reply: the statement that it prepares, if any
         error: psycopg.Error | None = None
         try:
-            pgconn.enter_pipeline_mode()
-            for text, values, types, formats in statements:
-                name = self._prepared.get((text, types))
-                if name is None and values and self._prepares and len(self._prepared) < _MAX_PREPARED:
-                    name = b"consumer_" + secrets.token_hex(8).encode()
-                    pgconn.send_prepare(name, text, types)
-                    requests.append(((text, types), name))
-                if name is None:
-                    pgconn.send_query_params(text, values, types, formats)
-                else:
-                    pgconn.send_query_prepared(name, values, formats)
-                requests.append(None)
-            pgconn.pipeline_sync()
             with self._watch:
+                pgconn.enter_pipeline_mode()
+                for text, values, types, formats in statements:
+                    name = self._prepared.get((text, types))
+                    if name is None and values and self._prepares and len(self._prepared) < _MAX_PREPARED:
+                        name = b"consumer_" + secrets.token_hex(8).encode()
+                        pgconn.send_prepare(name, text, types)
+                        requests.append(((text, types), name))
+                    if name is None:
+                        pgconn.send_query_params(text, values, types, formats)
+                    else:
+                        pgconn.send_query_prepared(name, values, formats)
+                    requests.append(None)
+                pgconn.pipeline_sync()
                 self._receive(replies)
             pgconn.exit_pipeline_mode()
         except BaseException as caught:

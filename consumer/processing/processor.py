@@ -48,6 +48,7 @@ class Processor:
         durable_commits: See `Runner`.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
             aborted by then.
+        url: The URL of `engine`, whose source has the current password.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -65,8 +66,10 @@ class Processor:
         *,
         durable_commits: bool | None = None,
         on_overdue: Callable[[], None] | None = None,
+        url: str = "",
     ) -> None:
-        install_listeners()
+        install_listeners(consumer)
+        self._url = url
         self._on_overdue = on_overdue
         self._consumer, self._engine, self._starting = consumer, engine, starting
         self._durable = durable_commits
@@ -228,7 +231,7 @@ class Processor:
 
     def _new_transactions(self) -> Transactions:
         if self._consumer.database is not None and self._consumer.transactional_functions:
-            return JoinedTransactions(self._open_database, self._engine, self._ledger, self._lock_wait)
+            return JoinedTransactions(self._open_database, self._engine, self._ledger, self._lock_wait, self._url)
         return OwnTransactions(
             self._engine, self._ledger, self._lock_wait, lambda: self._consumer.session_config.engine
         )

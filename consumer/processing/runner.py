@@ -372,12 +372,13 @@ class Runner:
             lost, item.reconnected = False, True  # the job's own duration is the cause
         if _take_rerun(item, error):
             return [unit]
-        # A lost connection or an earlier handler's settings say nothing about this event, unless it fails again.
-        suspects_settings = transactions.is_reused and errors.may_be_caused_by_settings(error)
-        if not item.reconnected and (lost or (suspects_settings and transactions.has_session_settings())):
+        if lost and not item.reconnected:  # a lost connection says nothing about this event, unless it happens again
             transactions.disconnect()
             item.reconnected = True
             return [unit]
+        # An earlier handler's settings may be the cause. That is only a suspicion, so the attempt still counts.
+        if transactions.is_reused and errors.may_be_caused_by_settings(error) and transactions.has_session_settings():
+            transactions.disconnect()
         if len(running) > 1:
             return _halves(unit)
         retry_on = item.handler.retry.retry_on if item.handler and not item.on_dead else ()

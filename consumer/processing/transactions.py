@@ -129,7 +129,7 @@ class Transactions(ABC):
             pass
 
     def has_session_settings(self) -> bool:
-        """Whether a handler has changed the role or settings of a connection that belongs to the consumer."""
+        """Whether a handler or a pooler has changed the role or settings of the consumer's own connection."""
         return False
 
     def check_same_server(self) -> None:  # noqa: B027

@@ -51,7 +51,7 @@ class Rehearsal:
     """
 
     def __init__(self, consumer: Consumer, session: Callable[[], Any] | None = None) -> None:
-        install_listeners()
+        install_listeners(consumer)
         self._consumer = consumer
         self._ledger = MemoryLedger()
         self._transactions = SessionTransactions(session or (lambda: None), self._ledger)

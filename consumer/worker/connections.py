@@ -61,4 +61,5 @@ def create_processor(
         starting,
         durable_commits=settings.durable_commits,
         on_overdue=on_overdue,
+        url=settings.database_url.get_secret_value(),
     )

@@ -1,7 +1,7 @@
 """PostgreSQL infrastructure for producers and consumers.
 
 - `connections`: Connections, response timeouts and the server version check.
-- `watchdog`: Detection of connections that stop answering.
+- `watchdog`, `traffic`: Detection of connections that stop answering.
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.

@@ -17,9 +17,7 @@ from psycopg.types.hstore import register_hstore
 
 from outbox.errors import SettingsError
 from outbox.postgres.isolation import ReadCommittedCursor
-from outbox.postgres.poolers import (
-    is_pooled,
-)
+from outbox.postgres.poolers import is_pooled
 from outbox.settings import database_address, database_url
 from outbox.settings.credentials import CredentialsUnavailable, source_of
 
@@ -71,7 +69,7 @@ def _connect(
     defaults = {name: value for name, value in defaults.items() if name not in given}
     direct = prepare_threshold == "direct"
     defaults |= {"application_name": application, "prepare_threshold": None if direct else prepare_threshold}
-    connection = psycopg.connect(address, **(defaults | current_login(url) | options))
+    connection = psycopg.connect(address, **(defaults | _current_login(url) | options))
     if on_connect:
         on_connect(connection)
     if direct:
@@ -85,13 +83,13 @@ def _connect(
     return connection
 
 
-def current_login(url: str) -> dict[str, Any]:
-    """Return the credentials from the URL's secret file and password callback, if it has them."""
+def _current_login(url: str) -> dict[str, Any]:
+    """Return the credentials of the URL's `CredentialSource`, if it has one."""
     source = source_of(url)
     if source is None:
         return {}
-    reread = source.reread(lambda text: database_url.parse(text)[1]) or {}
     try:
+        reread = source.reread(lambda text: database_url.parse(text)[1]) or {}
         user, password = source.login(reread.get("user"), reread.get("password"))
     except CredentialsUnavailable as error:
         raise psycopg.OperationalError(str(error)) from None

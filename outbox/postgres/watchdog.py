@@ -4,6 +4,10 @@ Neither TCP nor server-side timeouts detect a frozen server, or a proxy that has
 deadline would also end statements that are only slow, and each retry behind a lock or a synchronous standby would leave
 a backend behind. The watchdog therefore asks the server, on a new connection, whether it is still working.
 
+An idle backend proves that one of our own statements was lost, because they are small. The application's statement may
+be an upload that is still in transit, or have a result that the application is still reading. It counts as lost only if
+its backend is gone, or if the kernel states that the request was small and that no part of a reply has arrived.
+
 Durations are counted in ticks of the watchdog's thread, so that a pause of this process is not taken for silence.
 """
 
@@ -17,15 +21,19 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 from psycopg.pq import TransactionStatus
 
-from outbox.postgres.connections import current_login, response_timeout
+from outbox.postgres.connections import connect, response_timeout
 from outbox.postgres.poolers import is_pooled
+from outbox.postgres.traffic import Traffic, read_traffic
+from outbox.settings.credentials import ConnectionUrl, source_of
 
 _log = logging.getLogger("outbox.postgres")
 
@@ -40,16 +48,20 @@ _DEADLINE_TICKS = 25
 _STOP_TICKS = 5
 #: The time allowed for a message in transit, and for each of connecting and asking.
 _TRANSIT_TICKS = 4
+#: The largest request that counts as small. TCP sends this much before it waits for the first acknowledgement.
+_SMALL_BYTES = 8192
 
 #: Whether the connection's backend is waiting for its client. A handler may supply COPY or executemany() slowly.
-#: A pooler hides the process ID, so any backend whose times fit the statement may be executing it.
+#: A pooler hides the process ID, so any backend whose times fit the statement may be executing it. The application's
+#: statement can be older than the wait, as at the end of a COPY.
 _BACKENDS = """
     SELECT (state LIKE 'idle%%' OR wait_event = 'ClientWrite' OR (wait_event = 'ClientRead' AND %(has_deadline)s))
         AND state_change < now() - transit
     FROM pg_catalog.pg_stat_activity, make_interval(secs => %(transit)s) AS transit,
         make_interval(secs => %(queued)s) AS queued, (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS own
     WHERE usename = session_user AND datname = current_database() AND pid <> pg_backend_pid() AND CASE
-        WHEN %(is_pooled)s THEN xact_start < sent + queued + transit AND query_start > sent - transit
+        WHEN %(is_pooled)s THEN xact_start < sent + queued + transit
+            AND (query_start > sent - transit OR NOT %(has_deadline)s)
         ELSE pid = %(pid)s AND backend_start < sent + transit END
 """
 
@@ -58,9 +70,9 @@ class Watch:
     """A reusable context for the round trips of one psycopg connection. Subclasses adapt it to other drivers.
 
     Args:
-        url: The URL of the connection, if its credentials can change.
-        has_deadline: Drop the connection even if the server is reachable but refuses to be asked. False for a
-            handler's statements, which may take any time.
+        url: A URL whose source has the current password, in case the connection's own has expired.
+        has_deadline: The statements are ours, so the connection is dropped unless the server shows that it is working.
+            False for the application's statements, which may have any size and take any time.
         is_stopping: Returns whether the connection's owner is shutting down.
     """
 
@@ -72,16 +84,28 @@ class Watch:
         has_deadline: bool = True,
         is_stopping: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.connection, self._url = connection, url
+        self.connection, self.url = connection, url
         self.has_deadline, self.is_stopping = has_deadline, is_stopping
+        self._traffic_before: Traffic | None = None
 
     def __enter__(self) -> None:
+        if not self.has_deadline:
+            self._traffic_before = self.traffic()
         _watchdog.waiting[self] = time.monotonic()
         if _watchdog.running.acquire(blocking=False):
             _watchdog.start()
 
     def __exit__(self, *_: object) -> None:
         _watchdog.waiting.pop(self, None)
+
+    @contextmanager
+    def for_application(self) -> Iterator[None]:
+        """A context in which the statements are the application's."""
+        self.has_deadline = False
+        try:
+            yield
+        finally:
+            self.has_deadline = True
 
     def fileno(self) -> int:
         return int(self.connection.fileno())
@@ -93,21 +117,41 @@ class Watch:
         """Whether the driver has sent a statement, as opposed to waiting for the application's parameters."""
         return bool(self.connection.info.transaction_status == TransactionStatus.ACTIVE)
 
+    def traffic(self) -> Traffic | None:
+        try:
+            return read_traffic(self.fileno())
+        except Exception:  # the connection is closed, in any driver
+            return None
+
+    def is_small_and_unanswered(self) -> bool:
+        """Whether the kernel states that this wait has sent a small request and received nothing."""
+        before, now = self._traffic_before, self.traffic()
+        if before is None or now is None:
+            return False
+        return now.received == before.received and 0 < now.sent - before.sent <= _SMALL_BYTES
+
     def parameters(self) -> dict[str, Any]:
         """Return the libpq parameters of the connection."""
         return {**self.connection.info.get_parameters(), "password": self.connection.info.password}
 
     def connect_again(self, timeout_seconds: float) -> psycopg.Connection[Any]:
         """Open another connection to the same server. It has the same role, since others cannot see the backend."""
-        parameters = self.parameters() | current_login(self._url)
-        parameters |= {"application_name": "outbox watchdog", "connect_timeout": math.ceil(timeout_seconds)}
-        return psycopg.connect(**parameters)
+        parameters = self.parameters()
+        address = make_conninfo(**parameters)
+        options: dict[str, Any] = {"user": parameters.get("user"), "connect_timeout": math.ceil(timeout_seconds)}
+        try:
+            return connect(address, "outbox watchdog", **options)
+        except psycopg.OperationalError as error:
+            if isinstance(error, psycopg.errors.ConnectionTimeout) or source_of(self.url) is None:
+                raise
+        # Second, because the URL may be for another role than the application's connection.
+        return connect(ConnectionUrl.of(address, source_of(self.url)), "outbox watchdog", **options)
 
 
 def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
     """Watch every round trip of a connection, unless that is already done. See `Watch` for the options.
 
-    This is the only use of the undocumented ``Connection.wait``, through which psycopg performs all I/O.
+    Only this module replaces the undocumented ``Connection.wait``, through which psycopg performs all I/O.
     """
     attributes = vars(connection)
     if "outbox_watch" not in attributes:
@@ -123,6 +167,18 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
     return found
 
 
+@contextmanager
+def wrapping_waits(connection: psycopg.Connection[Any], wrapper: Callable[..., Any]) -> Iterator[None]:
+    """A context in which each round trip calls `wrapper` with the watched ``wait`` and its arguments."""
+    watch(connection)
+    watched = connection.wait
+    vars(connection)["wait"] = partial(wrapper, watched)
+    try:
+        yield
+    finally:
+        vars(connection)["wait"] = watched
+
+
 class _Silence:
     """One wait for a reply, which began at the monotonic time `since`."""
 
@@ -130,13 +186,15 @@ class _Silence:
         self._watch, self._since = watch, since
         self._ticks = self._alive_at = 0
         self._max_queued_seconds = 0.0  # a pooler serves clients in order, so the first answer bounds this
-        self._is_unreachable = self._is_dropped = False
+        self._is_unreachable = self._is_dropped = self._is_reported = False
+        self._traffic: Traffic | None = None
 
     def tick(self) -> None:
         self._ticks += 1
+        earlier, self._traffic = self._traffic, self._watch.traffic()
         is_alert = time.monotonic() - _watchdog.dropped_at < _ALERT_TICKS * TICK_SECONDS
         is_overdue = self._ticks - self._alive_at >= _DEADLINE_TICKS
-        if self._ticks < _EARLY_ASK_TICKS or not self._is_silent():
+        if self._ticks < _EARLY_ASK_TICKS or earlier != self._traffic or not self._is_silent():
             self._alive_at = self._ticks
         elif self._ticks >= _STOP_TICKS and self._watch.is_stopping():
             self._drop("this process is stopping")
@@ -162,6 +220,7 @@ class _Silence:
                 self._alive_at = self._ticks
                 return
             with closing(self._watch.connect_again(seconds)) as other, response_timeout(other, seconds):
+                self._is_unreachable = False
                 self._check_backend(other)
         except Exception as error:  # the owner may also have closed its connection, in any driver
             self._is_unreachable = isinstance(error, psycopg.errors.ConnectionTimeout)
@@ -175,11 +234,24 @@ class _Silence:
         times = {"waited": waited, "queued": self._max_queued_seconds, "transit": _TRANSIT_TICKS * TICK_SECONDS}
         values = {"pid": pid, "is_pooled": pooled, "has_deadline": self._watch.has_deadline, **times}
         are_idle = [row[0] for row in other.execute(_BACKENDS, values)]
+        is_gone = not (are_idle or pooled)
         if not all(are_idle):
             self._alive_at = self._ticks
+        elif not (self._watch.has_deadline or is_gone or self._watch.is_small_and_unanswered()):
+            self._report(waited)
         elif self._drop("the server is not executing its statement") and are_idle and not pooled:
             other.execute("SELECT pg_terminate_backend(%s)", [pid])  # it may hold locks
         other.rollback()  # a pooler would otherwise discard the server connection
+
+    def _report(self, seconds: float) -> None:
+        if not self._is_reported:
+            self._is_reported = True
+            _log.warning(
+                "a handler's statement has not ended after %.0f s, and the server is not executing it; "
+                "its connection is kept, because its data may be in transit",
+                seconds,
+                extra={"action": "handler_slow"},
+            )
 
     def _drop(self, reason: str) -> bool:
         """Make the wait fail as if the server had disconnected. Return False if it has already ended."""

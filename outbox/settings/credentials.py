@@ -1,4 +1,4 @@
-"""Credentials that can change while a process runs: secret files and password callbacks."""
+"""Credentials that can change while a process runs: secret files, password callbacks and Django's database backends."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Login: TypeAlias = tuple[str | None, str | None]
 
 
 class CredentialsUnavailable(Exception):
-    """A password callback failed. Connection code raises its driver's connection error instead, which is retried."""
+    """A callback or provider failed. Connection code raises its driver's error instead, which is retried."""
 
 
 def read_secret(variable: str, file: str) -> str:
@@ -61,16 +61,27 @@ class CredentialSource:
         variable: The URL's environment variable, for messages.
         file: Absolute path of the file that contains the URL.
         callback: A function or its ``module:name``. It takes precedence over the password in the URL.
+        provider: A function, or its ``module:name``, that returns the application's current libpq parameters. It
+            replaces `file`.
     """
 
     variable: str
     file: str | None = None
     callback: PasswordCallback | str | None = None
+    provider: Callable[[], Mapping[str, Any]] | str | None = None
     _last_valid: Mapping[str, Any] | None = field(default=None, repr=False)
     _warned: bool = False
 
     def reread(self, parse: Callable[[str], Mapping[str, Any]]) -> Mapping[str, Any] | None:
-        """Parse the file again. If it is unusable, as during a rewrite, return the last valid result or None."""
+        """Parse the file again. If it is unusable, as during a rewrite, return the last valid result or None.
+
+        Raises:
+            CredentialsUnavailable: The provider failed.
+        """
+        if self.provider:
+            provided: Mapping[str, Any] = _call(self.provider, "reading the application's database login")
+            remember(provided.get("password"), source="provider")
+            return provided
         if self.file is None:
             return None
         try:
@@ -99,10 +110,7 @@ class CredentialSource:
         if self.callback is None:
             return user, password
         name = callback_variable(self.variable)
-        try:
-            result = (_import(self.callback) if isinstance(self.callback, str) else self.callback)()
-        except Exception as error:
-            raise CredentialsUnavailable(redact(f"{name} failed: {type(error).__name__}: {error}")) from None
+        result = _call(self.callback, name)
         match result:
             case str(password) | (_, str(password)) if password:
                 remember(password, source=name)
@@ -110,6 +118,13 @@ class CredentialSource:
         raise CredentialsUnavailable(
             f"{name} must return a non-empty password or (user, password); got {type(result).__name__}"
         )
+
+
+def _call(function: Callable[[], Any] | str, name: str) -> Any:
+    try:
+        return (_import(function) if isinstance(function, str) else function)()
+    except Exception as error:
+        raise CredentialsUnavailable(redact(f"{name} failed: {type(error).__name__}: {error}")) from None
 
 
 def _import(target: str) -> Any:

@@ -13,6 +13,7 @@ from outbox.settings.values import clean
 _LIBPQ_VARIABLES = ("PGHOST", "PGHOSTADDR", "PGPORT", "PGDATABASE", "PGSERVICE")
 #: Internal variables with which Django's management commands override the URLs. They cannot change the public ones,
 #: because each worker imports the project's settings, which may read those in another format or for another server.
+#: The same name with ``_PROVIDER`` holds the URL's `CredentialSource.provider`.
 OVERRIDES = {"DATABASE_URL": "_OUTBOX_DATABASE_URL", "REDIS_URL": "_OUTBOX_REDIS_URL"}
 
 
@@ -34,8 +35,10 @@ def address_from_environment(variable: str) -> str | None:
         SettingsError: Both are set, the file is empty or unreadable, or the callback's name is malformed.
     """
     url, file = _value(variable), _value(f"{variable}_FILE")
+    provider = None
     if variable in OVERRIDES and (override := _value(OVERRIDES[variable])):
         url, file = override, ""
+        provider = _value(f"{OVERRIDES[variable]}_PROVIDER")
     if url and file:
         raise SettingsError(f"{variable} and {variable}_FILE are both set: unset one of them")
     if file:
@@ -50,7 +53,7 @@ def address_from_environment(variable: str) -> str | None:
     except ValueError as error:
         raise SettingsError(f"{callback_variable(variable)}: {error}") from None
     path = os.path.abspath(file) if os.path.isfile(file) else None  # a pipe can be read only once
-    return ConnectionUrl.of(url, CredentialSource(variable, path, callback))
+    return ConnectionUrl.of(url, CredentialSource(variable, path, callback, provider))
 
 
 def not_set_message(variable: str) -> str:

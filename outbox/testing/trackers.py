@@ -15,14 +15,13 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol
 
-import psycopg
 import sqlalchemy
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.orm import Session, scoped_session
 
 from outbox.envelope import Event
+from outbox.postgres import connections
 from outbox.postgres.drivers import sqlstate
-from outbox.settings import database_address
 from outbox.store.inserts import count_rows
 
 State = Literal["open", "committed", "rolled back"]
@@ -228,7 +227,7 @@ class ServerTracker:
     """Looks up the events in the outbox, for drivers that do not report their commits."""
 
     def __init__(self, database_url: str, cleanup: ExitStack) -> None:
-        self._connection = cleanup.enter_context(psycopg.connect(database_address(database_url), autocommit=True))
+        self._connection = cleanup.enter_context(connections.connect(database_url, "outbox capture", autocommit=True))
         self._writes: list[Write] = []
         self._earlier: dict[uuid.UUID, int] = {}  # the rows that had each ID before its first write
 

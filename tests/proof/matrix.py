@@ -69,7 +69,7 @@ FEATURE_TESTS = (
     # The oldest packages lack type annotations.
     "--deselect=tests/outbox/writer/test_drivers.py::test_mypy_strict_accepts_every_connection",
 )
-#: The code that reads CPython's frames.
+#: The code that reads private attributes of the standard library.
 PYTHON_TESTS = ("tests/consumer/processing/containment/test_child_processes.py",)
 #: A soak test that injects each selected fault once.
 SOAK = """

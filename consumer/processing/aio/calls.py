@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any
 
-from consumer.processing.aio.event_loop import selected_loop, task_factory
+from consumer.processing.aio.event_loop import call_processes, selected_loop, task_factory
 from consumer.processing.containment import timeouts
 from consumer.processing.containment.child_processes import ChildProcesses
 from consumer.processing.wrapper import copy_decimal_context
@@ -59,6 +59,11 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
         self._coroutine.close()
 
     def _step(self, resume: Callable[[Any], Any], value: Any) -> Any:
+        if processes := self._call.processes:
+            return processes.run(self._record_step, resume, value)
+        return self._record_step(resume, value)
+
+    def _record_step(self, resume: Callable[[Any], Any], value: Any) -> Any:
         call = self._call
         outer, call.thread = call.running, threading.get_ident()  # an eager task starts within its creator's step
         call.step_count += 1
@@ -84,6 +89,7 @@ class AsyncCall:
     Attributes:
         running: The task that is executing now, if it belongs to this call.
         lock: Orders the watchdog's actions with the end of a step and the end of the call.
+        processes: None without a timeout, because observing them slows down every step.
     """
 
     def __init__(self, timeout_seconds: float | None, overdue: Callable[[], object]) -> None:
@@ -93,7 +99,7 @@ class AsyncCall:
         self.thread = self.step_count = 0
         self.expired = self.ended = self._cancelled = False
         self.lock = threading.Lock()
-        self._processes = ChildProcesses()
+        self.processes = None if timeout_seconds is None else ChildProcesses()
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await the coroutine in the current task.
@@ -105,13 +111,13 @@ class AsyncCall:
         assert task is not None
         self._task, self.loop = task, task.get_loop()
         token, cause = task_factory.set(self._create_task), None
+        call_processes.set(self.processes)
         copy_decimal_context()
         (calls := selected_loop().calls).add(self)
         if self.timeout_seconds is not None:
             _watchdog.add(self)
         try:
-            with self._processes:
-                result = await self._steps(coroutine)
+            result = await self._steps(coroutine)
         except BaseException as error:
             if not self.expired:
                 raise
@@ -124,7 +130,8 @@ class AsyncCall:
             task_factory.reset(token)
             if self._cancelled:
                 task.uncancel()
-        if self.expired and self.timeout_seconds is not None:
+        if self.expired and self.processes and self.timeout_seconds is not None:
+            self.processes.report_others()
             raise timeouts.timeout_error(self.timeout_seconds) from cause
         return result
 
@@ -137,7 +144,8 @@ class AsyncCall:
         """From another thread: cancel the call's task, and kill the processes that it has started."""
         with suppress(RuntimeError):  # the application has closed its loop
             self.loop.call_soon_threadsafe(self._cancel)
-        self._processes.kill()
+        if self.processes:
+            self.processes.kill()
 
     def _cancel(self) -> None:
         self._cancelled = not self.ended and self._task.cancel()

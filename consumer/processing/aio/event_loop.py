@@ -10,10 +10,12 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol, TypeVar
+
+from consumer.processing.containment.child_processes import ChildProcesses
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
@@ -28,6 +30,8 @@ _CANCEL_SECONDS, _POLL_SECONDS = 2.0, 0.01
 task_factory: contextvars.ContextVar[Callable[[Callable[[Any], asyncio.Task[Any]], Any], asyncio.Task[Any]] | None] = (
     contextvars.ContextVar("task_factory", default=None)
 )
+#: The processes of the call that the current context belongs to.
+call_processes: contextvars.ContextVar[ChildProcesses | None] = contextvars.ContextVar("call_processes", default=None)
 
 
 class _Call(Protocol):
@@ -70,11 +74,20 @@ class HandlerLoop:
 _selected = contextvars.ContextVar("handler_loop", default=HandlerLoop())  # noqa: B039 - for calls without a worker
 
 
+class _Executor(ThreadPoolExecutor):
+    """Counts a function that a call submits, as with `asyncio.to_thread`, as a part of that call."""
+
+    def submit(self, function: Callable[..., _T], /, *arguments: Any, **options: Any) -> Future[_T]:
+        if processes := call_processes.get():
+            function = partial(processes.run, function)
+        return super().submit(function, *arguments, **options)
+
+
 class _LoopThread:
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
         self.loop.set_task_factory(partial(_create_task, None))
-        self.loop.set_default_executor(ThreadPoolExecutor(_EXECUTOR_THREADS, "asyncio"))
+        self.loop.set_default_executor(_Executor(_EXECUTOR_THREADS, "asyncio"))
         self._borrowers: queue.SimpleQueue[tuple[threading.Event, threading.Event]] = queue.SimpleQueue()
         self._borrowing = threading.Lock()
         thread = threading.Thread(target=self._run, name="handler event loop", daemon=True)

@@ -1,7 +1,7 @@
 """End the processes that a handler has started when its call is interrupted, or when the worker has to exit.
 
-The operating system cannot say which call started a process. Audit and fork hooks can: they run in the call's context.
-They do not receive the process ID, so it is read later from the caller of the hook.
+Linux lists each child process under the thread that started it. A call's processes are those that a thread gains while
+it executes the call. No other process is killed at a timeout.
 """
 
 from __future__ import annotations
@@ -10,65 +10,61 @@ import logging
 import os
 import sys
 import threading
-import traceback
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from contextvars import ContextVar
-from functools import cache
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import psutil
 
 _log = logging.getLogger("consumer.timeouts")
-_current: ContextVar[ChildProcesses | None] = ContextVar("child_processes", default=None)
-_running: set[ChildProcesses] = set()
-#: Modules whose Popen object raises an audit event as it starts a process. "spawn" and "forkserver" only open a pipe.
-_LAUNCHERS = {"subprocess", *(f"multiprocessing.popen_{name}" for name in ("fork", "spawn_posix", "forkserver"))}
+_T = TypeVar("_T")
+
+#: psutil derives a start time from the boot time, which it has in whole seconds.
+_START_ERROR_SECONDS = 1.0
 
 
 class ChildProcesses:
-    """The context of one call. Its processes keep running unless `kill` is called before it ends."""
+    """The processes of one call. They keep running unless `kill` is called."""
 
-    def __init__(self, *, is_interruptible: bool = True) -> None:
-        if is_interruptible:  # the hooks slow down every audited operation
-            _install_hooks()
-        #: A key returns a process's ID: 0 before it starts, None once it is reaped. False marks an unknown owner.
-        self._started: dict[Callable[[], int | None], bool] = {}
+    def __init__(self) -> None:
+        self._started_at = time.time()
+        self._processes: set[psutil.Process] = set()  # these objects recognize a reused process ID
+        #: For each `run` in progress, its thread's ID and the children that the thread had before.
+        self._runs: dict[object, tuple[int, set[int]]] = {}
 
-    def __enter__(self) -> None:
-        self._token = _current.set(self)
-        _running.add(self)
-
-    def __exit__(self, *_: object) -> None:
-        _running.discard(self)
-        _current.reset(self._token)
+    def run(self, work: Callable[..., _T], /, *arguments: Any, **options: Any) -> _T:
+        """Execute a part of the call in this thread."""
+        key = object()
+        thread = threading.get_native_id()
+        self._runs[key] = thread, _children_of(thread)
+        try:
+            return work(*arguments, **options)
+        finally:
+            self._collect(key, *self._runs[key])
+            del self._runs[key]
 
     def kill(self) -> None:
         """Kill the call's processes and their descendants. Thread-safe."""
-        for get_id, is_owned in self._started.copy().items():
+        for key, (thread, earlier) in self._runs.copy().items():
+            self._collect(key, thread, earlier)
+        shared = _shared_processes()
+        _kill(process for process in self._processes.copy() if process.pid not in shared)
+
+    def report_others(self) -> None:
+        """After `kill`, log the other processes that have started during the call."""
+        known = _shared_processes() | {process.pid for process in self._processes.copy()}
+        for process in psutil.Process().children():
             with suppress(psutil.Error):
-                # The ID of a process that has ended may be reused. A fork server's children are not direct children.
-                if not (pid := get_id()) or psutil.Process() not in (process := psutil.Process(pid)).parents():
-                    continue
-                if is_owned:
-                    _kill([process])
-                elif self._started.pop(get_id, None) is not None:
-                    message = "process %d keeps running: a thread pool started it, and its owner is unknown"
-                    _log.warning(message, pid, extra={"action": "process_owner_unknown"})
+                if process.pid not in known and process.create_time() > self._started_at - _START_ERROR_SECONDS:
+                    message = "process %d keeps running, because it may not belong to the call that timed out"
+                    _log.warning(message, process.pid, extra={"action": "process_owner_unknown"})
 
-    def add(self, get_id: Callable[[], int | None], *, is_owned: bool) -> None:
-        for earlier in self._started.copy():
-            if (pid := earlier()) is None or (pid and not psutil.pid_exists(pid)):
-                self._started.pop(earlier, None)
-        self._started[get_id] = is_owned
-
-
-_host = ChildProcesses(is_interruptible=False)
-
-
-def share_process() -> None:
-    """Count the application that hosts the workers as a concurrent call, since it may use thread pools too."""
-    _running.add(_host)
+    def _collect(self, key: object, thread: int, earlier: set[int]) -> None:
+        for pid in _children_of(thread) - earlier:
+            if key in self._runs:  # otherwise the thread may already be executing other code
+                with suppress(psutil.Error):
+                    self._processes.add(psutil.Process(pid))
 
 
 def exit_now(code: int) -> NoReturn:
@@ -94,34 +90,26 @@ def _kill(roots: Iterable[psutil.Process]) -> None:
                     process.kill()
 
 
-@cache
-def _install_hooks() -> None:
-    """Start to observe new processes. Python cannot remove these hooks."""
-    sys.addaudithook(_audit)
-    os.register_at_fork(before=_before_fork)
+def _children_of(thread: int) -> set[int]:
+    """Return the IDs of a thread's child processes, or none if the system does not list them."""
+    try:
+        with open(f"/proc/self/task/{thread}/children", "rb", buffering=0) as listing:
+            return set(map(int, listing.read().split()))
+    except FileNotFoundError:
+        return set()
 
 
-def _audit(event: str, _: tuple[Any, ...]) -> None:
-    if event not in {"subprocess.Popen", "os.fork", "open"} or not _running or not (frame := sys._getframe().f_back):
-        return
-    if frame.f_globals.get("__name__") in _LAUNCHERS and frame.f_code.co_name in {"_execute_child", "_launch"}:
-        # Keeping the object itself would delay its finalizer.
-        state = getattr(frame.f_locals.get("self"), "__dict__", {})
-        _record(lambda: (state.get("pid") or 0) if state.get("returncode") is None else None)
+def _shared_processes() -> set[int | None]:
+    """Return the IDs of the processes that the standard library starts in one call and shares with later ones.
 
-
-def _before_fork() -> None:
-    frame = sys._getframe().f_back
-    if frame and frame.f_globals.get("__name__") == "asyncio.subprocess":  # uvloop, which raises no audit event
-        _record(lambda: transport.get_pid() if (transport := frame.f_locals.get("transport")) else 0)
-
-
-def _record(get_id: Callable[[], int | None]) -> None:
-    modules = {frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())}
-    if "concurrent.futures.process" in modules:  # its workers are shared, and it cannot replace one that was killed
-        return
-    if call := _current.get():
-        call.add(get_id, is_owned=True)
-    elif "concurrent.futures.thread" in modules:  # its threads do not receive the caller's context
-        for call in (calls := _running.copy()):
-            call.add(get_id, is_owned=len(calls) == 1)
+    It has no public accessors for them. A ProcessPoolExecutor cannot replace a worker that was killed.
+    """
+    shared: set[int | None] = set()
+    if tracking := sys.modules.get("multiprocessing.resource_tracker"):
+        shared.add(tracking._resource_tracker._pid)
+    if forking := sys.modules.get("multiprocessing.forkserver"):
+        shared.add(forking._forkserver._forkserver_pid)
+    if pools := sys.modules.get("concurrent.futures.process"):
+        for manager in pools._threads_wakeups.copy():
+            shared.update(manager.processes.copy())
+    return shared

@@ -41,6 +41,7 @@ from psycopg.pq import TransactionStatus
 from consumer.processing.containment import child_processes
 from consumer.processing.containment.child_processes import ChildProcesses
 from outbox.errors import HandlerTimeout
+from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
 
 _log = logging.getLogger("consumer.timeouts")
@@ -73,8 +74,9 @@ if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
 #: Code that an asynchronous exception could leave in an inconsistent state.
 _uninterruptible_files = [
     __file__,
-    child_processes.__file__,  # its hooks run inside any other code
+    child_processes.__file__,
     connection_watchdog.__file__,
+    traffic.__file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
     str(Path(os.__file__).parent / "asyncio") + os.sep,
     "<frozen importlib",
@@ -144,8 +146,11 @@ class HandlerWatchdog:
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
         call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, overdue)
-        with call.processes:
-            return self._run(work, call)
+        try:
+            return call.processes.run(lambda: self._run(work, call))
+        except HandlerTimeout:
+            call.processes.report_others()
+            raise
 
     def _run(self, work: Callable[[], T], call: _TimedCall) -> T:
         # _Interrupt can arrive anywhere in this block, but infrequently, and never after _end has completed.
@@ -261,8 +266,7 @@ def within(
 ) -> T:
     """Call `work` under this thread's watchdog, or directly if `seconds` is None. See `HandlerWatchdog.run`."""
     if seconds is None:
-        with ChildProcesses(is_interruptible=False):  # so that its processes are not attributed to a concurrent call
-            return work()
+        return work()
     watchdog = _thread.watchdog = _thread.watchdog or HandlerWatchdog()
     return watchdog.run(work, seconds, raw, overdue, deadline)
 
@@ -296,12 +300,6 @@ def interrupt(thread: int) -> bool:
         return False
     _raise_in(thread, _Interrupt)
     return True
-
-
-def is_waiting_for_thread(thread: int) -> bool:
-    """Return whether a thread is blocked in `threading`, as it is while it waits for a thread, a future or a queue."""
-    frame = _inspect_threads(sys._current_frames).get(thread)
-    return frame is not None and frame.f_code.co_filename == threading.__file__
 
 
 def discard_interrupt() -> None:

@@ -73,7 +73,7 @@ class Scope(AbstractContextManager[None]):
     def separate(self) -> AbstractContextManager[object]:
         """Return the library's part of `separate_transaction`."""
 
-    def watch_locks(self, *, is_async: bool) -> AbstractContextManager[object]:
+    def watch_locks(self) -> AbstractContextManager[object]:
         """Return a context that fails a job whose other connections wait for its transaction, if they can be seen."""
         return nullcontext()
 

@@ -55,7 +55,7 @@ class JoinedInvocation:
         self._overdue, driver = overdue, self.loan.driver
         argument = list(events) if self._handler.batch else events[0]
         call = partial(self._in_scope, argument, events[0].type)
-        with self._scope.watch_locks(is_async=self._handler.asynchronous) if is_job else nullcontext():
+        with self._scope.watch_locks() if is_job else nullcontext():
             result = driver.call(call) if driver.is_async else own_context().run(call)  # a task has its own context
         if self.loan.failure:
             raise self.loan.failure

@@ -229,8 +229,9 @@ class Loan:
 
     def _call(self, execute: Callable[..., _T], *statements: str) -> _T:
         """Execute statements on which the bookkeeping relies. After an error, it no longer matches the server."""
+        runs_triggers = statements[0] in self.catalog.constraint_check  # which are the application's
         try:
-            with self.driver.handler_watch:  # they may run the application's constraint triggers
+            with self.driver.handler_watch if runs_triggers else self.driver.watch:
                 return execute(*statements)
         except Exception as error:
             self.failure = self.failure or error

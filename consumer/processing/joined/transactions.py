@@ -54,13 +54,20 @@ class JoinedTransactions(Transactions):
 
     Args:
         database: Returns the application's database, which must not be read before startup.
+        url: The consumer's own, for `Watch`.
     """
 
     always_needs_barrier = True
 
     def __init__(
-        self, database: Callable[[], Database], engine: sqlalchemy.Engine, ledger: Ledger, lock_wait: LockWait
+        self,
+        database: Callable[[], Database],
+        engine: sqlalchemy.Engine,
+        ledger: Ledger,
+        lock_wait: LockWait,
+        url: str = "",
     ) -> None:
+        self._url = url
         self._database, self._engine, self._ledger, self._lock_wait = database, engine, ledger, lock_wait
         self._own = OwnTransactions(engine, ledger, lock_wait, runs_handlers=False)
         self._driver: Driver | None = None
@@ -113,6 +120,7 @@ class JoinedTransactions(Transactions):
                 self._driver = database.check_out()
             except Exception as error:
                 raise DatabaseUnavailable(f"the application's database: {errors.brief(error)}") from error
+            self._driver.watch.url = self._driver.handler_watch.url = self._url
         driver = self._driver
         if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
             raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")

@@ -14,7 +14,7 @@ import queue
 import sqlite3
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from consumer.processing.own.async_savepoints import SavepointTracker
 from consumer.processing.own.suspension import SuspendableSteps
 from consumer.processing.wrapper import Contained
 from outbox.errors import HandlerMisuse
+from outbox.postgres import watchdog
 
 _T = TypeVar("_T")
 
@@ -131,12 +132,11 @@ class TransactionCall(OwningCall):
         return result  # type: ignore[no-any-return]  # the result of `call`
 
     def _serve(self, main: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        raw: Any = self._raw
         session: Any = self.session
-        restore_lock = None
+        replacements = ExitStack()
         if isinstance(self._raw, psycopg.Connection):
-            restore_lock = driver_lock.wrap(raw, partial(_ConnectionLock, self))
-            raw.wait = partial(self._wait, raw.wait)
+            replacements.callback(driver_lock.wrap(self._raw, partial(_ConnectionLock, self)))
+            replacements.enter_context(watchdog.wrapping_waits(self._raw, self._wait))
         session.flush = partial(self._flush, session.flush)
         try:
             task = asyncio.run_coroutine_threadsafe(main(), handler_loop())
@@ -150,9 +150,7 @@ class TransactionCall(OwningCall):
             if self._canceller:
                 self._canceller.stop()
             del session.flush
-            if restore_lock:
-                restore_lock()
-                del raw.wait
+            replacements.close()
 
     def _perform_requests(self) -> None:
         while request := self._requests.get():
@@ -221,7 +219,7 @@ class TransactionCall(OwningCall):
         return result  # type: ignore[no-any-return]  # the result of `work`
 
     def _wait(self, wait: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
-        """Replaces psycopg's ``Connection.wait``, through which all of the connection's I/O passes."""
+        """Perform a round trip of the connection in the worker thread."""
         if not is_on_loop():
             return wait(*arguments, **options)
         steps, cancellers = self.running, list[timeouts.StatementCanceller]()

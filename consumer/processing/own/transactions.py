@@ -9,7 +9,7 @@ import select
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 
 import psycopg
 import sqlalchemy
@@ -121,7 +121,8 @@ class OwnTransactions(Transactions):
         closing = [self._encode(*statement) for statement in journal]
         closing += [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
         opening = self._opening(following) if following and self._is_unmodified(self._connection) else []
-        results, error = self._pipeline.execute(closing + opening)
+        with watchdog.watch(self.raw).for_application() if last else nullcontext():
+            results, error = self._pipeline.execute(closing + opening)
         if error and len(results) < len(closing):
             raise error
         if following and opening and not self.raw.closed:
@@ -134,7 +135,8 @@ class OwnTransactions(Transactions):
         if self.is_connected:
             raw.read_only = True
         try:
-            yield
+            with watchdog.watch(raw).for_application():
+                yield
         finally:
             self.rollback()
             if self.is_connected:

@@ -80,7 +80,7 @@ def test_check_names_an_invalid_option(project, options, message):
 
 
 _LOCKING = """
-    import threading
+    import asyncio, threading
     from concurrent.futures import ThreadPoolExecutor
     from django.db import connections
 
@@ -93,6 +93,11 @@ _LOCKING = """
         thread = threading.Thread(target=update)
         thread.start()
         thread.join()
+
+    @task
+    def in_context():
+        update()
+        asyncio.run(asyncio.to_thread(update))
 
     @task
     def on_alias():
@@ -116,16 +121,50 @@ _LOCKING = """
 """
 
 
-@pytest.mark.parametrize("pooled", [pytest.param(False, marks=pytest.mark.extended), True], ids=["direct", "pooled"])
-def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project, own_bouncer, pooled):
+def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project):
+    project.configure("DATABASES['other'] = DATABASES['default']")
+    project.sql("INSERT INTO effects VALUES ('')")
+    _start(project, _LOCKING, "--concurrency=2", RETRY={"attempts": 1})
+    assert _outcomes(project, "in_context.enqueue()", "on_alias.enqueue()") == [["FAILED", 1, ["HandlerMisuse"]]] * 2
+    assert project.effects() == ["++"]  # only the other connections' writes
+    assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%own transaction%'") == [(2,)]
+
+
+@pytest.mark.parametrize(("name", "pooled"), [("in_thread", False), ("on_alias", True)], ids=["thread", "pooled"])
+def test_wait_that_may_be_for_its_own_lock_is_only_logged(project, own_bouncer, name, pooled):
     if pooled:
         _use_port(project, own_bouncer(project.database_url, pool_size=10).port)
     project.configure("DATABASES['other'] = DATABASES['default']")
     project.sql("INSERT INTO effects VALUES ('')")
-    _start(project, _LOCKING, "--concurrency=2", RETRY={"attempts": 1})
-    assert _outcomes(project, "in_thread.enqueue()", "on_alias.enqueue()") == [["FAILED", 1, ["HandlerMisuse"]]] * 2
-    assert project.effects() == ["++"]  # only the other connections' writes
-    assert project.sql("SELECT count(*) FROM dead_letters WHERE error LIKE '%own transaction%'") == [(2,)]
+    worker = _start(project, _LOCKING, RETRY={"attempts": 1})
+    project.shell(f"from shop.work import *; {name}.enqueue()")
+    eventually(lambda: "waits for a lock of a task's transaction" in project.log.read_text())
+    assert project.sql("SELECT 1 FROM dead_letters") == []
+    worker.terminate()
+    cancel = """
+        SELECT pg_cancel_backend(pid) FROM pg_stat_activity
+        WHERE datname = current_database() AND wait_event = 'transactionid'
+    """
+    assert project.sql(cancel) == [(True,)]
+
+
+def test_sql_on_another_alias_is_unchanged(project):
+    project.configure("DATABASES['other'] = DATABASES['default']")
+    tasks = """
+        from django.db import connections
+
+        @task
+        def report():
+            def note(execute, sql, *arguments):
+                write(sql)
+                return execute(sql, *arguments)
+
+            with connections["other"].execute_wrapper(note), connections["other"].cursor() as cursor:
+                write(cursor.execute("SELECT current_query()").fetchone()[0])
+    """
+    _start(project, tasks)
+    _outcomes(project, "report.enqueue()")
+    assert project.effects() == ["SELECT current_query()"] * 2
 
 
 @pytest.mark.parametrize("uses_thread", [True, False])
@@ -147,11 +186,11 @@ def test_consumer_task_that_waits_for_its_own_lock_fails_too(project):
         from consumer import Consumer, Retry
         from shop import work
         app = Consumer("app", queues=["app"], database="default", retry=Retry(attempts=1))
-        in_thread = app.task(work.in_thread.func)
+        in_context = app.task(work.in_context.func)
         """,
     )
     _start(project, _LOCKING, "app")
-    project.shell("from shop.tasks import in_thread; in_thread.delay()")
+    project.shell("from shop.tasks import in_context; in_context.delay()")
     eventually(lambda: project.sql("SELECT 1 FROM dead_letters WHERE error LIKE '%own transaction%'"))
 
 

@@ -24,7 +24,6 @@ class Engine:
     """An engine, and a handler that adds its payload as a note and then calls `then` with its Session."""
 
     def __init__(self, bank, driver):
-        install_listeners()
         arguments = bank.engine(), Ledger("bank"), LockWait(2)
         self.then, is_async = lambda session: None, driver in ASYNC_DRIVERS
         if driver == "own":
@@ -35,6 +34,7 @@ class Engine:
             database = open_database(self.consumer.database)
             bank.callback(database.close)
             self.transactions = JoinedTransactions(lambda: database, *arguments)
+        install_listeners(self.consumer)
         bank.callback(self.transactions.close)
 
         def handle(envelope, session):

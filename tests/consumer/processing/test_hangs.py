@@ -9,7 +9,7 @@ import pytest
 import sqlalchemy
 from sqlalchemy import text
 
-from consumer import Consumer
+from consumer import Consumer, Execute
 from consumer.processing.joined.watches import AsyncpgWatch
 from outbox.postgres import watchdog
 from tests.consumer.processing.test_barrier import System, process_group
@@ -124,6 +124,53 @@ def test_parameters_that_are_generated_slowly_are_not_a_hang(system, questions):
     system.publish(1)
     process_until(system, worker, 7, 8, 1)
     assert system.calls == [1]
+
+
+def test_a_slow_upload_of_the_handler_continues(system, questions, monkeypatch):
+    def upload(session):
+        system.proxy.request_bytes_per_second = 25_000
+        session.execute(text("SELECT length(:value)"), {"value": "x" * 60_000})
+
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
+    worker, system.first = system.worker(), upload
+    system.publish(1)
+    process_until(system, worker, 1)
+    assert system.calls == [1]
+
+
+@pytest.mark.parametrize("system", ["own"], indirect=True)
+def test_a_slow_upload_that_travels_with_the_commit_continues(system, questions, monkeypatch):
+    system.consumer = Consumer("ledger", topics=["payments"])
+
+    @system.consumer.on("paid", raw=True)
+    def apply(event, connection):
+        system.calls.append(event.payload)
+        system.proxy.request_bytes_per_second = 25_000
+        return Execute("INSERT INTO effects (number) VALUES (length(%s))", ["x" * 60_000])
+
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
+    worker = system.worker()
+    system.publish(1)
+    process_until(system, worker, 60_000)
+    assert system.calls == [1]
+
+
+@pytest.mark.parametrize("system", ["own"], indirect=True)
+def test_an_async_handler_leaves_its_connection_watched(system, questions):
+    system.consumer = Consumer("ledger", topics=["payments"])
+
+    @system.consumer.on("paid")
+    async def apply(event, session):
+        system.calls.append(event.payload)
+        if system.calls == [1, 2]:
+            system.proxy.deafen()
+        await session.execute(ADD_EFFECT, {"n": event.payload})
+
+    worker = system.worker()
+    for effects in [1], [1, 2]:
+        system.publish(effects[-1])
+        process_until(system, worker, *effects)
+    assert system.calls == [1, 2, 2]
 
 
 def test_a_blocked_event_loop_is_not_a_hang(database_url, questions):

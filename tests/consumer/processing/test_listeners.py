@@ -1,4 +1,4 @@
-"""Listeners on all SQLAlchemy engines and sessions are installed once, and never by an import."""
+"""Listeners on all SQLAlchemy engines and sessions are installed once, for consumers that need them."""
 
 import subprocess
 import sys
@@ -25,6 +25,10 @@ from consumer.worker import Worker
 
 shop = Consumer("shop", topics=["orders"], database=create_engine("sqlite://"))
 shop.on("placed")(lambda event: None)
+own = Consumer("own", topics=["orders"])
+own.on("placed")(lambda event, session: None)
+jobs = Consumer("jobs", queues=["mail"])
+jobs.job("send")(lambda job: None)
 settings = ConsumerSettings(database_url="postgresql:///unused?host=/nonexistent", redis_url="unix:///nonexistent")
 for _ in range(3):
     print(count() - before)
@@ -36,10 +40,11 @@ for _ in range(3):
 @pytest.mark.parametrize(
     ("expression", "added"),
     [
-        ("Worker(shop, settings)", "9"),
-        ("Rehearsal(shop)", "9"),
-        ("BackgroundServices(shop)", "9"),
-        ("BackgroundServices(shop, enabled=False), BackgroundServices()", "0"),
+        ("Worker(own, settings), Worker(shop, settings)", "6"),
+        ("Worker(own, settings)", "3"),
+        ("Rehearsal(shop)", "6"),
+        ("BackgroundServices(jobs, shop)", "6"),
+        ("Worker(jobs, settings), BackgroundServices(shop, enabled=False), BackgroundServices()", "0"),
     ],
 )
 def test_listeners_are_installed_on_first_need(expression: str, added: str) -> None:

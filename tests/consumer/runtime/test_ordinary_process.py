@@ -287,6 +287,7 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
     process = app.start("""
         from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
         shared, servers = ProcessPoolExecutor(1, multiprocessing.get_context("fork")), []
+        threads = ThreadPoolExecutor()
 
         @wallet.job("serve", timeout_seconds=60)
         JOB serve(ARGUMENTS):
@@ -300,7 +301,7 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
             forked.start()
             log("converters", forked.pid)
             command = "sleep 60 & echo $! >> converters.log; wait"
-            ThreadPoolExecutor().submit(subprocess.run, command, shell=True)
+            log("pooled", threads.submit(subprocess.Popen, ["sleep", "60"]).result().pid)
             if KIND.startswith("async"):
                 AWAIT (AWAIT asyncio.create_subprocess_shell(command)).wait()
             else:
@@ -312,9 +313,12 @@ def test_a_time_out_kills_the_jobs_processes_and_no_others(app):
     send(app.site, "convert")
     [error] = app.errors(1)
     assert "exceeded timeout_seconds=2" in error
-    eventually(lambda: not any(map(is_running, app.lines("converters", 3))))
+    eventually(lambda: not any(map(is_running, app.lines("converters", 2))))
     assert (is_running(server), is_running(app.lines("shared")[0]), app.lines("continued")) == (True, True, [])
-    os.kill(int(server), signal.SIGKILL)
+    [pooled] = app.lines("pooled")
+    assert is_running(pooled)
+    for pid in server, pooled:
+        os.kill(int(pid), signal.SIGKILL)
     process.terminate()
     assert process.wait(60) == 0
 

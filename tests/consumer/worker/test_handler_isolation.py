@@ -12,12 +12,13 @@ import pytest
 import sqlalchemy
 from sqlalchemy import text
 
-from consumer import Envelope
+from consumer import Envelope, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
+from outbox.postgres import connections
 from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import bad, errors, three
 from tests.support.wallet import TOPIC, Database, credit, deliveries, entry
@@ -167,17 +168,28 @@ def test_leaked_session_state_does_not_stall_the_worker(
         database.connection.execute(f"DROP ROLE {role}")
 
 
-def test_leaked_timeout_does_not_cost_another_event_an_attempt(database: Database, engine: sqlalchemy.Engine) -> None:
-    consumer = bad(lambda event, session: session.execute(text("SET statement_timeout = '500ms'")))
-    exceed_timeout = text("SELECT pg_sleep(60) WHERE current_setting('statement_timeout') = '500ms'")
-    consumer.on("slow")(lambda event, session: session.execute(exceed_timeout))
+def test_leaked_timeout_costs_one_attempt_of_one_event(database: Database, engine: sqlalchemy.Engine) -> None:
+    consumer = bad(lambda event, session: session.execute(text("SET statement_timeout = '10min'")))
+    fail_if_leaked = text("SELECT 'x'::text::regclass WHERE current_setting('statement_timeout') = '10min'")
+    consumer.on("later")(lambda event, session: session.execute(fail_if_leaked))
     processor = Processor(consumer, engine)
-    assert processor.process(deliveries(entry("bad"))) == [APPLIED]
-    batch = deliveries(entry("slow"))
-    outcomes = processor.process(batch)
-    if outcomes == [LOCKED]:  # on a busy machine, the timeout can cancel the ledger insert instead
-        outcomes = processor.process(batch)
-    assert outcomes == [APPLIED]
+    assert processor.process(deliveries(entry("bad"), entry("later"), entry("later"))) == [APPLIED, RETRY, APPLIED]
+
+
+def test_failing_call_is_not_repeated_behind_a_pooler(database: Database, database_url: str, own_bouncer: Any) -> None:
+    """The pooler logs in under another name than its client, which looks like an earlier handler's SET ROLE."""
+    calls = []
+
+    def fail(event: Envelope, session: Any) -> None:
+        calls.append(event.id)
+        session.execute(text("SELECT FROM missing"))
+
+    engine = connections.engine(own_bouncer(database_url).through(database_url), "handlers")
+    try:
+        assert Processor(bad(fail, retry=Retry(attempts=1)), engine).process(three()) == [APPLIED, DEAD, APPLIED]
+    finally:
+        engine.dispose()
+    assert len(calls) == 1
 
 
 def test_read_only_handler_transaction_is_not_an_outage(

@@ -8,8 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import psycopg
+import psycopg2
 import pytest
 
+from consumer.processing.joined.watches import Psycopg2Watch
 from outbox.postgres import connections, watchdog
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness
@@ -128,6 +130,62 @@ def test_a_connection_that_stops_while_it_receives_is_dropped(stack, proxy, ques
 def test_a_large_result_that_arrives_slowly_continues(stack, proxy, questions):
     connection, proxy.delay_seconds = watched(stack, proxy.url), 0.005
     assert connection.execute("SELECT repeat('x', 1000) FROM generate_series(1, 50000)").rowcount == 50000
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("proxy", ["direct", "pooled"], indirect=True)
+@pytest.mark.parametrize("cursor", [psycopg.Cursor, psycopg.ClientCursor])
+def test_a_slow_upload_is_reported_once_and_continues(stack, proxy, questions, monkeypatch, caplog, cursor):
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
+    connection, proxy.request_bytes_per_second = watched(stack, proxy.url, has_deadline=False), 20_000
+    assert cursor(connection).execute("SELECT length(%s)", ["x" * 60_000]).fetchone() == (60_000,)
+    assert not records(caplog, "connection_dropped")
+    assert len(records(caplog, "handler_slow")) <= 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("proxy", ["pooled"], indirect=True)
+def test_the_slow_end_of_a_long_copy_continues(stack, proxy, questions, monkeypatch):
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
+    connection = watched(stack, proxy.url, has_deadline=False)
+    connection.execute("""
+        CREATE TABLE loaded (n int);
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END';
+        CREATE TRIGGER slow AFTER INSERT ON loaded EXECUTE FUNCTION slow()
+    """)
+    with connection.cursor().copy("COPY loaded FROM STDIN") as copy:
+        copy.write_row([1])
+        time.sleep(1.5)  # longer than the time allowed for transit
+    assert connection.execute("SELECT n FROM loaded").fetchall() == [(1,)]
+
+
+@pytest.mark.long
+def test_an_export_that_the_application_reads_slowly_continues(stack, proxy, questions, monkeypatch, caplog):
+    class SlowFile:
+        def write(self, _row):
+            eventually(lambda: records(caplog, "handler_slow") or records(caplog, "connection_dropped"))
+
+    monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
+    connection = stack.enter_context(closing(psycopg2.connect(proxy.url)))
+    with Psycopg2Watch(connection, has_deadline=False):
+        connection.cursor().copy_expert("COPY (SELECT generate_series(1, 3)) TO STDOUT", SlowFile())
+    assert not records(caplog, "connection_dropped")
+
+
+@pytest.mark.long
+def test_a_large_request_is_dropped_only_when_its_backend_is_gone(stack, proxy, database_url, questions, caplog):
+    connection, pool = watched(stack, proxy.url, has_deadline=False), stack.enter_context(ThreadPoolExecutor(1))
+    [pid] = connection.execute("SELECT pg_backend_pid()").fetchone()
+    proxy.deafen()
+    statement = pool.submit(connection.execute, "SELECT %s", ["x" * 20_000])
+    eventually(lambda: records(caplog, "handler_slow") or statement.done())
+    asked = len(questions)
+    eventually(lambda: len(questions) > asked + 1 or statement.done())
+    assert not statement.done()
+    with psycopg.connect(database_url) as other:
+        other.execute("SELECT pg_terminate_backend(%s)", [pid])
+    assert isinstance(statement.exception(30), psycopg.OperationalError)
+    assert len(records(caplog, "handler_slow")) == 1
 
 
 @pytest.mark.long

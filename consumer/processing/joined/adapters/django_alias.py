@@ -34,6 +34,10 @@ from consumer.processing.joined.loan import Hook, Loan, is_separate
 from consumer.processing.other_connections import report_separate_commit
 from consumer.processing.sql_text import Effect, parse
 from outbox.errors import HandlerMisuse, SettingsError
+from outbox.postgres.connections import connect
+from outbox.settings import address_from_environment, database_address
+from outbox.settings.credentials import ConnectionUrl, CredentialSource
+from outbox.settings.values import clean
 
 _LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b""))
 
@@ -57,7 +61,12 @@ class DjangoDatabase(Database):
         wrapper = connections[self._alias]
         options = {name: value for name, value in wrapper.get_connection_params().items() if name in _LIBPQ_OPTIONS}
         url, role = make_conninfo(**options), wrapper.settings_dict["OPTIONS"].get("assume_role")
-        return _with_role(url, role) if role else url
+        source = CredentialSource(
+            "DATABASE_URL",
+            callback=_password_callback(options.get("user")),
+            provider=lambda: connections[self._alias].get_connection_params(),
+        )
+        return ConnectionUrl.of(_with_role(url, role) if role else url, source)
 
     def check_out(self) -> Driver:
         wrapper: Any = connections[self._alias]
@@ -134,8 +143,8 @@ class _DjangoScope(Scope):
     def open_session(self, config: SessionConfig) -> Any:
         return self.session
 
-    def watch_locks(self, *, is_async: bool) -> AbstractContextManager[object]:
-        return django_locks.in_transaction(self.loan, is_async=is_async)
+    def watch_locks(self) -> AbstractContextManager[object]:
+        return django_locks.in_transaction(self.loan)
 
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         return await run_with_connections({self.session.alias: self.session}, call)
@@ -208,6 +217,15 @@ class _DjangoScope(Scope):
                 wrapper.rollback()
 
 
+def _password_callback(user: str | None) -> str | None:
+    """Return ``DATABASE_PASSWORD_CALLBACK``, unless it belongs to a ``DATABASE_URL`` with another user."""
+    callback = clean(os.environ.get("DATABASE_PASSWORD_CALLBACK", "")) or None
+    url = callback and address_from_environment("DATABASE_URL")
+    if url and conninfo_to_dict(database_address(url)).get("user") != user:
+        return None
+    return callback
+
+
 def _with_role(url: str, role: str) -> str:
     """Add a role as a startup option, unless a pooler accepts the login only without it."""
     options, escaped = (
@@ -225,7 +243,7 @@ def _with_role(url: str, role: str) -> str:
 def _can_log_in(url: str) -> bool:
     """Return whether the login succeeds. A timeout gives no answer, and is raised."""
     try:
-        with psycopg.connect(url, connect_timeout=5):
+        with connect(url, "outbox role check", connect_timeout=5):
             return True
     except psycopg.errors.ConnectionTimeout:
         raise

@@ -1,19 +1,19 @@
 """Fail a task that waits for a lock of its own transaction, on another alias or in another thread.
 
 PostgreSQL cannot detect this deadlock, because half of it is in Python. When a statement on another connection has run
-for `_WAIT_SECONDS`, the task's idle connection asks the server whether it blocks that statement. If so, the task's
-transaction is rolled back. The statement itself continues.
+for `_WAIT_SECONDS`, the task's idle connection asks the server which backends it blocks. If the statement runs in the
+task's context and its backend is one of them, the task's transaction is rolled back. The statement itself continues.
 
-A statement is a task's if it runs in that task's context. Python does not record who started a thread, so a statement
-outside every task's context counts for any task that is waiting for a thread. If it was another's, an attempt is lost.
+Python does not record who started a thread, and a pooler hides a connection's backend. In these cases the wait is only
+logged, because it may be another program's.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -23,22 +23,24 @@ from typing import Any
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from consumer.ledger.statements import with_literals
-from consumer.processing.containment import timeouts
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.loan import Loan, current_loan, is_separate
 
+_log = logging.getLogger("consumer.process")
+
 _WAIT_SECONDS = 3.0
 _POLL_SECONDS = 0.5
-#: Behind a pooler, a client does not know its server process, so its statement is also recognized by a comment.
-_BLOCKS = """
-    SELECT FROM pg_locks LEFT JOIN pg_stat_activity USING (pid)
-    WHERE NOT granted AND (pid = %s OR starts_with(query, %s)) AND pg_backend_pid() = ANY (pg_blocking_pids(pid))
-"""
+_BLOCKED = "SELECT pid FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+_REMEDY = (
+    'If the task needs such statements, give it transaction=False, or "TRANSACTION": False in TaskBackend\'s OPTIONS'
+)
 _CAUSE = (
     f"a statement on another database alias or in another thread waited {_WAIT_SECONDS:g} s for a lock of the task's "
-    'own transaction. If the task needs such statements, give it transaction=False, or "TRANSACTION": False in '
-    "TaskBackend's OPTIONS"
+    f"own transaction. {_REMEDY}"
+)
+_SUSPICION = (
+    "PostgreSQL process %d waits for a lock of a task's transaction. If it executes that task's own statement, from "
+    f"another database alias or thread, the task never ends. {_REMEDY}"
 )
 
 
@@ -46,7 +48,6 @@ _CAUSE = (
 class _Statement:
     """A statement outside the tasks' transactions. `loan` is that of the task in whose context it runs, if any."""
 
-    comment: str
     server_process: int
     loan: Loan | None
     started: float
@@ -57,22 +58,22 @@ class _PerThread(threading.local):
 
 
 _watching = _PerThread()
-#: The tasks that run in a transaction, and the thread of each synchronous one.
-_tasks: dict[Loan, int | None] = {}
+#: The tasks that run in a transaction, and the monotonic time at which each began.
+_tasks: dict[Loan, float] = {}
 _statements: set[_Statement] = set()
 _monitors: dict[int, threading.Thread] = {}  # by process ID
 _is_without_transaction: ContextVar[bool] = ContextVar("is_without_transaction", default=False)
 
 
 @contextmanager
-def in_transaction(loan: Loan, *, is_async: bool) -> Iterator[None]:
+def in_transaction(loan: Loan) -> Iterator[None]:
     """The context of a task's call in a transaction."""
     if not _watching.is_started:
         _watching.is_started = True
         connection_created.connect(_watch)
         for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
             _watch(connection)
-    _tasks[loan] = None if is_async else threading.get_ident()
+    _tasks[loan] = time.monotonic()
     try:
         yield
     finally:
@@ -102,31 +103,35 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     monitor = threading.Thread(target=_monitor, name="task lock monitor", daemon=True)
     if _monitors.setdefault(os.getpid(), monitor) is monitor:
         monitor.start()
-    statement = _Statement(f"/* {uuid.uuid4().hex} */ ", native.info.backend_pid, current_loan.get(), time.monotonic())
+    statement = _Statement(native.info.backend_pid, current_loan.get(), time.monotonic())
     _statements.add(statement)
     try:
-        return execute(statement.comment + sql if isinstance(sql, str) else sql, params, many, context)
+        return execute(sql, params, many, context)
     finally:
         _statements.discard(statement)
 
 
 def _monitor() -> None:
+    reported: set[Loan] = set()
     while True:
         threading.Event().wait(_POLL_SECONDS)  # time.sleep fails under libfaketime
+        reported &= _tasks.copy().keys()
         slow = [each for each in _statements.copy() if time.monotonic() - each.started >= _WAIT_SECONDS]
         for statement in slow:
-            for loan, thread in _tasks.copy().items():
-                is_awaited = statement.loan is None and thread and timeouts.is_waiting_for_thread(thread)
-                if statement.loan is loan or is_awaited:
+            for loan, started in _tasks.copy().items():
+                if statement.loan in (loan, None) and started < statement.started:
                     with suppress(Exception):  # the task meets the same error
-                        _end_if_blocking(loan, statement)
+                        _check(loan, statement, reported)
 
 
-def _end_if_blocking(loan: Loan, statement: _Statement) -> None:
+def _check(loan: Loan, statement: _Statement, reported: set[Loan]) -> None:
     with loan.driver.lock:
         if loan.has_ended or loan.is_copying or loan.failure:
             return
-        loan.driver.send("SELECT pg_stat_clear_snapshot()")  # a transaction keeps its first view of pg_stat_activity
-        if loan.driver.send(with_literals(_BLOCKS, [statement.server_process, statement.comment])):
+        blocked = [pid for (pid,) in loan.driver.watched(loan.driver.query, _BLOCKED)]
+        if statement.loan is loan and statement.server_process in blocked:
             loan.fail(_CAUSE)
             loan.driver.abort()
+        elif blocked and loan not in reported:
+            reported.add(loan)
+            _log.warning(_SUSPICION, blocked[0], extra={"action": "handler_slow"})

@@ -13,6 +13,7 @@ from sqlalchemy import Connection, Engine, Pool, event
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
+from consumer.handlers import Consumer
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing import other_connections
 from consumer.processing.joined import database
@@ -284,8 +285,11 @@ def _on_before_commit(session: Session) -> None:
 
 
 def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
-    """Limit the lock waits of `separate_transaction`, and note its writes."""
-    if not is_separate.get() or (scope := _scope()) is None or (context := arguments[-1]) is None:
+    """Observe a handler's other connections. In `separate_transaction`, limit lock waits and note writes."""
+    if (context := arguments[-1]) is None:
+        return
+    other_connections.on_execute(context.root_connection, statement)
+    if not is_separate.get() or (scope := _scope()) is None:
         return
     connection, parsed = context.root_connection, parse(statement)
     is_separate_connection = scope.uses(connection.engine.pool) and not isinstance(connection.connection, PooledView)
@@ -297,18 +301,19 @@ def _on_execute(_cursor: object, statement: str, *arguments: Any) -> None:
             scope.separate_writes.setdefault(connection.get_transaction(), parsed.summary)
 
 
-def install_listeners() -> None:
-    """Listen to all engines and sessions, once per process.
+def install_listeners(*consumers: Consumer) -> None:
+    """Listen to all engines if a handler has a transaction, and to all sessions if a database is SQLAlchemy's.
 
-    SQLAlchemy's listener lists must not change while other threads execute statements. Call this before starting
-    threads. It installs every listener, needed or not, because a later consumer would start beside running ones.
+    SQLAlchemy's listener lists must not change while other threads read them, so call this before starting threads.
+    Each list gets one listener at most, so a later call changes none that a running worker's listeners are in.
     """
+    needs_sessions = any(not isinstance(consumer.database, str | None) for consumer in consumers)
+    needs_engines = needs_sessions or any(consumer.transactional_functions for consumer in consumers)
     with _installing:
-        if event.contains(Session, "before_commit", _on_before_commit):
-            return
-        event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)
-        event.listen(Session, "after_begin", _on_begin, insert=True)
-        event.listen(Session, "before_commit", _on_before_commit, insert=True)
-        for name in ("do_execute", "do_executemany", "do_execute_no_params"):
-            event.listen(Engine, name, other_connections.on_execute)
-            event.listen(Engine, name, _on_execute)
+        if needs_sessions and not event.contains(Session, "before_commit", _on_before_commit):
+            event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)
+            event.listen(Session, "after_begin", _on_begin, insert=True)
+            event.listen(Session, "before_commit", _on_before_commit, insert=True)
+        if needs_engines and not event.contains(Engine, "do_execute", _on_execute):
+            for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+                event.listen(Engine, name, _on_execute)

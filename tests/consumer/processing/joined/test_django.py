@@ -207,7 +207,7 @@ def test_role_is_kept_after_a_brief_outage(monkeypatch, error):
 
     with monkeypatch.context() as patch:
         patch.setitem(connection.settings_dict["OPTIONS"], "assume_role", "owner")
-        patch.setattr(psycopg, "connect", connect)
+        patch.setattr("consumer.processing.joined.adapters.django_alias.connect", connect)
         assert "role=owner" in DjangoDatabase("default").url()
 
 
