@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from consumer.handlers import Consumer
+from consumer.processing.journal import JournaledConsumer
 from consumer.settings import ConsumerSettings
 from outbox.doctor import Finding, ok, warning
 from outbox.store import DatabaseFacts
@@ -20,10 +21,7 @@ def check_connections(
     yield _check_concurrency(consumers, settings)
     if facts.pooled:  # the pooler limits the server connections
         return
-    needed = settings.processes * sum(
-        _WORKER_CONNECTIONS + (settings.handler_connections if _uses_connections(consumer) else 0)
-        for consumer in consumers
-    )
+    needed = settings.processes * sum(_worker_connections(consumer, settings) for consumer in consumers)
     what = f"the workers can open {needed:,} connections, and PostgreSQL allows {facts.connection_limit:,}"
     if needed < facts.connection_limit:
         yield ok("connection-limit", what)
@@ -33,6 +31,19 @@ def check_connections(
             f"{what}: after a burst of events, other clients such as your application may be unable to connect",
             "Lower CONSUMER_MAX_CONNECTIONS or the number of processes, raise PostgreSQL's limit, or use a pooler.",
         )
+
+
+def _worker_connections(consumer: Consumer, settings: ConsumerSettings) -> int:
+    """Return the most connections of one worker. With ``database``, a handler has the application's and our own."""
+    own = settings.handler_connections if _uses_connections(consumer) else 0
+    total = _WORKER_CONNECTIONS + own
+    if isinstance(consumer, JournaledConsumer):
+        total += 1  # it reads the calls of Django's tasks
+    if isinstance(consumer.database, str):
+        total += settings.concurrency  # Django has a connection per thread, also without a transaction
+    elif consumer.database is not None:
+        total += own
+    return total
 
 
 def _check_concurrency(consumers: Sequence[Consumer], settings: ConsumerSettings) -> Finding:

@@ -9,6 +9,7 @@ from typing import Any
 
 import psycopg
 import pytest
+import sqlalchemy
 
 from consumer import Consumer
 from consumer.operations.connection_checks import check_connections
@@ -71,6 +72,18 @@ def test_warnings(
 ) -> None:
     findings = check_connections(consumers, settings(**options), replace(facts, connection_limit=97))
     assert {finding.code for finding in findings if finding.level != "ok"} == expected
+
+
+@pytest.mark.parametrize(
+    ("database", "takes_session", "expected"),
+    [(None, True, 7), ("engine", True, 11), ("engine", False, 3), ("default", True, 11), ("default", False, 7)],
+)
+def test_the_applications_connections_are_counted(facts, settings, database, takes_session, expected) -> None:
+    database = sqlalchemy.create_engine("postgresql+psycopg://") if database == "engine" else database
+    consumer = Consumer("jobs", queues=["jobs"], database=database)
+    consumer.job("send", transaction=takes_session)(lambda job: None)
+    [_, finding] = check_connections([consumer], settings(concurrency=4), facts)
+    assert f"can open {expected} connections" in finding.what
 
 
 def test_the_servers_limit_does_not_apply_to_clients_of_a_pooler(
