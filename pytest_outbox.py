@@ -21,7 +21,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
@@ -107,15 +107,12 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
     """
 
     def run(*consumers: Consumer) -> Counter[str]:
-        import asyncio
         from concurrent.futures import ThreadPoolExecutor
         from contextvars import copy_context
 
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass
-        else:  # async handlers need their own event loop, and Django's ORM refuses to run inside one
+        from consumer.processing.wrapper import running_loop
+
+        if running_loop():  # async handlers need their own event loop, and Django's ORM refuses to run inside one
             with ThreadPoolExecutor(1) as pool:
                 return pool.submit(copy_context().run, process, consumers).result()
         return process(consumers)
@@ -131,20 +128,15 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
         where: dict[str, Any] = {
             "database_url": outbox_database_url, "redis_url": outbox_redis_url, "key_prefix": outbox_key_prefix,
         }  # fmt: skip
-        relay = Relay(RelaySettings(**where))
-        try:
+        with closing(Relay(RelaySettings(**where))) as relay:
             relay.run_once()
-        finally:
-            relay.close()
         ended: Counter[str] = Counter()
         for consumer in consumers:
             with patch.object(consumer, "schedules", []):
                 worker = Worker(consumer, ConsumerSettings(**where, block_seconds=0.01))
-            try:
+            with closing(worker):
                 while counts := worker.run_once():
                     ended.update({str(outcome): number for outcome, number in counts.items()})
-            finally:
-                worker.close()
         return ended
 
     return run
@@ -364,15 +356,12 @@ def _product(url: str) -> tuple[str, str]:
     from outbox.transport.redis.connect import connect
     from outbox.transport.redis.servers import run_command
 
-    servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
-    try:
+    with closing(connect(url, timeout_seconds=_CONNECT_SECONDS)) as servers:
         for server in servers.nodes().values():
             lines = run_command(server, "", (b"INFO", "server")).decode().splitlines()
             info = dict(line.split(":", 1) for line in lines if ":" in line)
             product = "valkey" if "valkey_version" in info else "redis"
             return product.title(), info[f"{product}_version"]
-    finally:
-        servers.close()
     raise AssertionError("a cluster has a server")
 
 
@@ -380,8 +369,7 @@ def _remove_keys(url: str, pattern: str) -> None:
     from outbox.transport.redis.connect import connect
     from outbox.transport.redis.servers import run_command
 
-    servers = connect(url, timeout_seconds=_CONNECT_SECONDS)
-    try:
+    with closing(connect(url, timeout_seconds=_CONNECT_SECONDS)) as servers:
         for server in servers.nodes().values():
             cursor: Any = b"0"
             while True:
@@ -389,8 +377,6 @@ def _remove_keys(url: str, pattern: str) -> None:
                 server.run([(key, (b"UNLINK", key)) for key in keys])
                 if cursor == b"0":
                     break
-    finally:
-        servers.close()
 
 
 # --- the running test ----------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import AppRegistryNotReady, ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, router
 from django.utils.module_loading import import_string
 
@@ -72,8 +72,12 @@ def database_url() -> str:
 
 def connection_parameters() -> dict[str, Any]:
     """In a command of `command_environment`: return the parameters with which Django would connect now."""
+    alias = os.environ[_ALIAS_VARIABLE]
     try:
-        return connections[os.environ[_ALIAS_VARIABLE]].get_connection_params()
+        return connections[alias].get_connection_params()
+    except AppRegistryNotReady:  # the backend imports models, as django-tenants does
+        apps.populate(settings.INSTALLED_APPS)  # django.setup() would also replace the command's logging
+        return connections[alias].get_connection_params()
     except ImproperlyConfigured:  # only manage.py can load the settings, so the command keeps the login that it got
         return {}
 

@@ -35,10 +35,6 @@ def find_call(call_id: uuid.UUID) -> TaskCall | None:
     return TaskCall.objects.using(configuration.database()).filter(pk=call_id).first()
 
 
-def attempts_of(call: TaskCall) -> list[TaskAttempt]:
-    return list(TaskAttempt.objects.using(configuration.database()).filter(call_id=call.id).order_by("id"))
-
-
 def task_of(call: TaskCall) -> Task[Any, Any]:
     """Return the declared task, with the options of the call."""
     task = declared_task(call.path)
@@ -49,7 +45,8 @@ def task_of(call: TaskCall) -> Task[Any, Any]:
 
 def read_result(call: TaskCall) -> TaskResult[Any, Any]:
     """Return the current result. Django has no status for a cancelled job, so it counts as failed."""
-    result = task_result(task_of(call), call, attempts_of(call))
+    attempts = TaskAttempt.objects.using(configuration.database()).filter(call_id=call.id).order_by("id")
+    result = task_result(task_of(call), call, list(attempts))
     if not result.is_finished and _is_cancelled(call):
         return replace(result, status=TaskResultStatus.FAILED)
     return result

@@ -380,8 +380,7 @@ class RowCleanup(ConsumerQueries):
 
 def _now_ms(connection: Connection) -> int:
     """Milliseconds since 1970 by the database's clock."""
-    row = execute(connection, "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint").fetchone()
-    assert row is not None
+    [row] = execute(connection, "SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint")
     return int(row[0])
 
 

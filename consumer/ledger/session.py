@@ -95,17 +95,3 @@ def database_identity(cursor: Any) -> str:
     with closing(cursor):
         cursor.execute(f"SELECT {_IDENTITY}")
         return str(cursor.fetchone()[0])
-
-
-def is_changed(connection: Connection) -> bool:
-    """Return whether the session's role or settings have changed (see pg_settings.source)."""
-    row = execute(
-        connection,
-        """
-        SELECT current_user <> %(user)s OR session_user <> %(user)s OR EXISTS (
-            SELECT FROM pg_settings WHERE source = 'session'
-            AND name <> ALL ('{application_name,lock_timeout,transaction_isolation}'))
-        """,
-        {"user": connection.info.user},
-    ).fetchone()
-    return bool(row and row[0])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from consumer.processing.errors import chain
+
 _OTHER_LOOP: Final = (
     "the handler used an async client, engine or lock that belongs to another event loop, such as FastAPI's. Async "
     "handlers use the application's loop only under `async with BackgroundServices(…)`. Otherwise, create their "
@@ -23,13 +25,9 @@ _BY_MESSAGE: Final = {
 
 def advice_for(error: BaseException) -> str | None:
     """Return the fix for a handler's error or one of its causes, if it is known."""
-    seen = set[int]()
-    link: BaseException | None = error
-    while link is not None and id(link) not in seen:
-        seen.add(id(link))
+    for link in chain(error):
         if type(link) is RuntimeError and link.args and isinstance(message := link.args[0], str):
             for fragment, advice in _BY_MESSAGE.items():
                 if fragment in message:
                     return advice
-        link = link.__context__ if link.__cause__ is None else link.__cause__
     return None

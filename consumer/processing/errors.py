@@ -82,7 +82,7 @@ def ends_session(error: BaseException) -> bool:
 
 def exceeded_transaction_limit(error: BaseException) -> bool:
     """Whether the server ended the session because its transaction took too long. Later errors may have followed."""
-    return any(sqlstate(one) in _TRANSACTION_LIMITS for one in _chain(error))
+    return any(sqlstate(one) in _TRANSACTION_LIMITS for one in chain(error))
 
 
 def is_transient(error: BaseException) -> bool:
@@ -105,12 +105,12 @@ def may_be_caused_by_settings(error: BaseException) -> bool:
 
 def clear_tracebacks(error: BaseException) -> None:
     """Drop the tracebacks of an error and its chain. Their reference cycles would keep a whole batch in memory."""
-    for one in _chain(error):
+    for one in chain(error):
         with suppress(Exception):  # frozen dataclasses reject assignment
             one.__traceback__ = None
 
 
-def _chain(error: BaseException) -> Iterator[BaseException]:
+def chain(error: BaseException) -> Iterator[BaseException]:
     """Yield an error, and its causes, contexts and members."""
     left, seen = [error], set[int]()
     while left:

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable
 from contextlib import closing
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, Pool
@@ -23,6 +23,7 @@ from consumer.ledger.session import database_identity
 from consumer.processing.errors import brief
 
 _log = logging.getLogger("consumer.process")
+_T = TypeVar("_T")
 
 _WRITE = re.compile(
     r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
@@ -151,18 +152,19 @@ def _is_same_database(theirs: Engine, ours: Engine) -> bool:
     known = _same_database.setdefault(ours.pool, WeakKeyDictionary())
     if theirs.pool not in known:
         try:
-            known[theirs.pool] = _identity(theirs) == _identity(ours)
+            known[theirs.pool] = read_separately(theirs, database_identity) == read_separately(ours, database_identity)
         except Exception as error:  # any driver's; a diagnostic must not fail the handler
             _log.debug("cannot identify the database %r: %s", theirs.url.database, brief(error))
             known[theirs.pool] = False
     return known[theirs.pool]
 
 
-def _identity(engine: Engine) -> str:
-    pool = engine.pool.recreate()  # the engine's own pool may be exhausted
+def read_separately(engine: Engine, read: Callable[[Any], _T]) -> _T:
+    """Call `read` with a cursor of a new connection. The engine's pool may be exhausted, or another event loop's."""
+    pool = engine.pool.recreate()
     try:
         with closing(pool.connect()) as connection:
-            return database_identity(connection.cursor())
+            return read(connection.cursor())
     finally:
         pool.dispose()
 

@@ -15,7 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -128,7 +128,7 @@ class Runner:
             DatabaseUnavailable: Acknowledge nothing, and run the same items again later.
         """
         self._items = items
-        try:
+        with closing(self._transactions):
             self._confirm(items)  # outcomes from before an outage
             self._plan()
             searched_duplicates = False
@@ -149,8 +149,6 @@ class Runner:
                     self._confirm(self._unflushed)
             if self._needs_barrier:
                 self._confirm(items)
-        finally:
-            self._transactions.close()
 
     def detach(self, seconds: float) -> list[Item] | None:
         """From another thread: if a call has taken `seconds`, remove the other items from the run and return them.
@@ -377,7 +375,7 @@ class Runner:
             item.reconnected = True
             return [unit]
         # An earlier handler's settings may be the cause. That is only a suspicion, so the attempt still counts.
-        if transactions.is_reused and errors.may_be_caused_by_settings(error) and transactions.has_session_settings():
+        if transactions.owns_connection and transactions.is_reused and errors.may_be_caused_by_settings(error):
             transactions.disconnect()
         if len(running) > 1:
             return _halves(unit)

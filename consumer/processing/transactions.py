@@ -63,11 +63,12 @@ class Transactions(ABC):
     Attributes:
         raw: Executes ledger statements in the open transaction.
         always_needs_barrier: Even a fetch whose commits were all durable must end with a barrier.
+        owns_connection: Handlers run on the consumer's connection, where session settings would reach later events.
         is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """
 
     raw: Connection
-    always_needs_barrier = is_reused = False
+    always_needs_barrier = owns_connection = is_reused = False
 
     @property
     @abstractmethod
@@ -127,10 +128,6 @@ class Transactions(ABC):
         """Call `run_next`, and again while both functions return True. An engine may stop earlier."""
         while run_next() and has_work():
             pass
-
-    def has_session_settings(self) -> bool:
-        """Whether a handler or a pooler has changed the role or settings of the consumer's own connection."""
-        return False
 
     def check_same_server(self) -> None:  # noqa: B027
         """Raise DatabaseUnavailable if commits and the barrier reach different databases, as after a failover."""

@@ -7,7 +7,8 @@ import contextvars
 import decimal
 import inspect
 import os
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import FrozenInstanceError, is_dataclass
 from typing import Any
 
@@ -134,10 +135,27 @@ def execute(last: Execute, target: Any) -> None:
 
 def check_thread(consumer: Consumer) -> None:
     """Raise SettingsError if the consumer has async handlers and this thread already runs an event loop."""
-    if consumer.asynchronous:
-        with suppress(RuntimeError):
-            asyncio.get_running_loop()
-            raise SettingsError(
-                f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
-                "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
-            )
+    if consumer.asynchronous and running_loop():
+        raise SettingsError(
+            f"consumer {consumer.name} has async handlers, and waiting for them would block this thread's "
+            "event loop; run the worker in another thread: await asyncio.to_thread(worker.run)"
+        )
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def call_each(steps: Iterable[Callable[[], object]]) -> list[Exception]:
+    """Call the steps that follow a transaction, and return their errors."""
+    errors = []
+    for step in steps:
+        try:
+            with Contained():
+                step()
+        except Exception as error:
+            errors.append(error)
+    return errors

@@ -14,6 +14,7 @@ from typing import Any
 from sqlalchemy.orm import Session, scoped_session
 
 from consumer.handlers import enqueueing, tasks
+from consumer.processing.wrapper import running_loop
 from consumer.testing.events import envelope
 from outbox.envelope import Job
 
@@ -53,11 +54,7 @@ class _EagerMode:
         if not inspect.iscoroutinefunction(task.handler):
             task.handler(task.arguments.typed(envelope(job)))
             return
-        try:
-            asyncio.get_running_loop()
-        except RuntimeError:
-            pass
-        else:  # the caller blocks its own loop
+        if running_loop():  # the caller blocks its own loop
             with ThreadPoolExecutor(1) as thread:
                 thread.submit(copy_context().run, self._call, task, job).result()
             return

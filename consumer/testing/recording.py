@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -20,22 +19,13 @@ from outbox.envelope import (
     decode_json,
     is_queue,
 )
-from outbox.postgres.drivers import interceptors
 from outbox.postgres.schema import COLUMNS
 
 
-@contextmanager
-def capture_events(target: sqlalchemy.Connection, recorded: list[Event]) -> Iterator[None]:
-    """Append the events recorded on `target` to `recorded`. Databases other than PostgreSQL skip the insert."""
-    interceptors.append(recorder := _Recorder(target, recorded))
-    try:
-        yield
-    finally:
-        interceptors.remove(recorder)
-
-
 @dataclass(eq=False)
-class _Recorder:
+class Recorder:
+    """Appends the events recorded on `target` to `recorded`. Databases other than PostgreSQL skip the insert."""
+
     target: sqlalchemy.Connection
     recorded: list[Event]
 

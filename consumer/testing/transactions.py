@@ -24,11 +24,12 @@ from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.processing.wrapper import execute
 from consumer.testing.ledger import MemoryLedger
-from consumer.testing.recording import capture_events
+from consumer.testing.recording import Recorder
 from outbox.envelope import (
     Event,
 )
 from outbox.errors import HandlerMisuse, SettingsError
+from outbox.postgres.drivers import interceptors
 
 
 @cache
@@ -76,7 +77,9 @@ class SessionTransactions(Transactions):
         self._savepoint = self.connection.begin_nested()
         self.connection.begin_nested()
         self._snapshot = self._ledger.snapshot()
-        self._instrumentation.enter_context(capture_events(self.connection, self.recorded))
+        recorder = Recorder(self.connection, self.recorded)
+        interceptors.append(recorder)
+        self._instrumentation.callback(interceptors.remove, recorder)
         # As in production, a handler's connection.commit() leaves the transaction open.
         self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
 

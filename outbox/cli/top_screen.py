@@ -14,7 +14,7 @@ import textwrap
 import time
 import tty
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import psycopg
 from rich.console import Console, Group, RenderableType
@@ -264,20 +264,18 @@ def run(settings: RelaySettings, consumer_schema: str, interval_seconds: float) 
         console.print(screen)
         return
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # restore the terminal on SIGTERM too
-    try:
-        with (
-            _keys() as wait_for_quit,
-            Live(
-                get_renderable=lambda: screen, screen=True, refresh_per_second=2, console=Console(highlight=False)
-            ) as live,
-        ):
-            while True:
-                screen.refresh(settings, consumer_schema)
-                live.refresh()
-                if wait_for_quit(interval_seconds):
-                    return
-    except KeyboardInterrupt:
-        return
+    with (
+        suppress(KeyboardInterrupt),
+        _keys() as wait_for_quit,
+        Live(
+            get_renderable=lambda: screen, screen=True, refresh_per_second=2, console=Console(highlight=False)
+        ) as live,
+    ):
+        while True:
+            screen.refresh(settings, consumer_schema)
+            live.refresh()
+            if wait_for_quit(interval_seconds):
+                return
 
 
 @contextmanager

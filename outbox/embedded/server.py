@@ -222,8 +222,7 @@ class EmbeddedServer(ABC):
     def _stop_guard(self) -> None:
         if self._guard is not None and self._guard.stdin is not None:
             self._guard.kill()
-            self._guard.wait()
-            self._guard.stdin.close()
+            self._guard.communicate()
         self._guard = None
 
     def _release(self) -> None:

@@ -171,11 +171,10 @@ class PartitionedTable:
             return isolation.ReadCommittedCursor(connection).execute(composed)
 
         if default:
-            row = run("""
+            [row] = run("""
                 SELECT count(*) FROM (
                     SELECT FROM {default} WHERE {column} >= {low} AND {column} < {high} LIMIT {limit}) held
-            """).fetchone()
-            assert row is not None
+            """)
             if row[0] > MOVED_ROWS:
                 return False
             busy = busy or row[0] > 0

@@ -5,7 +5,6 @@ The writer imports this module, so slow imports are inside the functions that ne
 
 from __future__ import annotations
 
-import io
 import logging
 import re
 import threading
@@ -13,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import psycopg
 from psycopg import sql
@@ -175,23 +175,12 @@ def migration_lock(branch: Branch, schema: str) -> str:
     return "SELECT " + ", ".join(f"pg_advisory_xact_lock(hashtextextended('{name}', 0))" for name in names)
 
 
-class _StatementBuffer(io.StringIO):
-    """Collects Alembic's output as separate statements."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.parts: list[str] = []
-
-    def write(self, text: str) -> int:
-        self.parts.append(text)
-        return len(text)
-
-
 def _statements(branch: Branch, schema: str, since: str | None) -> list[str]:
-    config, written = _config(branch, schema), _StatementBuffer()
-    config.output_buffer = written
+    written: list[str] = []  # Alembic writes each statement separately
+    config = _config(branch, schema)
+    config.output_buffer = cast(Any, SimpleNamespace(write=written.append, flush=lambda: None))
     _upgrade(config, f"{since}:{branch}@head" if since else f"{branch}@head", sql=True)
-    return written.parts
+    return written
 
 
 def _upgrade(config: Config, revision: str, *, sql: bool = False) -> None:

@@ -7,13 +7,14 @@ import struct
 import sys
 from typing import NamedTuple
 
-#: ``tcpi_bytes_received``, ``tcpi_bytes_sent`` and ``tcpi_bytes_retrans`` in ``struct tcp_info``, since Linux 4.19.
-_TCP_INFO = struct.Struct("=128xQ64xQQ")
+#: Fields of ``struct tcp_info`` since Linux 4.19: bytes_received, notsent_bytes, bytes_sent and bytes_retrans.
+_TCP_INFO = struct.Struct("=128xQ8xI52xQQ")
 
 
 class Traffic(NamedTuple):
     received: int
     sent: int
+    unsent: int  # still in the kernel's buffer
 
 
 def read_traffic(fileno: int) -> Traffic | None:
@@ -24,8 +25,8 @@ def read_traffic(fileno: int) -> Traffic | None:
     borrowed = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fileno)
     try:
         info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        received, sent, retransmitted = _TCP_INFO.unpack(info)
-        return Traffic(received, sent - retransmitted)
+        received, unsent, sent, retransmitted = _TCP_INFO.unpack(info)
+        return Traffic(received, sent - retransmitted, unsent)
     except (OSError, struct.error):
         return None
     finally:

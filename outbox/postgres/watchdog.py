@@ -48,14 +48,14 @@ _DEADLINE_TICKS = 25
 _STOP_TICKS = 5
 #: The time allowed for a message in transit, and for each of connecting and asking.
 _TRANSIT_TICKS = 4
-#: The largest request that counts as small. TCP sends this much before it waits for the first acknowledgement.
+#: The largest request that counts as small. Even a link of 20 kbit/s carries it within `_TRANSIT_TICKS`.
 _SMALL_BYTES = 8192
 
 #: Whether the connection's backend is waiting for its client. A handler may supply COPY or executemany() slowly.
 #: A pooler hides the process ID, so any backend whose times fit the statement may be executing it. The application's
 #: statement can be older than the wait, as at the end of a COPY.
 _BACKENDS = """
-    SELECT (state LIKE 'idle%%' OR wait_event = 'ClientWrite' OR (wait_event = 'ClientRead' AND %(has_deadline)s))
+    SELECT (state LIKE 'idle%%' OR (wait_event IN ('ClientRead', 'ClientWrite') AND %(has_deadline)s))
         AND state_change < now() - transit
     FROM pg_catalog.pg_stat_activity, make_interval(secs => %(transit)s) AS transit,
         make_interval(secs => %(queued)s) AS queued, (SELECT now() - make_interval(secs => %(waited)s) AS sent) AS own
@@ -90,7 +90,9 @@ class Watch:
 
     def __enter__(self) -> None:
         if not self.has_deadline:
-            self._traffic_before = self.traffic()
+            before, now = self._traffic_before, self.traffic()
+            if not (before and now and now.received == before.received):  # a pipeline sends in several waits
+                self._traffic_before = now
         _watchdog.waiting[self] = time.monotonic()
         if _watchdog.running.acquire(blocking=False):
             _watchdog.start()
@@ -124,11 +126,11 @@ class Watch:
             return None
 
     def is_small_and_unanswered(self) -> bool:
-        """Whether the kernel states that this wait has sent a small request and received nothing."""
+        """Whether the kernel states that this wait has received nothing, and that its request is small."""
         before, now = self._traffic_before, self.traffic()
         if before is None or now is None:
             return False
-        return now.received == before.received and 0 < now.sent - before.sent <= _SMALL_BYTES
+        return now.received == before.received and 0 < now.sent + now.unsent - before.sent <= _SMALL_BYTES
 
     def parameters(self) -> dict[str, Any]:
         """Return the libpq parameters of the connection."""
@@ -137,10 +139,11 @@ class Watch:
     def connect_again(self, timeout_seconds: float) -> psycopg.Connection[Any]:
         """Open another connection to the same server. It has the same role, since others cannot see the backend."""
         parameters = self.parameters()
+        password = parameters.pop("password")  # in the address, each token would be remembered for redaction
         address = make_conninfo(**parameters)
         options: dict[str, Any] = {"user": parameters.get("user"), "connect_timeout": math.ceil(timeout_seconds)}
         try:
-            return connect(address, "outbox watchdog", **options)
+            return connect(address, "outbox watchdog", password=password, **options)
         except psycopg.OperationalError as error:
             if isinstance(error, psycopg.errors.ConnectionTimeout) or source_of(self.url) is None:
                 raise
@@ -238,6 +241,7 @@ class _Silence:
         if not all(are_idle):
             self._alive_at = self._ticks
         elif not (self._watch.has_deadline or is_gone or self._watch.is_small_and_unanswered()):
+            self._alive_at = self._ticks
             self._report(waited)
         elif self._drop("the server is not executing its statement") and are_idle and not pooled:
             other.execute("SELECT pg_terminate_backend(%s)", [pid])  # it may hold locks

@@ -120,8 +120,7 @@ class BatchQueries(Queries):
 
     def oldest_seq(self, connection: Connection) -> int | None:
         """Return the oldest retained batch number. Uses outbox_batch_pkey."""
-        row = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}")).fetchone()
-        assert row is not None
+        [row] = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}"))
         return None if row[0] is None else int(row[0])
 
     def token(self, connection: Connection, seq: int) -> str | None:
@@ -192,13 +191,12 @@ class BatchQueries(Queries):
 
     def events_between(self, connection: Connection, stream: str, after: int, last: int) -> int:
         """Count the stream's events in batches (after, last]. Scans that range of outbox_stream_pkey."""
-        row = connection.execute(
+        [row] = connection.execute(
             self._sql(
                 "SELECT coalesce(sum(events), 0) FROM {outbox_stream} WHERE stream = %s AND seq > %s AND seq <= %s"
             ),
             (stream, after, last),
-        ).fetchone()
-        assert row is not None
+        )
         return int(row[0])
 
     def range_totals(

@@ -20,8 +20,7 @@ class EpochQueries(Queries):
 
     def current(self, connection: Connection) -> int:
         """The current epoch."""
-        row = connection.execute(self._sql("SELECT max(epoch) FROM {outbox_epoch}")).fetchone()
-        assert row is not None
+        [row] = connection.execute(self._sql("SELECT max(epoch) FROM {outbox_epoch}"))
         return int(row[0] or 1)
 
     def identity(self, connection: Connection) -> str:

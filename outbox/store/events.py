@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, LiteralString
+from typing import Any, LiteralString, cast
 
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Row, Statements, fetch_rows
@@ -122,10 +122,8 @@ class EventQueries:
 
     def now(self, connection: Connection) -> datetime:
         """The time by the database's clock."""
-        row = connection.execute("SELECT clock_timestamp()", binary=True).fetchone()
-        assert row is not None
-        found: datetime = row[0]
-        return found
+        [row] = connection.execute("SELECT clock_timestamp()", binary=True)
+        return cast(datetime, row[0])
 
     def recorded(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[Recorded]:
         """Stream the events recorded since `since`, ordered by ID. Needs a transaction; scans and sorts the outbox."""
@@ -188,10 +186,9 @@ class EventQueries:
 
     def positions(self, connection: Connection) -> tuple[int, int]:
         """Return the lowest and highest position, or (0, 0) if empty. Two primary key probes per partition."""
-        row = connection.execute(
+        [row] = connection.execute(
             self._sql("SELECT coalesce(min(position), 0), coalesce(max(position), 0) FROM {outbox}")
-        ).fetchone()
-        assert row is not None
+        )
         return row[0], row[1]
 
     def position_at(self, connection: Connection, instant: datetime) -> int:

@@ -164,8 +164,7 @@ class Location:
 
 def locate(connection: psycopg.Connection[Any], schema: str) -> Location:
     """Identify the server and check for a move, in one read-only statement. Probes indexes only."""
-    row = connection.execute(_compose(_LOCATE, schema)).fetchone()
-    assert row is not None
+    [row] = connection.execute(_compose(_LOCATE, schema))
     return Location(*row)
 
 

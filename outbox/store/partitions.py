@@ -44,10 +44,9 @@ class PartitionQueries:
         if default is None or not is_readable(connection, default.schema, default.name):
             return None
         name = sql.Identifier(default.schema, default.name)
-        row = connection.execute(
+        [row] = connection.execute(
             sql.SQL("SELECT count(*) FROM (SELECT FROM {} LIMIT %s) held").format(name), (limit,)
-        ).fetchone()
-        assert row is not None
+        )
         return int(row[0])
 
 
@@ -60,6 +59,5 @@ def newest_position(statements: Statements, connection: Connection) -> int:
     query = statements("""
         SELECT greatest(max(position), (SELECT last FROM {outbox_batch} ORDER BY seq DESC LIMIT 1), 0) FROM {outbox}
     """)
-    row = connection.execute(query).fetchone()
-    assert row is not None
+    [row] = connection.execute(query)
     return int(row[0])

@@ -90,15 +90,14 @@ class RetentionQueries:
         The result is in Unix seconds by the database clock, rounded down. Positions and timestamps are assigned
         together, so one primary key probe per partition finds the event.
         """
-        row = connection.execute(
+        [row] = connection.execute(
             self._sql("""
             SELECT floor(extract(epoch FROM coalesce(
                 (SELECT created_at FROM {outbox} WHERE position > %s ORDER BY position LIMIT 1), clock_timestamp()
             )))::bigint
             """),
             (after,),
-        ).fetchone()
-        assert row is not None
+        )
         return int(row[0])
 
     def _last_expired_batch(self, connection: Connection, stream: str) -> int:
@@ -284,7 +283,7 @@ class RetentionQueries:
         start.
         """
         with connection.transaction():
-            row = connection.execute(
+            [row] = connection.execute(
                 self._sql("""
                 WITH oldest AS (
                     SELECT seq, sealed_at FROM {outbox_batch} WHERE seq < %(before)s AND {fence}
@@ -299,8 +298,7 @@ class RetentionQueries:
                 SELECT count(*), max(seq) FROM deleted
                 """),
                 {"before": before, "keep": keep_seconds, "limit": limit},
-            ).fetchone()
-            assert row is not None
+            )
             if row[0]:
                 connection.execute(self._sql("DELETE FROM {outbox_stream} WHERE seq <= %s"), (row[1],))
         return int(row[0])

@@ -79,10 +79,9 @@ def read_only_transaction(connection: Connection, limit_seconds: float = 10) -> 
 def database_facts(connection: Connection) -> DatabaseFacts:
     """Query the properties of the server and session."""
     before = time.time()
-    row = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8").fetchone()
-    assert row is not None
-    ahead = row[0] - (before + time.time()) / 2
-    row = connection.execute(
+    [(now,)] = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8")
+    ahead = now - (before + time.time()) / 2
+    [row] = connection.execute(
         """
         SELECT current_setting('server_version_num')::integer, pg_backend_pid() <> %s, true, %s::float8,
                pg_has_role(current_user, 'pg_read_all_stats', 'USAGE'), pg_is_in_recovery(),
@@ -97,8 +96,7 @@ def database_facts(connection: Connection) -> DatabaseFacts:
                      (SELECT nullif(rolconnlimit, -1) FROM pg_catalog.pg_roles WHERE rolname = session_user))
         """,
         (connection.info.backend_pid, ahead),
-    ).fetchone()
-    assert row is not None
+    )
     facts = DatabaseFacts(*row)
     try:
         with connection.transaction():

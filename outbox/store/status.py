@@ -65,12 +65,11 @@ class StatusQueries:
         """
         if poolers.is_pooled(connection):
             return None
-        row = connection.execute(
+        [row] = connection.execute(
             """
             SELECT count(*) FROM pg_catalog.pg_stat_activity
             WHERE application_name = %s AND datname = pg_catalog.current_database()
             """,
             (self._application,),
-        ).fetchone()
-        assert row is not None
+        )
         return int(row[0])

@@ -82,7 +82,7 @@ class WindowQueries(Queries):
         every poll would scan a bulk transaction's uncommitted rows. MATERIALIZED prevents the planner from scanning the
         primary key for the minimum position.
         """
-        row = connection.execute(
+        [(snap, low)] = connection.execute(
             self._sql("""
             WITH fresh AS MATERIALIZED (
                 SELECT position FROM {outbox}
@@ -96,9 +96,7 @@ class WindowQueries(Queries):
             SELECT pg_current_snapshot()::text, min(position) FROM fresh WHERE {fence}
             """),
             {"prev": window.prev},
-        ).fetchone()
-        assert row is not None
-        snap, low = row
+        )
         if low is None:
             return Window(prev=snap, snap=snap, after=window.after, open=False)
         return Window(prev=window.prev, snap=snap, after=low - 1, open=True)

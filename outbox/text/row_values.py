@@ -220,6 +220,4 @@ def _scalars(value: object, depth: int) -> Iterator[object]:
 
 
 def _hide(text: str, words: set[str]) -> str:
-    if not words:
-        return text
     return _WORD.sub(lambda word: HIDDEN if word.group().casefold() in words else word.group(), text)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, LiteralString
+from typing import Any, LiteralString, cast
 
 from psycopg import sql
 
@@ -61,10 +61,8 @@ class Operations(ConsumerQueries):
 
     def now(self, connection: Connection) -> datetime:
         """Return the database's current time."""
-        row = connection.execute("SELECT clock_timestamp()", binary=True).fetchone()
-        assert row is not None
-        now: datetime = row[0]
-        return now
+        [row] = connection.execute("SELECT clock_timestamp()", binary=True)
+        return cast(datetime, row[0])
 
     def registered_consumers(self, connection: Connection) -> list[str]:
         """Return the registered consumers. Reads a small table with one row per consumer and topic."""

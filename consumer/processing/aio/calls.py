@@ -224,10 +224,8 @@ class _Watchdog:
             wakes_at = min((call.deadline for call in calls if call not in late), default=math.inf)
             self._wakes_at = wakes_at = min(wakes_at, now + timeouts.TICK_SECONDS) if late else wakes_at
             del calls  # do not keep finished calls alive while sleeping
-            try:
+            with suppress(queue.Empty):
                 self._wake.get(timeout=None if wakes_at == math.inf else max(0.0, wakes_at - time.monotonic()))
-            except queue.Empty:
-                continue
 
 
 _watchdog = _Watchdog()

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from consumer.processing.containment.child_processes import ChildProcesses
+from consumer.processing.wrapper import running_loop
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
@@ -153,21 +154,14 @@ def running_handlers(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
 def is_on_loop() -> bool:
     """Return whether the calling thread is running an event loop that runs handlers."""
-    loop = _running_loop()
+    loop = running_loop()
     # The selected loop counts by itself, because an abandoned call can outlast `running_handlers`.
     return loop is not None and (is_on_own_loop() or loop is _selected.get().application or loop in _application_loops)
 
 
 def is_on_own_loop() -> bool:
     """Return whether the calling thread is running the process's own event loop."""
-    return _current is not None and _running_loop() is _current.loop
-
-
-def _running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+    return _current is not None and running_loop() is _current.loop
 
 
 def has_ready_callbacks(loop: asyncio.AbstractEventLoop) -> bool:

@@ -1,7 +1,7 @@
 """End the processes that a handler has started when its call is interrupted, or when the worker has to exit.
 
 Linux lists each child process under the thread that started it. A call's processes are those that a thread gains while
-it executes the call. No other process is killed at a timeout.
+it executes the call. The main thread also gains the children of threads that end, so older processes are excluded.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ChildProcesses:
         self._started_at = time.time()
         self._processes: set[psutil.Process] = set()  # these objects recognize a reused process ID
         #: For each `run` in progress, its thread's ID and the children that the thread had before.
-        self._runs: dict[object, tuple[int, set[int]]] = {}
+        self._runs: dict[object, tuple[int, set[int] | None]] = {}
 
     def run(self, work: Callable[..., _T], /, *arguments: Any, **options: Any) -> _T:
         """Execute a part of the call in this thread."""
@@ -56,15 +56,21 @@ class ChildProcesses:
         known = _shared_processes() | {process.pid for process in self._processes.copy()}
         for process in psutil.Process().children():
             with suppress(psutil.Error):
-                if process.pid not in known and process.create_time() > self._started_at - _START_ERROR_SECONDS:
+                if process.pid not in known and self._is_new(process):
                     message = "process %d keeps running, because it may not belong to the call that timed out"
                     _log.warning(message, process.pid, extra={"action": "process_owner_unknown"})
 
-    def _collect(self, key: object, thread: int, earlier: set[int]) -> None:
-        for pid in _children_of(thread) - earlier:
-            if key in self._runs:  # otherwise the thread may already be executing other code
-                with suppress(psutil.Error):
-                    self._processes.add(psutil.Process(pid))
+    def _collect(self, key: object, thread: int, earlier: set[int] | None) -> None:
+        children = _children_of(thread)
+        if earlier is None or children is None or key not in self._runs:  # the thread may now be executing other code
+            return
+        for pid in children - earlier:
+            with suppress(psutil.Error, OSError):
+                if self._is_new(process := psutil.Process(pid)):
+                    self._processes.add(process)
+
+    def _is_new(self, process: psutil.Process) -> bool:
+        return process.create_time() > self._started_at - _START_ERROR_SECONDS
 
 
 def exit_now(code: int) -> NoReturn:
@@ -84,19 +90,19 @@ def exit_after(seconds: float, code: int) -> None:
 
 def _kill(roots: Iterable[psutil.Process]) -> None:
     for root in roots:
-        with suppress(psutil.Error):
+        with suppress(psutil.Error, OSError):
             for process in (root, *root.children(recursive=True)):  # listed first: orphans cannot be found
                 with suppress(psutil.Error):
                     process.kill()
 
 
-def _children_of(thread: int) -> set[int]:
-    """Return the IDs of a thread's child processes, or none if the system does not list them."""
+def _children_of(thread: int) -> set[int] | None:
+    """Return the IDs of a thread's child processes, or None if there is no list or it cannot be read."""
     try:
         with open(f"/proc/self/task/{thread}/children", "rb", buffering=0) as listing:
             return set(map(int, listing.read().split()))
-    except FileNotFoundError:
-        return set()
+    except OSError:
+        return None
 
 
 def _shared_processes() -> set[int | None]:

@@ -29,8 +29,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from traceback import walk_stack
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -40,6 +42,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.processing.containment import child_processes
 from consumer.processing.containment.child_processes import ChildProcesses
+from consumer.processing.errors import chain
 from outbox.errors import HandlerTimeout
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
@@ -59,8 +62,6 @@ _CANCEL_SECONDS = 2.0
 _GRACE_SECONDS = 5.0
 #: Separates the deadline, the server's limit on a statement and the end of the grace period.
 _MARGIN_SECONDS = 0.5
-#: Maximum depth searched in an exception chain.
-_MAX_CHAINED_ERRORS = 100
 #: In these versions, garbage collection while inspecting other threads can deadlock the process
 #: (https://github.com/python/cpython/issues/106883).
 _GC_CAN_DEADLOCK = sys.version_info < (3, 11, 9)
@@ -331,13 +332,11 @@ def statement_seconds(timeout_seconds: float) -> float:
 
 def cancel_statement(raw: object) -> None:
     """Cancel the handler's statement. No ledger statement runs on the connection at this point."""
-    try:
+    with suppress(psycopg.Error):  # losing the connection also ends the statement
         if isinstance(raw, psycopg.Connection) and raw.info.transaction_status == TransactionStatus.ACTIVE:
             raw.cancel_safe(timeout=_CANCEL_SECONDS)
         elif cancel := getattr(raw, "cancel_statement", None):  # a connection of the application
             cancel()
-    except psycopg.Error:
-        pass  # losing the connection also ends the statement
 
 
 class StatementCanceller:
@@ -381,21 +380,14 @@ def _is_uninterruptible(frame: FrameType) -> bool:
         tuple(_uninterruptible_files)
     ):
         return True
-    at: FrameType | None = frame
-    while at is not None and at.f_code.co_name != "__del__":
-        at = at.f_back
-    return at is not None
+    return any(caller.f_code.co_name == "__del__" for caller, _ in walk_stack(frame))
 
 
 def _is_handling_interrupt(thread: int) -> bool:
     """Whether a thread is in a ``finally`` or ``except`` block on account of _Interrupt."""
     active: Any = _inspect_threads(sys._current_exceptions).get(thread)
     error = active[1] if isinstance(active, tuple) else active  # a tuple before Python 3.12
-    for _ in range(_MAX_CHAINED_ERRORS):
-        if error is None or isinstance(error, _Interrupt):
-            break
-        error = error.__context__
-    return isinstance(error, _Interrupt)
+    return error is not None and any(isinstance(link, _Interrupt) for link in chain(error))
 
 
 def _release_logging_locks() -> None:

@@ -22,7 +22,15 @@ from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
 from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.wrapper import Contained, Wrapped, encode_result, execute, own_context, refuse_unexecuted
+from consumer.processing.wrapper import (
+    Contained,
+    Wrapped,
+    call_each,
+    encode_result,
+    execute,
+    own_context,
+    refuse_unexecuted,
+)
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 
@@ -67,14 +75,7 @@ class JoinedInvocation:
         """Run the deferred hooks if the event was committed, and return their errors."""
         hooks = self.loan.hooks if committed else []
         steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
-        failures = []
-        for step in (*steps, partial(self._scope.close, committed=bool(committed))):
-            try:
-                with Contained():
-                    step()
-            except Exception as error:
-                failures.append(error)
-        return failures
+        return call_each([*steps, partial(self._scope.close, committed=bool(committed))])
 
     def _in_scope(self, argument: object, event_type: str) -> object:
         handler, scope = self._handler, self._scope

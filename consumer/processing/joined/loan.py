@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
-from typing import NoReturn, TypeVar
+from typing import NoReturn, TypeVar, cast
 
 from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, write_evidence
 from consumer.ledger.statements import with_literals
@@ -220,9 +220,8 @@ class Loan:
         return not (has_write_lock and (has_function or self.has_unknown_sql))
 
     def _setting(self, name: str) -> str | None:
-        with self.driver.watch:
-            value: str | None = self.driver.query(with_literals("SELECT current_setting(%s, true)", [name]))[0][0]
-        return value
+        [(value,)] = self.driver.watched(self.driver.query, with_literals("SELECT current_setting(%s, true)", [name]))
+        return cast("str | None", value)
 
     def _send(self, *statements: str) -> None:
         self._call(self.driver.send, *statements)

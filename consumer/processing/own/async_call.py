@@ -106,7 +106,7 @@ class TransactionCall(OwningCall):
 
     # --- worker thread ---
 
-    def run_and_wait(self, call: Callable[[], Awaitable[_T]]) -> _T:
+    def run_and_wait(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Await `call` on the loop, and perform its database waits in this thread until it has ended."""
         outcome: list[Any] = []
 
@@ -114,7 +114,7 @@ class TransactionCall(OwningCall):
             _current.set(self)
             try:
                 with Contained():
-                    outcome.extend((await self.run(_awaited(call)), None))
+                    outcome.extend((await self.run(call()), None))
             except BaseException as error:
                 outcome.extend((None, error))
             for steps in self._tasks.values():
@@ -256,10 +256,6 @@ class TransactionCall(OwningCall):
     def _cancel_leftover(self, task: asyncio.Task[Any]) -> None:
         self._tasks[task].cancels_statements = True
         task.cancel()
-
-
-async def _awaited(call: Callable[[], Awaitable[_T]]) -> _T:
-    return await call()
 
 
 def current_call(session: Session) -> TransactionCall | None:

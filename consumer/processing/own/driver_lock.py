@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from consumer.ledger import Connection
@@ -23,8 +24,4 @@ def wrap(raw: Connection, wrapper: Callable[[threading.Lock], Any]) -> Callable[
     """Replace the lock with ``wrapper(lock)``, and return a function that restores the original."""
     original = raw.lock
     raw.lock = wrapper(original)
-
-    def restore() -> None:
-        raw.lock = original
-
-    return restore
+    return partial(setattr, raw, "lock", original)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
@@ -21,6 +20,7 @@ from psycopg.types.json import set_json_dumps, set_json_loads
 from consumer.ledger import Connection
 from consumer.ledger.session import inherited_settings
 from consumer.processing.errors import brief
+from consumer.processing.other_connections import read_separately
 from outbox.errors import DatabaseUnavailable
 
 _log = logging.getLogger("consumer.process")
@@ -78,9 +78,10 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
     try:
         if engine.dialect.is_async:
             with ThreadPoolExecutor(1) as thread:  # this thread may have an event loop already
-                theirs = thread.submit(asyncio.run, sqlalchemy.util.greenlet_spawn(_query, engine)).result()
+                reading = sqlalchemy.util.greenlet_spawn(read_separately, engine, inherited_settings)
+                theirs = thread.submit(asyncio.run, reading).result()
         else:
-            theirs = _query(engine)
+            theirs = read_separately(engine, inherited_settings)
     except Exception as error:
         raise DatabaseUnavailable(f"cannot read the settings of session_factory's engine: {brief(error)}") from error
     with raw.transaction():
@@ -93,12 +94,3 @@ def read_engine_settings(engine: sqlalchemy.Engine | None, raw: Connection) -> E
     )
     known = (IsolationLevel.__members__.get(level.upper().replace(" ", "_")) for level in levels)
     return EngineSettings(max(filter(None, known)), local, engine)  # the strictest
-
-
-def _query(engine: sqlalchemy.Engine) -> dict[str, str]:
-    pool = engine.pool.recreate()  # pooled connections may belong to another process or event loop
-    try:
-        with closing(pool.connect()) as connection:
-            return inherited_settings(connection.cursor())
-    finally:
-        pool.dispose()

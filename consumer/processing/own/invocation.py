@@ -24,7 +24,15 @@ from consumer.processing.own.flask_sessions import refuse_lost_work
 from consumer.processing.own.guard import Guard
 from consumer.processing.own.text_statements import driver_sql
 from consumer.processing.pipeline import Statement
-from consumer.processing.wrapper import Contained, Wrapped, encode_result, execute, own_context, refuse_unexecuted
+from consumer.processing.wrapper import (
+    Contained,
+    Wrapped,
+    call_each,
+    encode_result,
+    execute,
+    own_context,
+    refuse_unexecuted,
+)
 from outbox.envelope import Envelope
 
 _T = TypeVar("_T")
@@ -100,14 +108,7 @@ class OwnInvocation:
         if self._django and self._django.callbacks and committed:
             callbacks = [self._django.drop_broken_connections, *self._django.callbacks]
             hooks += [partial(self._within_timeout, callback) for callback in callbacks]
-        errors = []
-        for hook in hooks:
-            try:
-                with Contained():
-                    self._hook_context.run(hook)
-            except Exception as error:
-                errors.append(error)
-        return errors
+        return call_each(partial(self._hook_context.run, hook) for hook in hooks)
 
     def _call_wrapped(self, argument: object, is_job: bool) -> JobResult:
         session, wrapper = self._session, self._handler.around

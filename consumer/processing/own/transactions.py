@@ -19,7 +19,7 @@ from psycopg.pq.abc import PGcancelConn, PGresult
 from consumer.handlers import Registered
 from consumer.ledger import InsertResult, Ledger
 from consumer.ledger.processed import Insert
-from consumer.ledger.session import is_changed, set_local
+from consumer.ledger.session import set_local
 from consumer.ledger.statements import execute
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
@@ -50,6 +50,8 @@ class OwnTransactions(Transactions):
         application: Returns the current engine of ``session_factory``, whose settings handlers get.
         runs_handlers: If false, Django's databases are not examined.
     """
+
+    owns_connection = True
 
     def __init__(
         self,
@@ -165,14 +167,6 @@ class OwnTransactions(Transactions):
         return {
             ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
         }
-
-    def has_session_settings(self) -> bool:
-        try:
-            return is_changed(self.raw)
-        except psycopg.Error:
-            return True
-        finally:
-            self.rollback()
 
     def check_writable(self) -> None:
         self._connect()

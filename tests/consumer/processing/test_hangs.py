@@ -136,6 +136,7 @@ def test_a_slow_upload_of_the_handler_continues(system, questions, monkeypatch):
     system.publish(1)
     process_until(system, worker, 1)
     assert system.calls == [1]
+    assert questions
 
 
 @pytest.mark.parametrize("system", ["own"], indirect=True)

@@ -2,6 +2,7 @@
 
 import gc
 import signal
+import socket
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -137,10 +138,10 @@ def test_a_large_result_that_arrives_slowly_continues(stack, proxy, questions):
 @pytest.mark.parametrize("cursor", [psycopg.Cursor, psycopg.ClientCursor])
 def test_a_slow_upload_is_reported_once_and_continues(stack, proxy, questions, monkeypatch, caplog, cursor):
     monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 10)
-    connection, proxy.request_bytes_per_second = watched(stack, proxy.url, has_deadline=False), 20_000
+    connection, proxy.request_bytes_per_second = watched(stack, proxy.url, has_deadline=False), 15_000
     assert cursor(connection).execute("SELECT length(%s)", ["x" * 60_000]).fetchone() == (60_000,)
     assert not records(caplog, "connection_dropped")
-    assert len(records(caplog, "handler_slow")) <= 1
+    assert len(records(caplog, "handler_slow")) == 1
 
 
 @pytest.mark.long
@@ -157,6 +158,7 @@ def test_the_slow_end_of_a_long_copy_continues(stack, proxy, questions, monkeypa
         copy.write_row([1])
         time.sleep(1.5)  # longer than the time allowed for transit
     assert connection.execute("SELECT n FROM loaded").fetchall() == [(1,)]
+    assert questions
 
 
 @pytest.mark.long
@@ -186,6 +188,19 @@ def test_a_large_request_is_dropped_only_when_its_backend_is_gone(stack, proxy, 
         other.execute("SELECT pg_terminate_backend(%s)", [pid])
     assert isinstance(statement.exception(30), psycopg.OperationalError)
     assert len(records(caplog, "handler_slow")) == 1
+
+
+def test_a_large_request_is_not_small_while_the_kernel_holds_it(stack):
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
+    client = stack.enter_context(socket.create_connection(listener.getsockname()))
+    watch = watchdog.Watch(client, has_deadline=False)
+    with watch:
+        client.sendall(b"x" * 100)
+        assert watch.is_small_and_unanswered()
+    with watch:
+        client.sendall(b"x" * 8100)  # the request continues
+        assert not watch.is_small_and_unanswered()
 
 
 @pytest.mark.long

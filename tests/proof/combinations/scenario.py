@@ -164,7 +164,7 @@ class _Scenario:
         if dead := self._value("SELECT count(*) FROM dead_letters"):
             problems.append(f"{dead} dead letters")
         repeats = len(self._calls()) - len(effects)
-        if repeats and self._case.disturbance in ("calm", "slow") and self._case.login == "password":
+        if repeats and self._case.disturbance in ("calm", "slow"):
             problems.append(f"{repeats} calls were repeated")
         return problems
 

@@ -36,7 +36,7 @@ from consumer.processing.sql_text import Effect, parse
 from outbox.errors import HandlerMisuse, SettingsError
 from outbox.postgres.connections import connect
 from outbox.settings import address_from_environment, database_address
-from outbox.settings.credentials import ConnectionUrl, CredentialSource
+from outbox.settings.credentials import ConnectionUrl, CredentialSource, source_of
 from outbox.settings.values import clean
 
 _LIBPQ_OPTIONS = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.parse(b""))
@@ -66,7 +66,8 @@ class DjangoDatabase(Database):
             callback=_password_callback(options.get("user")),
             provider=lambda: connections[self._alias].get_connection_params(),
         )
-        return ConnectionUrl.of(_with_role(url, role) if role else url, source)
+        url = ConnectionUrl.of(url, source)
+        return _with_role(url, role) if role else url
 
     def check_out(self) -> Driver:
         wrapper: Any = connections[self._alias]
@@ -232,7 +233,7 @@ def _with_role(url: str, role: str) -> str:
         conninfo_to_dict(url).get("options", os.environ.get("PGOPTIONS", "")),
         re.sub(r"[\s\\]", r"\\\g<0>", role),
     )
-    with_role = make_conninfo(url, options=f"{options} -c role={escaped}")
+    with_role = ConnectionUrl.of(make_conninfo(url, options=f"{options} -c role={escaped}"), source_of(url))
     # A login error has no SQLSTATE, so only a second failure tells a refusal from an outage that has just ended.
     with suppress(psycopg.errors.ConnectionTimeout):
         if not _can_log_in(with_role) and _can_log_in(url) and not _can_log_in(with_role):

@@ -53,11 +53,6 @@ class _Statement:
     started: float
 
 
-class _PerThread(threading.local):
-    is_started = False
-
-
-_watching = _PerThread()
 #: The tasks that run in a transaction, and the monotonic time at which each began.
 _tasks: dict[Loan, float] = {}
 _statements: set[_Statement] = set()
@@ -68,11 +63,9 @@ _is_without_transaction: ContextVar[bool] = ContextVar("is_without_transaction",
 @contextmanager
 def in_transaction(loan: Loan) -> Iterator[None]:
     """The context of a task's call in a transaction."""
-    if not _watching.is_started:
-        _watching.is_started = True
-        connection_created.connect(_watch)
-        for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
-            _watch(connection)
+    connection_created.connect(_watch)  # Django ignores a repeated receiver
+    for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
+        _watch(connection)
     _tasks[loan] = time.monotonic()
     try:
         yield

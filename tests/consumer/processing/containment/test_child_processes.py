@@ -21,6 +21,7 @@ from consumer.processing.containment import child_processes, timeouts
 from consumer.processing.containment.child_processes import ChildProcesses
 from outbox.errors import HandlerTimeout
 from tests.support.restore import records
+from tests.support.waiting import eventually
 
 SLEEP = ["sleep", "30"]
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists a thread's children")
@@ -69,6 +70,18 @@ def test_the_calls_own_process_is_not_reported(caplog):
     own = time_out(lambda: subprocess.Popen(SLEEP))
     own.wait()
     assert (own.pid,) not in [record.args for record in records(caplog, "process_owner_unknown")]
+
+
+@pytest.mark.long
+def test_an_older_process_whose_thread_ends_keeps_running():
+    """Linux passes it to the main thread."""
+    started, ending = [], threading.Event()
+    thread = threading.Thread(target=lambda: (started.append(subprocess.Popen(SLEEP)), ending.wait()))
+    thread.start()
+    eventually(lambda: started)
+    time.sleep(1.1)  # the precision of a process's start time
+    time_out(lambda: (ending.set(), thread.join()))
+    assert was_running(started[0])
 
 
 def test_nothing_is_killed_where_threads_have_no_list(monkeypatch):
