@@ -37,6 +37,7 @@ from consumer.ledger import Connection
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import with_names
 from consumer.ledger.statements import execute, uuid_array
+from consumer.processing.aio.event_loop import with_own_loop
 from consumer.processing.django_requests import RequestCycle
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
@@ -188,9 +189,9 @@ class Call:
 
         async def call() -> object:  # the worker's timeout interrupts this thread, which only waits for the loop
             async with asyncio.timeout(timeout_seconds):
-                return await task.acall(*args, **result.kwargs)
+                return await with_own_loop(task.acall(*args, **result.kwargs))
 
-        return async_to_sync(call)()
+        return async_to_sync(call, force_new_loop=True)()
 
     def _fail(self, attempt: TaskAttempt, error: BaseException) -> None:
         self._error = error

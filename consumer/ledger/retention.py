@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 import psycopg
 from psycopg import sql
@@ -162,8 +162,7 @@ class Retention(ConsumerQueries):
         """
         row = self._longest(connection, margin_seconds)
         assert row is not None
-        needed: datetime = row[-1]
-        return needed
+        return cast(datetime, row[-1])
 
     def holder(self, connection: Connection, margin_seconds: int) -> RetentionHolder | None:
         """Return the consumer that determines `needed_since`, or None if none is registered."""

@@ -29,7 +29,7 @@ _VALUES: Final = ("22", "23", "54")
 _QUERY_LIMIT: Final = "53400"
 #: idle_in_transaction_session_timeout and transaction_timeout.
 _TRANSACTION_LIMITS: Final = ("25P03", "25P04")
-_LIBRARY_PACKAGES: Final = sys.stdlib_module_names | {"consumer", "outbox"}
+_OUR_PACKAGES: Final = ("consumer", "outbox")
 
 
 def as_sqlalchemy(error: psycopg.Error) -> Exception:
@@ -148,7 +148,9 @@ def location(error: BaseException, module: str) -> str:
     with suppress(Exception):  # the handler's own class may raise anything
         for frame, line in walk_tb(error.__traceback__):
             code, package = frame.f_code, str(frame.f_globals.get("__name__")).partition(".")[0]
-            installed = package in _LIBRARY_PACKAGES or "-packages" in code.co_filename
-            if not code.co_filename.startswith("<") and (package == module.partition(".")[0] or not installed):
+            if package in _OUR_PACKAGES or code.co_filename.startswith("<"):  # a Django task's handler is ours
+                continue
+            installed = package in sys.stdlib_module_names or "-packages" in code.co_filename
+            if package == module.partition(".")[0] or not installed:
                 found = storable(f"{PurePath(code.co_filename).name}:{line} in {code.co_name}")
     return found

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from outbox.embedded.errors import EmbeddedServerError
 
 HOST = "127.0.0.1"
@@ -54,10 +56,7 @@ def temporary_dir(account: Account | None) -> Path:
 
 
 def child_pids(pid: int) -> list[int]:
-    if listings := list(Path(f"/proc/{pid}/task").glob("*/children")):
-        return [int(child) for listing in listings for child in listing.read_text().split()]
-    table = subprocess.run(["ps", "-A", "-o", "pid=,ppid="], capture_output=True, text=True).stdout.split()
-    return [int(child) for child, parent in zip(table[::2], table[1::2], strict=True) if int(parent) == pid]
+    return [child.pid for child in psutil.Process(pid).children()]
 
 
 def is_port_free(port: int) -> bool:

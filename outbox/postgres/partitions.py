@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 
 import psycopg
 from psycopg import sql
@@ -114,7 +115,7 @@ class Partitions:
         Raises:
             psycopg.errors.InsufficientPrivilege, psycopg.OperationalError: See `create`.
         """
-        try:
+        with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected, psycopg.errors.UndefinedTable):
             for old in self.present(connection):
                 if not old.ours or not is_old(old):
                     continue
@@ -124,8 +125,6 @@ class Partitions:
                 # CheckViolation: there is no default partition for the retained rows.
                 except (psycopg.errors.DependentObjectsStillExist, psycopg.errors.CheckViolation) as error:
                     self._log.drop_failed(old.name, error)
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected, psycopg.errors.UndefinedTable):
-            pass
         return None
 
     def default(self, connection: Connection) -> sql.Identifier | None:

@@ -24,7 +24,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -100,15 +100,6 @@ class Watch:
     def __exit__(self, *_: object) -> None:
         _watchdog.waiting.pop(self, None)
 
-    @contextmanager
-    def for_application(self) -> Iterator[None]:
-        """A context in which the statements are the application's."""
-        self.has_deadline = False
-        try:
-            yield
-        finally:
-            self.has_deadline = True
-
     def fileno(self) -> int:
         return int(self.connection.fileno())
 
@@ -166,14 +157,12 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
                 return unwatched(weak, *arguments, **keywords)
 
         attributes.update(outbox_watch=context, wait=wait)
-    found: Watch = attributes["outbox_watch"]
-    return found
+    return cast(Watch, attributes["outbox_watch"])
 
 
 @contextmanager
 def wrapping_waits(connection: psycopg.Connection[Any], wrapper: Callable[..., Any]) -> Iterator[None]:
-    """A context in which each round trip calls `wrapper` with the watched ``wait`` and its arguments."""
-    watch(connection)
+    """A context in which each round trip of a watched connection calls `wrapper` with ``wait`` and its arguments."""
     watched = connection.wait
     vars(connection)["wait"] = partial(wrapper, watched)
     try:

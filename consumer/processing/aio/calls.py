@@ -17,9 +17,9 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any
 
-from consumer.processing.aio.event_loop import call_processes, selected_loop, task_factory
+from consumer.processing.aio.event_loop import selected_loop, task_factory
 from consumer.processing.containment import timeouts
-from consumer.processing.containment.child_processes import ChildProcesses
+from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.wrapper import copy_decimal_context
 
 #: A step that lasts this long after the deadline is blocking the loop. Shorter ones may be a shared client's cleanup.
@@ -198,6 +198,9 @@ class _Watchdog:
     """One thread for the deadlines of all async calls. It starts on first use."""
 
     def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
         self.calls: set[AsyncCall] = set()
         self._started = False
         # The thread sleeps until the earliest deadline that it saw, so only an earlier one needs to wake it.
@@ -229,11 +232,4 @@ class _Watchdog:
 
 
 _watchdog = _Watchdog()
-
-
-def _reset_after_fork() -> None:
-    global _watchdog
-    _watchdog = _Watchdog()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)
+os.register_at_fork(after_in_child=_watchdog.reset)

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from consumer.processing.containment.child_processes import ChildProcesses
+from consumer.processing.containment.child_processes import call_processes
 from consumer.processing.wrapper import running_loop
 
 _log = logging.getLogger("consumer.worker")
@@ -31,8 +31,6 @@ _CANCEL_SECONDS, _POLL_SECONDS = 2.0, 0.01
 task_factory: contextvars.ContextVar[Callable[[Callable[[Any], asyncio.Task[Any]], Any], asyncio.Task[Any]] | None] = (
     contextvars.ContextVar("task_factory", default=None)
 )
-#: The processes of the call that the current context belongs to.
-call_processes: contextvars.ContextVar[ChildProcesses | None] = contextvars.ContextVar("call_processes", default=None)
 
 
 class _Call(Protocol):
@@ -178,6 +176,18 @@ def run_in_this_thread(coroutine: Coroutine[Any, Any, _T]) -> _T:
     """Like `run_on_loop`, but the calling thread runs the loop meanwhile. For objects that are bound to a thread."""
     with _loop_thread().borrowed() as loop:
         return loop.run_until_complete(coroutine)
+
+
+async def with_own_loop(coroutine: Coroutine[Any, Any, _T]) -> _T:
+    """Await a coroutine on a loop that serves only one call with a timeout, which thus owns the loop's processes."""
+    processes = call_processes.get()
+    assert processes is not None
+    asyncio.get_running_loop().set_default_executor(_Executor())
+    key = processes.begin()
+    try:
+        return await coroutine
+    finally:
+        processes.end(key)
 
 
 def _loop_thread() -> _LoopThread:

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, NoReturn, TypeVar
 
 import psutil
@@ -22,6 +23,8 @@ _T = TypeVar("_T")
 
 #: psutil derives a start time from the boot time, which it has in whole seconds.
 _START_ERROR_SECONDS = 1.0
+#: The processes of the call that the current context belongs to. None if it has no timeout.
+call_processes: ContextVar[ChildProcesses | None] = ContextVar("call_processes", default=None)
 
 
 class ChildProcesses:
@@ -30,19 +33,27 @@ class ChildProcesses:
     def __init__(self) -> None:
         self._started_at = time.time()
         self._processes: set[psutil.Process] = set()  # these objects recognize a reused process ID
-        #: For each `run` in progress, its thread's ID and the children that the thread had before.
+        #: For each part of the call that is in progress, its thread's ID and the children that the thread had before.
         self._runs: dict[object, tuple[int, set[int] | None]] = {}
 
     def run(self, work: Callable[..., _T], /, *arguments: Any, **options: Any) -> _T:
         """Execute a part of the call in this thread."""
-        key = object()
-        thread = threading.get_native_id()
-        self._runs[key] = thread, _children_of(thread)
+        key = self.begin()
         try:
             return work(*arguments, **options)
         finally:
-            self._collect(key, *self._runs[key])
-            del self._runs[key]
+            self.end(key)
+
+    def begin(self) -> object:
+        """Count what this thread starts as the call's, until `end` is called with the result."""
+        key = object()
+        thread = threading.get_native_id()
+        self._runs[key] = thread, _children_of(thread)
+        return key
+
+    def end(self, key: object) -> None:
+        self._collect(key, *self._runs[key])
+        del self._runs[key]
 
     def kill(self) -> None:
         """Kill the call's processes and their descendants. Thread-safe."""
@@ -57,8 +68,12 @@ class ChildProcesses:
         for process in psutil.Process().children():
             with suppress(psutil.Error):
                 if process.pid not in known and self._is_new(process):
-                    message = "process %d keeps running, because it may not belong to the call that timed out"
-                    _log.warning(message, process.pid, extra={"action": "process_owner_unknown"})
+                    _log.warning(
+                        "process %d (%r) keeps running, because it may not belong to the call that timed out",
+                        process.pid,
+                        process.name(),
+                        extra={"action": "process_owner_unknown"},
+                    )
 
     def _collect(self, key: object, thread: int, earlier: set[int] | None) -> None:
         children = _children_of(thread)

@@ -41,7 +41,7 @@ import sqlalchemy
 from psycopg.pq import TransactionStatus
 
 from consumer.processing.containment import child_processes
-from consumer.processing.containment.child_processes import ChildProcesses
+from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.errors import chain
 from outbox.errors import HandlerTimeout
 from outbox.postgres import traffic
@@ -147,6 +147,7 @@ class HandlerWatchdog:
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
         call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, overdue)
+        call_processes.set(call.processes)
         try:
             return call.processes.run(lambda: self._run(work, call))
         except HandlerTimeout:

@@ -15,6 +15,7 @@ from psycopg.pq import TransactionStatus
 from consumer.ledger import Connection
 from consumer.ledger.session import transaction_tag
 from consumer.processing.containment import timeouts
+from consumer.processing.errors import chain
 from consumer.processing.own import driver_lock
 from consumer.processing.pipeline import Statement, bind
 from consumer.processing.sql_text import text_of
@@ -37,7 +38,6 @@ _ENDS_TRANSACTION = re.compile(
 )
 #: Statements that unwind a savepoint, which must still work after a timeout.
 _UNWINDS = re.compile(r"\s*(rollback|release)\b", re.IGNORECASE)
-_MAX_CHAINED_ERRORS = 100
 
 
 class Guard:
@@ -99,13 +99,11 @@ class Guard:
 
     def refuse_unfinished_command(self, error: BaseException | None = None) -> None:
         """Close the connection and raise HandlerMisuse if the next statement would block forever."""
-        link = error
-        for _ in range(_MAX_CHAINED_ERRORS):
-            if not self._is_busy():
-                return
-            if link is not None:  # a traceback may be all that keeps an open stream alive
+        if error is not None and self._is_busy():
+            for link in chain(error):  # a traceback may be all that keeps an open stream alive
                 traceback.clear_frames(link.__traceback__)
-                link = link.__cause__ or link.__context__
+        if not self._is_busy():
+            return
         self._raw.close()
         driver_lock.abandon(self._raw)
         raise HandlerMisuse(_UNFINISHED) from error

@@ -9,7 +9,7 @@ import select
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 
 import psycopg
 import sqlalchemy
@@ -123,8 +123,9 @@ class OwnTransactions(Transactions):
         closing = [self._encode(*statement) for statement in journal]
         closing += [statement for statement in (last, None if durable else _ASYNCHRONOUS, _COMMIT) if statement]
         opening = self._opening(following) if following and self._is_unmodified(self._connection) else []
-        with watchdog.watch(self.raw).for_application() if last else nullcontext():
-            results, error = self._pipeline.execute(closing + opening)
+        self._watch.has_deadline = last is None  # that statement is the application's
+        results, error = self._pipeline.execute(closing + opening)
+        self._watch.has_deadline = True
         if error and len(results) < len(closing):
             raise error
         if following and opening and not self.raw.closed:
@@ -136,10 +137,11 @@ class OwnTransactions(Transactions):
         raw, read_only = self.raw, self.raw.read_only
         if self.is_connected:
             raw.read_only = True
+        self._watch.has_deadline = False
         try:
-            with watchdog.watch(raw).for_application():
-                yield
+            yield
         finally:
+            self._watch.has_deadline = True
             self.rollback()
             if self.is_connected:
                 raw.read_only = read_only
@@ -229,7 +231,8 @@ class OwnTransactions(Transactions):
             connection.close()
             raise unavailable(error) from error
         self._info = connection.info
-        self._pipeline: Pipeline = self._info.setdefault(_PIPELINE, Pipeline(raw, watchdog.watch(raw)))
+        self._watch: watchdog.Watch = watchdog.watch(raw)
+        self._pipeline: Pipeline = self._info.setdefault(_PIPELINE, Pipeline(raw, self._watch))
         self._options = connection.get_execution_options()
         level = f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}" if raw.isolation_level else ""
         self._begin = Statement(f"BEGIN{level}{' READ ONLY' if raw.read_only else ''}".encode())

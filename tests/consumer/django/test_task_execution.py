@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
 import redis
 from psycopg.conninfo import conninfo_to_dict
@@ -348,6 +349,32 @@ def test_time_limit_cancels_an_async_task(project, transaction):
         ["SUCCESSFUL", 1, []],
     ]
     assert worker.poll() is None
+
+
+@either_mode
+def test_time_limit_kills_the_processes_of_an_async_task(project, transaction):
+    tasks = """
+        import asyncio, subprocess
+
+        @task
+        async def convert():
+            command = ["sh", "-c", "echo $$ >> processes; exec sleep 600"]
+            process = await asyncio.create_subprocess_exec(*command)
+            await asyncio.gather(process.wait(), asyncio.to_thread(subprocess.run, command), asyncio.sleep(600))
+    """
+    worker = _start(project, tasks, TRANSACTION=transaction, RETRY={"attempts": 1}, TIMEOUT_SECONDS=2)
+    assert _outcomes(project, "convert.enqueue()") == [["FAILED", 1, ["HandlerTimeout"]]]
+    processes = (project.folder / "processes").read_text().split()
+    assert len(processes) == 2
+    eventually(lambda: not any(psutil.pid_exists(int(pid)) for pid in processes))
+    assert worker.poll() is None
+
+
+def test_error_is_located_in_the_task(project):
+    _start(project, "@task\ndef divide(): connection.cursor().execute('SELECT 1 / 0')", RETRY={"attempts": 1})
+    _outcomes(project, "divide.enqueue()")
+    [(error,)] = project.sql("SELECT error FROM dead_letters")
+    assert " in divide" in error.splitlines()[0]
 
 
 @either_mode

@@ -20,14 +20,18 @@ _OUTPUT = ROOT / "build/combinations"
 
 
 def main() -> int:
+    named = zip(Case._fields, cover.DIMENSIONS, strict=True)
+    dimensions = [f"  {name:12} {' '.join(values)}" for name, values in named]
     parser = argparse.ArgumentParser(
         prog="python -m tests.proof.combinations",
         description="Run the cases of a pairwise cover. Those that have passed on the same code are skipped.",
-        epilog="dimensions:\n" + "\n".join(f"  {' '.join(values)}" for values in cover.DIMENSIONS),
+        epilog="\n".join(["A case's name joins one value of each dimension with hyphens:", *dimensions]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("values", nargs="*", metavar="VALUE", help="run only the cover's cases with all these values")
-    parser.add_argument("--only", type=Case.parse, action="append", metavar="CASE", help="run a case, given by name")
+    parser.add_argument(
+        "--only", type=Case.parse, action="append", metavar="CASE", help=f"run a case, such as {cover.every_case()[0]}"
+    )
     parser.add_argument("--afresh", action="store_true", help="also run the cases that have passed")
     parser.add_argument("--parallel", type=int, default=4, metavar="N", help="cases at once; default: 4")
     options = parser.parse_args()

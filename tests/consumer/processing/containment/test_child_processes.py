@@ -63,13 +63,13 @@ def test_another_threads_process_is_reported_and_keeps_running(caplog):
     with ThreadPoolExecutor() as application:
         backup = time_out(lambda: application.submit(subprocess.Popen, SLEEP).result())
     assert was_running(backup)
-    assert [record.args for record in records(caplog, "process_owner_unknown")].count((backup.pid,)) == 1
+    assert [record.args[0] for record in records(caplog, "process_owner_unknown")].count(backup.pid) == 1
 
 
 def test_the_calls_own_process_is_not_reported(caplog):
     own = time_out(lambda: subprocess.Popen(SLEEP))
     own.wait()
-    assert (own.pid,) not in [record.args for record in records(caplog, "process_owner_unknown")]
+    assert own.pid not in [record.args[0] for record in records(caplog, "process_owner_unknown")]
 
 
 @pytest.mark.long
