@@ -37,9 +37,11 @@ class Arguments(Payload):
         SettingsError: A required parameter's annotation is unresolvable, or is not a type that JSON can represent.
     """
 
-    def __init__(self, function: Callable[..., object]) -> None:
+    def __init__(self, function: Callable[..., object], *, use_annotations: bool = True) -> None:
         self.kind, self._signature = dict, signature_of(function)
-        parameters = self._signature.parameters.values()
+        parameters = list(self._signature.parameters.values())
+        if not use_annotations:
+            parameters = [each.replace(annotation=each.empty) for each in parameters]
         variadic = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
         self._required = {each.name for each in parameters if each.default is each.empty and each.kind not in variadic}
         self._readers: dict[str, _Reader] = {}

@@ -193,6 +193,7 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
         transaction: bool | None = None,
+        check_arguments: bool = True,
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
 
     def task(
@@ -205,6 +206,7 @@ class Consumer:
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
         transaction: bool | None = None,
+        check_arguments: bool = True,
     ) -> Any:
         """Register a function, which may be async, as a job: ``send_receipt.enqueue(session, order_id=7)``.
 
@@ -217,6 +219,8 @@ class Consumer:
             type: The job type. Default: the function's name. Set it to keep queued jobs working after a rename.
             queue: Default: the consumer's first queue.
             transaction: By default it has one if the consumer has ``database``, so that its writes happen once.
+            check_arguments: If False, the function's annotations are ignored, even unresolvable ones. It then cannot
+                receive a dataclass, a model or an enum, which only an annotation restores.
 
         Raises:
             SettingsError: As for `job`, the consumer does not read the queue, or JSON cannot represent a required
@@ -231,7 +235,7 @@ class Consumer:
             name = check_job_type(self.name, "task", function, type)
             self._check_unscheduled(name, "put @periodic above @task")
             try:
-                task = Task(function, self, queue, name)
+                task = Task(function, self, queue, name, check_arguments=check_arguments)
             except SettingsError as error:
                 raise SettingsError(f"consumer {self.name}: task {name}: {error}") from error.__cause__
             add = self._register(

@@ -55,12 +55,14 @@ class Task(Generic[P, R]):
         arguments, handler: Internal. The first converts a job's payload, and the second runs the converted job.
     """
 
-    def __init__(self, function: Callable[P, R], consumer: Consumer, queue: str, type: str) -> None:
+    def __init__(
+        self, function: Callable[P, R], consumer: Consumer, queue: str, type: str, *, check_arguments: bool = True
+    ) -> None:
         functools.update_wrapper(self, function)
         self.queue, self.type = queue, type
         self._function, self._consumer = function, consumer
         self._options: dict[str, Any] = {}
-        self.arguments = Arguments(function)
+        self.arguments = Arguments(function, use_annotations=check_arguments)
         self.handler = job_handler(function, lambda job: self._run(job, self.arguments.call, function, job.payload))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:

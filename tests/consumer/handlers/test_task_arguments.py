@@ -272,3 +272,28 @@ def test_worker_passes_the_arguments_of_a_direct_call(database_url, outbox_run):
     assert outbox_run(app) == {"applied": 1}
     direct, queued = calls
     assert queued == direct
+
+
+@pytest.mark.parametrize("kind", [str, "ImportedForTypeCheckers", Context])
+@pytest.mark.parametrize("value", [7, ["a"], {"id": ID, "at": NAIVE}])
+def test_unchecked_task_ignores_its_annotations(kind, value):
+    def annotated(value: kind, *rest: kind, **extra: kind):
+        return value, rest, extra
+
+    def unannotated(value, *rest, **extra):
+        return value, rest, extra
+
+    app = Consumer("app", queues=["work"])
+    data = app.task(check_arguments=False)(annotated).job(value, value, other=value).data
+    assert data == job_of(unannotated, value, value, other=value).data
+    job = Envelope(id=ID, topic="queue/work", type="annotated", data=data, payload=json.loads(data))
+    handler = app.handler("annotated")
+    assert handler.function(handler.payload.typed(job)) == (value, (value,), {"other": value})
+
+
+def test_unchecked_task_refuses_a_call_that_could_not_run():
+    task = Consumer("app", queues=["work"]).task(check_arguments=False)(taking(Line))
+    with pytest.raises(TypeError):
+        task.job(1, 2)
+    with pytest.raises(InvalidEvent):
+        task.job(Line(Decimal(1)))  # it would arrive as a dictionary
