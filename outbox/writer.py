@@ -21,6 +21,7 @@ from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.postgres import drivers
+from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import MissingTablesTranslator, connection_of, interceptors
 from outbox.postgres.running_test import running_test
 from outbox.settings import check_schema
@@ -73,11 +74,19 @@ class Writer:
                 the transaction must be rolled back.
         """
         rows = self._rows(events)
+        orm_session = drivers.unscoped(session) if drivers.is_session(session) else None
+        begins_transaction = orm_session is not None and not orm_session.in_transaction()
         connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
-        if connection is not session and drivers.is_session(session):
-            drivers.flush(session)
+        if orm_session is not None:
+            drivers.flush(orm_session)
+            warn_if_discarded(orm_session, connection, events[0].type, despite_other_writes=begins_transaction)
+        self._store(session, connection, events, rows)
+
+    def _store(
+        self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[tuple[Any, ...]]
+    ) -> None:
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
             with self._writing():

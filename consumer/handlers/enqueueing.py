@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import logging
+import asyncio
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import event
-from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin, scoped_session
+from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
+from sqlalchemy.util import ThreadLocalRegistry
 
+from consumer.handlers import spare_pool
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Job, rfc3339
 from outbox.envelope.validation import check_run_at, check_text, key_text
-from outbox.errors import InvalidEvent, SchemaError
+from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
+from outbox.postgres.discarded import warn_if_discarded
 from outbox.settings import check_schema
 from outbox.settings.values import clean
 from outbox.writer import JobWriter
@@ -26,20 +28,22 @@ from outbox.writer import JobWriter
 if TYPE_CHECKING:
     from outbox.postgres.drivers import AsyncCaller
 
-_log = logging.getLogger("consumer.handlers")
 
-Ending = Literal["commit", "rollback", "close"]
-#: Keys in ``Session.info``.
-_CALLBACKS, _ENDING = "consumer.after_transaction", "consumer.ending"
-
-
-def job_fields(*, expires: datetime | timedelta | None = None, unique: object = None, **fields: Any) -> dict[str, Any]:
+def job_fields(
+    *,
+    expires: datetime | timedelta | None = None,
+    unique: object = None,
+    headers: Mapping[str, str] | None = None,
+    **fields: Any,
+) -> dict[str, Any]:
     """Return the fields of a `Job` with the options of ``using``.
 
     Raises:
-        InvalidEvent: `expires` or `unique` is invalid.
+        InvalidEvent: `expires` or `unique` is invalid, or a header has the name of one.
     """
-    headers = {}
+    headers = dict(headers or {})
+    for name in headers.keys() & {admission.UNIQUE, admission.EXPIRES}:
+        raise InvalidEvent(f"headers.{name}", "is reserved; use the options unique and expires")
     if unique is not None:
         check_text("unique", key := key_text(unique))
         headers[admission.UNIQUE] = key
@@ -111,58 +115,57 @@ def scoped_of(database: object) -> scoped_session[Any] | None:
     return scoped if isinstance(scoped, scoped_session) else None
 
 
-def awaited_session(database: object) -> Session | None:
-    """Return the current Session if a call of ``delay`` belongs to its transaction."""
+def current_caller(database: Any, task: str) -> Any:
+    """Return the Django connection or the Session that a call of ``delay`` joins, or None if it commits at once.
+
+    Raises:
+        SynchronousOnlyOperation, SettingsError: The caller is a coroutine, whose transaction cannot be found.
+    """
+    if isinstance(database, str):
+        from django.db import connections
+
+        refuse_django_in_coroutine(task, "delay")
+        return connections[database]
     scoped = scoped_of(database)
-    return scoped() if scoped and _awaits_commit(scoped()) else None
+    assert scoped is not None
+    if _awaits_commit(scoped()):
+        return scoped()
+    is_per_thread = isinstance(scoped.registry, ThreadLocalRegistry)
+    if is_per_thread and _is_in_coroutine() and not spare_pool.is_lent(drivers.session_bind(scoped, "delay")):
+        raise SettingsError(
+            f"task {task}: delay cannot find a coroutine's transaction, because the scoped session is per thread. "
+            f"Pass the session instead: {task}.enqueue(session, …)"
+        )
+    return None
+
+
+def refuse_django_in_coroutine(task: str, method: str) -> None:
+    """Raise Django's own error, with the remedy, where Django would refuse a query."""
+    from django.utils.asyncio import async_unsafe
+
+    if _is_in_coroutine():
+        message = f"task {task}: in a coroutine, write await sync_to_async({task}.{method})(…)"
+        async_unsafe(message)(lambda: None)()
+
+
+def _is_in_coroutine() -> bool:
+    with suppress(RuntimeError):
+        return asyncio.get_running_loop() is not None
+    return False
 
 
 def delay(database: Any, consumer: str, job: Job) -> None:
     """Record a call on the application's connection or Session or, if nothing would commit that, on a new Session."""
-    if isinstance(database, str):
-        from django.db import connections
-
-        record(connections[database], consumer, job, is_delay=True)
-    elif session := awaited_session(database):
-        record(session, consumer, job, is_delay=True)
-        after_transaction(session, partial(_warn_if_closed, job.type))
-    else:
+    write = partial(record, consumer=consumer, job=job, is_delay=True)
+    caller = current_caller(database, job.type)
+    if caller is None:
         # Committing the application's Session would expire its objects, run its hooks, and end its cursors.
-        scoped = scoped_of(database)
-        assert scoped is not None
-        with Session(drivers.session_bind(scoped, "delay")) as own, own.begin():
-            record(own, consumer, job, is_delay=True)
-
-
-def after_transaction(session: Session, callback: Callable[[Ending], None]) -> None:
-    """Call `callback` once, when the Session's outermost transaction has ended."""
-    if _CALLBACKS not in session.info:
-        event.listen(session, "after_commit", partial(_note_ending, "commit"))
-        event.listen(session, "after_rollback", partial(_note_ending, "rollback"))
-        event.listen(session, "after_transaction_end", _run_callbacks)
-    session.info.setdefault(_CALLBACKS, []).append(callback)
-
-
-def _note_ending(ending: Ending, session: Session) -> None:
-    session.info[_ENDING] = ending
-
-
-def _run_callbacks(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.nested:  # a savepoint's end says nothing about its transaction's
-        session.info.pop(_ENDING, None)
-    elif transaction.parent is None:
-        ending = session.info.pop(_ENDING, "close")
-        callbacks, session.info[_CALLBACKS] = session.info[_CALLBACKS], []
-        for callback in callbacks:
-            callback(ending)
-
-
-def _warn_if_closed(type: str, ending: Ending) -> None:
-    if ending == "close":
-        _log.warning(
-            "a call of task %s was discarded: delay joined a Session that had changes, and that Session was closed "
-            "without a commit", type, extra={"action": "job_not_committed"},
-        )  # fmt: skip
+        spare_pool.commit_separately(drivers.session_bind(drivers.unscoped(scoped_of(database)), "delay"), write)
+        return
+    write(caller)
+    if isinstance(caller, Session):
+        connection = drivers.connection_of(caller, "delay", autocommit=True)
+        warn_if_discarded(caller, connection, job.type, despite_other_writes=True)
 
 
 def _awaits_commit(session: Session) -> bool:

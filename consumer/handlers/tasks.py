@@ -6,7 +6,7 @@ import copy
 import functools
 import inspect
 import uuid
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -16,7 +16,8 @@ from consumer.handlers import enqueueing
 from consumer.handlers.arguments import Arguments
 from consumer.handlers.signatures import job_handler
 from consumer.handlers.validation import check_own_queue
-from outbox.envelope import Envelope, Job, Priority
+from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Envelope, Job, Priority
+from outbox.envelope.validation import check_headers
 from outbox.errors import InvalidEvent, SettingsError
 
 if TYPE_CHECKING:
@@ -33,9 +34,11 @@ _current_job: ContextVar[Envelope | None] = ContextVar("current_job", default=No
 class EagerMode(Protocol):
     """Runs the calls of tasks instead of recording them, for `consumer.testing.eager`."""
 
-    def run(self, task: Task[..., Any], job: Job, database: object, session: object) -> None: ...
+    def delay(self, task: Task[..., Any], job: Job, database: object) -> None: ...
 
-    async def run_async(self, task: Task[..., Any], job: Job) -> None: ...
+    def enqueue(self, task: Task[..., Any], job: Job, database: object, session: Any) -> None: ...
+
+    async def enqueue_async(self, task: Task[..., Any], job: Job, database: object, session: Any) -> None: ...
 
 
 #: Process-wide, because test clients call the application in other threads. Empty in production.
@@ -88,7 +91,7 @@ class Task(Generic[P, R]):
         explicitly. Otherwise it commits at once.
 
         Raises:
-            SettingsError: The consumer has no such database.
+            SettingsError: The consumer has no such database, or a coroutine calls it with a Session per thread.
         """
         database = self._consumer.database
         if not (isinstance(database, str) or enqueueing.scoped_of(database)):
@@ -99,7 +102,7 @@ class Task(Generic[P, R]):
             )
         job = self._job(args, kwargs)
         if eager_modes:
-            eager_modes[-1].run(self, job, database, enqueueing.awaited_session(database))
+            eager_modes[-1].delay(self, job, database)
         else:
             enqueueing.delay(database, self._consumer.name, job)
         return job.id
@@ -114,7 +117,7 @@ class Task(Generic[P, R]):
             if not eager_modes:
                 enqueueing.record(session, self._consumer.name, job)
                 return job.id
-        eager_modes[-1].run(self, job, self._consumer.database, session)
+        eager_modes[-1].enqueue(self, job, self._consumer.database, session)
         return job.id
 
     async def enqueue_async(self, session: AsyncCaller, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
@@ -124,7 +127,7 @@ class Task(Generic[P, R]):
             if not eager_modes:
                 await enqueueing.record_async(session, self._consumer.name, job)
                 return job.id
-        await eager_modes[-1].run_async(self, job)
+        await eager_modes[-1].enqueue_async(self, job, self._consumer.database, session)
         return job.id
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> Job:
@@ -137,14 +140,17 @@ class Task(Generic[P, R]):
         """
         if "unique" in self._options:
             raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")
-        return self._job(args, kwargs)
+        return self._job(args, kwargs, max_bytes=None)  # the caller's Writer has its own limit
 
-    def _job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job:
+    def _job(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], max_bytes: int | None = DEFAULT_MAX_PAYLOAD_BYTES
+    ) -> Job:
         try:
             payload = self.arguments.by_name(args, kwargs)
         except TypeError as error:
             raise TypeError(f"task {self.type}: {error}") from None
-        return self.arguments.job(payload, queue=self.queue, type=self.type, **enqueueing.job_fields(**self._options))
+        fields = enqueueing.job_fields(**self._options)
+        return self.arguments.job(payload, max_bytes, queue=self.queue, type=self.type, **fields)
 
     def using(
         self,
@@ -155,6 +161,7 @@ class Task(Generic[P, R]):
         queue: str | None = None,
         expires: datetime | timedelta | None = None,
         unique: str | int | uuid.UUID | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Task[P, R]:
         """Return a copy whose jobs have these options. Omitted options keep their values.
 
@@ -164,13 +171,17 @@ class Task(Generic[P, R]):
             expires: No attempt starts after this time, by PostgreSQL's clock. A timedelta counts from the call.
             unique: A key of up to 200 characters. Of this task's waiting calls with that key, only one runs: the first
                 that a worker starts or, with `run_at`, the last that was made.
+            headers: Text for ``around`` and `current_job`, such as a tenant's ID. It is added to earlier headers.
 
         Raises:
             SettingsError: The consumer does not read the queue.
+            InvalidEvent: A header is invalid.
         """
         given = {"run_at": run_at, "priority": priority, "id": id, "expires": expires, "unique": unique}
         task = copy.copy(self)
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
+        if headers is not None:
+            task._options["headers"] = self._options.get("headers", {}) | check_headers(headers, for_queue=True)
         if queue is not None:
             task.queue = check_own_queue(self._consumer.name, queue, self._consumer.topics)
         return task

@@ -7,64 +7,179 @@ import inspect
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.util import await_only
 
 from consumer.handlers import enqueueing, tasks
+from consumer.processing import django_requests
 from consumer.processing.wrapper import running_loop
 from consumer.testing.events import envelope
-from outbox.envelope import Job
+from outbox.envelope import Event, Job
+from outbox.errors import NoTransaction
+from outbox.postgres import drivers
+from outbox.testing.capturing import Capture
+from outbox.writer import JobWriter
 
 
 @contextmanager
 def eager() -> Iterator[None]:
     """Within the block, ``delay``, ``enqueue`` and ``enqueue_async`` run the task and record nothing, in any thread.
 
-    A call that would commit with a synchronous SQLAlchemy Session runs when that commits, and any other at once.
+    A call is checked as a real one is, and runs when its SQLAlchemy or Django transaction commits. On a driver's own
+    connection, which does not report its commits, it runs at once.
 
     Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Retries,
     timeouts, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
     """
-    tasks.eager_modes.append(mode := _EagerMode())
-    try:
+    with ExitStack() as cleanup:
+        mode = _EagerMode(cleanup)
+        tasks.eager_modes.append(mode)
+        cleanup.callback(tasks.eager_modes.remove, mode)
         yield
-    finally:
-        tasks.eager_modes.remove(mode)
 
 
 class _EagerMode:
-    def run(self, task: tasks.Task[..., Any], job: Job, database: object, session: object) -> None:
-        def call(ending: enqueueing.Ending = "commit") -> None:
-            if ending == "commit":
-                with _own_session(database):
-                    self._call(task, job)
+    def __init__(self, cleanup: ExitStack) -> None:
+        self._commits = _Commits(cleanup)
 
-        session = session() if isinstance(session, scoped_session) else session
-        if isinstance(session, Session) and session.is_active:
-            if not session.in_transaction():  # as recording the job would
-                session.begin()
-            enqueueing.after_transaction(session, call)
-        else:
+    def delay(self, task: tasks.Task[..., Any], job: Job, database: object) -> None:
+        has_no_django = isinstance(database, str) and not django_requests.is_configured()
+        self.enqueue(task, job, database, None if has_no_django else enqueueing.current_caller(database, task.type))
+
+    def enqueue(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
+        call = partial(_call, task, job, database)
+        writer = _CheckingWriter(self._commits, call)
+        if hasattr(session, "in_atomic_block"):
+            enqueueing.refuse_django_in_coroutine(task.type, "enqueue")
+        if session is None or getattr(session, "in_atomic_block", None) is False:  # a test may have no database
+            writer.check(job)
             call()
+        else:
+            writer.record(session, job)
 
-    def _call(self, task: tasks.Task[..., Any], job: Job) -> None:
-        if not inspect.iscoroutinefunction(task.handler):
+    async def enqueue_async(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
+        writer = _CheckingWriter(self._commits, lambda: await_only(_call_async(task, job, database)))
+        if session is None or drivers.is_async_driver(session):
+            writer.check(job)
+            await _call_async(task, job, database)
+        else:
+            await writer.record_async(session, job)
+
+
+class _CheckingWriter(JobWriter):
+    """Does everything up to the INSERT, and arranges `call` in its place."""
+
+    def __init__(self, commits: _Commits, call: Callable[[], None]) -> None:
+        super().__init__("public")
+        self._commits = commits
+        self._call = call
+
+    def check(self, job: Job) -> None:
+        self._rows((job,))
+
+    def _store(self, session: Any, connection: Any, events: tuple[Event, ...], rows: list[tuple[Any, ...]]) -> None:
+        if not (drivers.is_postgresql(connection) or drivers.is_sqlite(connection)):
+            raise drivers.other_database_error(session, connection, "record")
+        if isinstance(connection, Connection) and not connection.in_transaction():
+            connection.begin()  # as the INSERT would
+        is_driver = connection is session and not isinstance(connection, Connection)
+        if is_driver or _is_autocommit(session):
+            self._call()
+        else:
+            self._commits.follow(session, connection, events[0], self._call)
+
+
+def _is_autocommit(session: Any) -> bool:
+    try:
+        drivers.connection_of(session, "record")
+    except NoTransaction:
+        return True
+    return False
+
+
+class _Commits:
+    """Makes each call after its transaction has committed. `Capture` knows whether it has, also after savepoints."""
+
+    def __init__(self, cleanup: ExitStack) -> None:
+        self._cleanup = cleanup
+        self._capture = Capture(None, cleanup)
+        #: By the Session, SQLAlchemy Connection or Django connection that ends their transaction.
+        self._calls: dict[object, list[tuple[Event, Callable[[], None]]]] = {}
+        self._listen(Session, "after_transaction_end", self._session_ended)
+        if "django.db" in sys.modules:
+            self._follow_atomic_blocks()
+
+    def follow(self, session: Any, connection: Any, job: Event, call: Callable[[], None]) -> None:
+        self._capture.record(session, connection, [job], ())
+        owner = drivers.unscoped(session)
+        if hasattr(session, "in_atomic_block"):
+            with session.cursor() as cursor:  # `django.db.connection` is a proxy for the current thread's connection
+                owner = cursor.db
+        elif session is connection and not event.contains(connection, "commit", self._connection_commits):
+            self._listen(connection, "commit", self._connection_commits)
+        self._calls.setdefault(owner, []).append((job, call))
+        if hasattr(session, "in_atomic_block"):
+            session.on_commit(partial(self._run, owner))
+            self._run(owner)  # a TestCase's transaction does not count
+
+    def _run(self, owner: object) -> None:
+        for entry in list(self._calls.get(owner, ())):
+            job, call = entry
+            is_committed = any(job is each for each in self._capture.committed())
+            if is_committed and entry in self._calls[owner]:  # an earlier call may have run it
+                self._calls[owner].remove(entry)
+                call()
+
+    def _listen(self, target: Any, name: str, listener: Callable[..., None]) -> None:
+        event.listen(target, name, listener)
+        self._cleanup.callback(event.remove, target, name, listener)
+
+    def _session_ended(self, session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            self._run(session)
+
+    def _connection_commits(self, connection: Connection) -> None:
+        if self._calls[connection]:
+            connection.connection.commit()  # SQLAlchemy has no event after its own commit
+            self._run(connection)
+
+    def _follow_atomic_blocks(self) -> None:
+        """In a TestCase, Django runs no callback when the application's outermost block ends."""
+        from django.db.transaction import Atomic, get_connection
+
+        leave = Atomic.__exit__
+
+        def leave_and_run(block: Atomic, *error: Any) -> None:
+            leave(block, *error)
+            self._run(get_connection(block.using))
+
+        self._cleanup.enter_context(patch.object(Atomic, "__exit__", leave_and_run))
+
+
+def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
+    if not inspect.iscoroutinefunction(task.handler):
+        with _own_session(database):
             task.handler(task.arguments.typed(envelope(job)))
-            return
-        if running_loop():  # the caller blocks its own loop
-            with ThreadPoolExecutor(1) as thread:
-                thread.submit(copy_context().run, self._call, task, job).result()
-            return
-        _to_sync(self.run_async)(task, job)
+    elif running_loop():  # the caller blocks its own loop
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(copy_context().run, _call, task, job, database).result()
+    else:
+        with _own_session(database):
+            _to_sync(_call_async)(task, job, database)
 
-    async def run_async(self, task: tasks.Task[..., Any], job: Job) -> None:
-        if inspect.iscoroutinefunction(task.handler):
-            await task.handler(task.arguments.typed(envelope(job)))
-        else:  # as in a worker, no event loop runs in its thread
-            await asyncio.to_thread(self._call, task, job)
+
+async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
+    if inspect.iscoroutinefunction(task.handler):
+        await task.handler(task.arguments.typed(envelope(job)))
+    else:  # as in a worker, no event loop runs in its thread
+        await asyncio.to_thread(_call, task, job, database)
 
 
 @contextmanager

@@ -5,6 +5,7 @@
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
+- `discarded`: The warning about events that a closed Session discards.
 - `django_flush`: Cleanup of our tables between Django's tests.
 - `running_test`: Detection of a running test.
 - `schema`: The migration runner and revision checks.

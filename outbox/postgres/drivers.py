@@ -156,7 +156,7 @@ def session_bind(session: Session | scoped_session[Any], function: str) -> Any:
     try:
         return session.get_bind()
     except UnboundExecutionError:
-        actual = _unscoped(session)
+        actual = unscoped(session)
         # SQLAlchemy 2.1 made `binds` public.
         binds = set((getattr(actual, "binds", None) or getattr(actual, "_Session__binds", {})).values())
         if not binds:
@@ -203,7 +203,8 @@ def _is_scoped(value: object) -> bool:
     return is_instance(value, "sqlalchemy.orm.scoping", "scoped_session")
 
 
-def _unscoped(session: Any) -> Any:
+def unscoped(session: Any) -> Any:
+    """Return the current Session of a scoped session, or any other argument itself."""
     return session() if _is_scoped(session) else session
 
 
@@ -238,7 +239,7 @@ def other_database_error(session: object, connection: Any, function: str) -> Exc
 
 def flush(session: Session | scoped_session[Any]) -> None:
     """Flush the Session, unless the caller is one of its flush hooks, where a flush would raise."""
-    actual = _unscoped(session)
+    actual = unscoped(session)
     if not getattr(actual, "_flushing", False):  # SQLAlchemy has no public equivalent
         actual.flush()
 

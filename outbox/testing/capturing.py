@@ -32,7 +32,7 @@ def capture(database_url: str | None = None) -> Iterator[CapturedEvents]:
             commits, so the result is read from this database.
     """
     with ExitStack() as cleanup:
-        interceptor = _Capture(database_url, cleanup)
+        interceptor = Capture(database_url, cleanup)
         drivers.interceptors.append(interceptor)
         cleanup.callback(drivers.interceptors.remove, interceptor)
         try:
@@ -44,7 +44,7 @@ def capture(database_url: str | None = None) -> Iterator[CapturedEvents]:
 class CapturedEvents(Sequence[Event]):
     """The events committed so far, in recording order. It compares equal to a list of the same events."""
 
-    def __init__(self, source: _Capture) -> None:
+    def __init__(self, source: Capture) -> None:
         self._source = source
 
     @overload
@@ -69,8 +69,8 @@ class CapturedEvents(Sequence[Event]):
         return repr(list(self))
 
 
-class _Capture:
-    """The `drivers.Interceptor` of one `capture` block."""
+class Capture:
+    """Follows events until their transactions end. It is the `drivers.Interceptor` of a `capture` block."""
 
     def __init__(self, database_url: str | None, cleanup: ExitStack) -> None:
         self._database_url, self._cleanup = database_url, cleanup

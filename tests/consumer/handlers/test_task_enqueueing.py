@@ -1,6 +1,7 @@
 """Enqueue tasks in autocommit mode, with `delay` and eagerly, and use the options of a call."""
 
 import asyncio
+import os
 import uuid
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -179,6 +180,72 @@ def test_delay_warns_if_its_session_is_closed_without_a_decision(site, caplog, e
         else:
             getattr(session, end)()
     assert [getattr(record, "action", "") for record in caplog.records].count("job_not_committed") == warnings
+
+
+@pytest.fixture
+def small_pool(database_url):
+    """A scoped session whose pool has one connection, and a list of the connections that its engine has opened."""
+    engine, opened = sa.create_engine(dialect(database_url), pool_size=1, max_overflow=0, pool_timeout=0), []
+    sa.event.listen(engine, "connect", lambda connection, _: opened.append(connection))
+    scoped = scoped_session(sessionmaker(engine))
+    yield scoped, opened
+    scoped.remove()
+    engine.dispose()
+
+
+def test_delay_does_not_wait_for_its_callers_pool(small_pool, db):
+    scoped, opened = small_pool
+    scoped.execute(sa.text("SELECT 1"))
+    for number in range(3):
+        mail_task(scoped).delay(number)
+    assert (count(db), len(opened)) == (3, 2)
+    scoped.remove()
+    scoped.get_bind().dispose()
+    assert all(connection.closed for connection in opened)
+
+
+def test_delay_replaces_a_stale_connection(small_pool, db):
+    scoped, opened = small_pool
+    mail_task(scoped).delay(1)
+    db.execute("SELECT pg_terminate_backend(%s, 10000)", [opened[0].info.backend_pid])
+    mail_task(scoped).delay(2)
+    assert count(db) == 2
+
+
+@pytest.mark.long
+def test_forked_child_opens_its_own_connection_for_delay(small_pool, db):
+    scoped, opened = small_pool
+    mail_task(scoped).delay(1)
+    if not (child := os.fork()):
+        try:
+            mail_task(scoped).delay(2)
+            scoped.get_bind().dispose(close=False)
+        finally:
+            os._exit(len(opened))
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
+    mail_task(scoped).delay(3)
+    assert (count(db), len(opened)) == (3, 1)
+
+
+@pytest.mark.long
+def test_headers_reach_the_wrapper_and_the_task(db, outbox_run):
+    app, seen = Consumer("app", queues=["work"]), []
+
+    @app.around
+    def select_tenant(job, session):
+        seen.append(job.headers["tenant"])
+        yield
+
+    task = app.task(type="note")(lambda: seen.append(current_job().headers["request"]))
+    task.using(headers={"tenant": "a", "request": "1"}).using(headers={"request": "2"}, unique="key").enqueue(db)
+    eventually(lambda: (outbox_run(app), seen)[1])
+    assert seen == ["a", "2"]
+
+
+@pytest.mark.parametrize("headers", [{"taskunique": "a"}, {"priority": "high"}, {"tenant": 7}, {"X-Tenant": "a"}, "a"])
+def test_invalid_header_is_named(headers):
+    with pytest.raises(InvalidEvent, match="headers"):
+        mail_task().using(headers=headers).job(1)
 
 
 def test_delay_after_a_failed_statement_commits_alone(site, db):

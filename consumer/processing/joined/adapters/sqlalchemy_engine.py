@@ -13,7 +13,7 @@ from sqlalchemy import Connection, Engine, Pool, event
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, spare_pool
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing import other_connections
 from consumer.processing.joined import database
@@ -231,9 +231,18 @@ def _joined(session: Session) -> TrackedSession | None:
     return tracked if tracked and tracked.is_joined else None
 
 
-def _lend(pool: Pool) -> PooledView | None:
+def _borrower(pool: Pool) -> _EngineScope | None:
+    """Return the running handler's scope, if the pool's checkouts are views of its transaction."""
     scope = _scope()
-    return scope.checkouts.check_out() if scope and scope.uses(pool) and not is_separate.get() else None
+    return scope if scope and scope.uses(pool) and not is_separate.get() else None
+
+
+def _lend(pool: Pool) -> PooledView | None:
+    scope = _borrower(pool)
+    return scope.checkouts.check_out() if scope else None
+
+
+spare_pool.lenders.append(_borrower)
 
 
 class _AfterCommit(_ListenerCollection[Session]):

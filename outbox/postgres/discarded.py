@@ -1,0 +1,83 @@
+"""Warn when closing a Session discards events that nobody decided to discard.
+
+The usual cause is a call after the commit, which begins a transaction that is never committed. SQLAlchemy has no event
+before ``close()``, so that method of the one Session is wrapped. Only a close that discards events asks the server.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+    from sqlalchemy.orm import Session
+
+_log = logging.getLogger("outbox.writer")
+
+#: Whether the transaction has written to our tables, and whether only to those. Both are NULL without a write.
+_WRITES = """
+    SELECT bool_or(is_ours), bool_and(is_ours)
+    FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class ON oid = relation,
+        LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
+    WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p')
+"""
+
+
+def warn_if_discarded(session: Session, connection: Connection, type: str, *, despite_other_writes: bool) -> None:
+    """Note an event in the Session's transaction.
+
+    Args:
+        despite_other_writes: Otherwise, a transaction that has other writes counts as abandoned on purpose.
+    """
+    close = vars(session).setdefault("close", _Close(session))
+    if not isinstance(close, _Close):  # other code has wrapped it
+        return
+    if despite_other_writes or close.connection() is not connection:
+        close.connection = weakref.ref(connection)
+        close.type = type
+        close.despite_other_writes = despite_other_writes
+
+
+class _Close:
+    """Replaces ``close()``. Its references are weak, because a cycle would keep a connection out of the pool.
+
+    Attributes:
+        connection: That of the last transaction with events. A commit or rollback closes it.
+    """
+
+    connection: Any = staticmethod(lambda: None)
+    type = ""
+    despite_other_writes = False
+
+    def __init__(self, session: Session) -> None:
+        self._session = weakref.ref(session)
+
+    def __call__(self) -> None:
+        session: Any = self._session()
+        try:
+            with suppress(Exception):  # the transaction has failed, in any driver
+                self._check(session, self.connection())
+        finally:
+            if session is not None:
+                type(session).close(session)
+
+    def _check(self, session: Session, connection: Connection | None) -> None:
+        from sqlalchemy import PoolProxiedConnection
+
+        if connection is None or connection.closed or connection.dialect.name != "postgresql":
+            return
+        if connection is session.bind:  # its transaction outlives the Session
+            return
+        if connection.invalidated or not isinstance(connection.connection, PoolProxiedConnection):  # a handler's view
+            return
+        has_events, has_only_events = connection.exec_driver_sql(_WRITES).one()
+        if has_events and (has_only_events or self.despite_other_writes):
+            _log.warning(
+                "the job or event %s was discarded, because its Session was closed without a commit; "
+                "enqueue or record it before the commit",
+                self.type,
+                extra={"action": "job_not_committed"},
+            )

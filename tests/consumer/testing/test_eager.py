@@ -1,0 +1,183 @@
+"""`eager` is the real call up to the insert: each case runs both ways, and the same calls must survive."""
+
+import asyncio
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.exceptions import SynchronousOnlyOperation
+from django.db import transaction
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from consumer import Consumer
+from consumer.testing import eager
+from outbox import InvalidEvent, SettingsError
+from outbox.envelope import decode_json
+from tests.support.drivers import dialect, opened, run_on
+
+#: The kinds of connection that report their commits.
+KINDS = [
+    "session", "connection", "django", "async_session", "async_connection",
+    *(pytest.param(kind, marks=pytest.mark.long) for kind in (
+        "scoped_session", "binds", "connection+psycopg2", "async_scoped_session", "async_connection+asyncpg"
+    )),
+]  # fmt: skip
+
+
+@pytest.fixture
+def shared_tables():
+    return "CREATE TABLE orders (number int)"
+
+
+class Shop:
+    """A task, and the calls of it that an eager block has run or a real one has stored."""
+
+    def __init__(self, url, connection, is_eager):
+        self.url, self._connection, self._is_eager = url, connection, is_eager
+        self._ran = []
+        self.orders_seen = []
+
+    def task(self, database=None, is_async=False):
+        def note(label):
+            self._ran.append(label)
+            self.orders_seen.append(self._connection.execute("SELECT count(*) FROM orders").fetchone()[0])
+
+        async def note_async(label):
+            note(label)
+
+        return Consumer("shop", queues=["shop"], database=database).task(note_async if is_async else note)
+
+    def calls(self):
+        stored = self._connection.execute("SELECT data FROM outbox ORDER BY position").fetchall()
+        assert not (self._is_eager and stored)
+        return self._ran if self._is_eager else [decode_json(data)["label"] for (data,) in stored]
+
+
+@pytest.fixture(params=["real", "eager"])
+def shop(request, database_url):
+    with ExitStack() as stack:
+        connection = stack.enter_context(psycopg.connect(database_url, autocommit=True))
+        if request.param == "eager":
+            stack.enter_context(eager())
+        yield Shop(database_url, connection, request.param == "eager")
+
+
+async def enqueue(task, doing, label):
+    return await task.enqueue_async(doing.handle, label) if doing.is_async else task.enqueue(doing.handle, label)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_call_follows_its_transaction(shop, kind):
+    async def scenario(doing):
+        task = shop.task(is_async=kind in ("async_session", "django"))
+        await enqueue(task, doing, "rolled back")
+        await doing.rollback()
+        await doing.execute("INSERT INTO orders VALUES (1)")
+        await enqueue(task, doing, "committed")
+        assert shop.calls() == []
+        await doing.commit()
+        assert shop.calls() == ["committed"]
+        assert set(shop.orders_seen) <= {1}
+        await enqueue(task, doing, "abandoned")
+
+    run_on(kind, shop.url, scenario)
+    assert shop.calls() == ["committed"]
+
+
+@pytest.mark.parametrize("kind", [*KINDS, "psycopg", "async_psycopg"])
+def test_call_in_autocommit_mode_is_immediate(shop, kind):
+    async def scenario(doing):
+        await enqueue(shop.task(), doing, "alone")
+        assert shop.calls() == ["alone"]
+
+    run_on(kind, shop.url, scenario, autocommit=True)
+
+
+@pytest.mark.parametrize("kind", ["session", "connection"])
+def test_savepoint_discards_its_call(shop, kind):
+    task = shop.task()
+    with opened(kind, shop.url) as handle:
+        for label, end in ("discarded", "rollback"), ("kept", "commit"):
+            savepoint = handle.begin_nested()
+            task.enqueue(handle, label)
+            getattr(savepoint, end)()
+        assert shop.calls() == []
+        handle.commit()
+    assert shop.calls() == ["kept"]
+
+
+def test_delay_waits_for_the_outermost_atomic_block(shop):
+    task = shop.task("own")
+    with opened("django", shop.url, autocommit=True), transaction.atomic("own"):
+        with transaction.atomic("own"):
+            task.delay("kept")
+        with transaction.atomic("own"):
+            task.delay("discarded")
+            transaction.set_rollback(True, "own")
+        assert shop.calls() == []
+    assert shop.calls() == ["kept"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "call", "error"),
+    [
+        ("session", lambda task, handle: task.enqueue(handle, "x" * 2_000_000), InvalidEvent),
+        ("django", lambda task, handle: task.enqueue(handle, "x" * 2_000_000), InvalidEvent),
+        ("session", lambda task, handle: task.enqueue("a label", "another"), TypeError),
+        ("session", lambda task, handle: task.enqueue(handle.bind, "an engine"), TypeError),
+        ("session", lambda task, handle: asyncio.run(task.enqueue_async(handle, "sync")), TypeError),
+        ("django", lambda task, handle: asyncio.run(task.enqueue_async(handle, "sync")), TypeError),
+        ("session", lambda task, handle: task.enqueue(Session(), "unbound"), sa.exc.UnboundExecutionError),
+    ],
+)
+def test_mistake_is_refused(shop, kind, call, error):
+    with opened(kind, shop.url, **({"autocommit": True} if kind == "django" else {})) as handle, pytest.raises(error):
+        call(shop.task(), handle)
+    assert shop.calls() == []
+
+
+def test_django_refuses_delay_in_a_coroutine_and_names_the_remedy(shop):
+    task = shop.task("own")
+
+    async def view():
+        with pytest.raises(SynchronousOnlyOperation, match=r"sync_to_async\(note\.delay\)"):
+            task.delay("refused")
+        await sync_to_async(task.delay)("accepted")
+
+    with opened("django", shop.url, autocommit=True):
+        async_to_sync(view)()
+    assert shop.calls() == ["accepted"]
+
+
+def test_coroutine_must_have_the_threads_session(shop):
+    scoped = scoped_session(sessionmaker(sa.create_engine(dialect(shop.url), poolclass=sa.NullPool)))
+    task = shop.task(scoped)
+
+    async def view():
+        with pytest.raises(SettingsError, match=r"note\.enqueue\(session"):
+            task.delay("refused")  # its Session may be another thread's
+        scoped.execute(sa.text("INSERT INTO orders VALUES (1)"))
+        task.delay("joined")
+        scoped.commit()
+
+    asyncio.run(view())
+    scoped.remove()
+    assert shop.calls() == ["joined"]
+
+
+def test_outermost_block_of_the_application_counts_as_a_commit_in_a_test_case(database_url):
+    ran = []
+    task = Consumer("shop", queues=["shop"], database="own").task(type="note")(lambda label: ran.append(label))
+    test_case = transaction.atomic("own")
+    test_case._from_testcase = True
+    with opened("django", database_url, autocommit=True), test_case, eager():
+        task.delay("alone")
+        with transaction.atomic("own"):
+            task.delay("discarded")
+            transaction.set_rollback(True, "own")
+        with transaction.atomic("own"):
+            task.delay("kept")
+            assert ran == ["alone"]
+        assert ran == ["alone", "kept"]

@@ -1,0 +1,92 @@
+"""Closing a Session warns if that discards a call which was probably meant to be committed."""
+
+import gc
+import weakref
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+
+from outbox import Event, record
+from tests.support.drivers import dialect, run_on
+from tests.support.restore import records
+
+
+def fail(session):
+    with pytest.raises(sa.exc.DataError):
+        session.execute(sa.text("SELECT 1 / 0"))
+
+
+WRITE = sa.text("INSERT INTO orders VALUES (1)")
+STEPS = {
+    "write": lambda session: session.execute(WRITE),
+    "read": lambda session: session.execute(sa.text("SELECT FROM orders")),
+    "record": lambda session: record(session, Event(topic="orders", type="placed", payload={})),
+    "commit": Session.commit,
+    "rollback": Session.rollback,
+    "savepoint": Session.begin_nested,
+    "undo": lambda session: session.get_nested_transaction().rollback(),
+    "fail": fail,
+}
+
+
+@pytest.fixture
+def shared_tables():
+    return "CREATE TABLE orders (number int)"
+
+
+@pytest.fixture
+def engine(database_url):
+    engine = sa.create_engine(dialect(database_url))
+    yield engine
+    engine.dispose()
+
+
+@pytest.mark.parametrize(
+    ("steps", "warnings"),
+    [
+        ("write commit record", 1),
+        ("write commit read record record", 1),
+        ("record write", 1),
+        ("record commit record", 1),
+        ("write record commit", 0),
+        ("record commit read", 0),
+        ("record commit write record", 0),
+        ("record rollback", 0),
+        ("write record", 0),
+        ("savepoint record undo", 0),
+        ("record fail", 0),
+    ],
+)
+def test_close(engine, caplog, steps, warnings):
+    with Session(engine) as session:
+        for step in steps.split():
+            STEPS[step](session)
+    session.close()
+    assert len(records(caplog, "job_not_committed")) == warnings
+    assert engine.pool.checkedout() == 0
+
+
+@pytest.mark.parametrize("kind", ["scoped_session", "binds", "async_session", "async_scoped_session+asyncpg"])
+def test_every_kind_of_session_warns(database_url, caplog, kind):
+    run_on(kind, database_url, lambda doing: doing.record(Event(topic="orders", type="placed", payload={})))
+    assert len(records(caplog, "job_not_committed")) == 1
+
+
+def test_session_in_an_outer_transaction_is_quiet(engine, caplog):
+    with engine.begin() as connection, Session(connection) as session:
+        STEPS["record"](session)
+    assert not records(caplog, "job_not_committed")
+
+
+def test_session_is_freed_without_the_garbage_collector(engine):
+    session = Session(engine)
+    STEPS["record"](session)
+    session.commit()
+    reference = weakref.ref(session)
+    gc.disable()
+    try:
+        del session
+        assert reference() is None
+    finally:
+        gc.enable()
