@@ -22,8 +22,8 @@ ORDER = {
     "index.md": "",
     "tutorial.md": "",
     "how-to": """
-        choosing fastapi django integrations events handlers tasks schedules retries order async jobs effects
-        idempotency testing moving-from-celery existing-outbox two-databases retention kubernetes upgrade
+        choosing fastapi django integrations events handlers tasks task-recipes schedules retries order async jobs
+        effects idempotency testing moving-from-celery existing-outbox two-databases retention kubernetes upgrade
     """,
     "operations": """
         deploying checklist running compose concurrency monitoring dashboard runbook dead-letters replay failover roles

@@ -1,10 +1,12 @@
-"""Run the snippets and check the figures in docs/how-to/moving-from-celery.md."""
+"""Run the snippets and check the figures in docs/how-to/moving-from-celery.md.
+
+test_moving_from_celery_site.py follows its steps.
+"""
 
 from __future__ import annotations
 
 import inspect
 import re
-import uuid
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
@@ -32,37 +34,22 @@ def run(name: str, **names: Any) -> dict[str, Any]:
     return names
 
 
-@pytest.fixture
-def shop(outbox_engine: Engine) -> dict[str, Any]:
-    return run("task", Session=sessionmaker(outbox_engine), mail_receipt=Mock(return_value=None))
-
-
 @pytest.mark.long
-def test_moved_task_runs_after_the_commit(shop: dict[str, Any], outbox_run: Any) -> None:
+def test_sqlalchemy_task_runs_only_if_it_is_enqueued_before_the_commit(outbox_engine: Engine, outbox_run: Any) -> None:
+    shop, sent = run("task", Session=sessionmaker(outbox_engine)), []
+    decorators = run("decorator")
+    decorators["jobs"] = shop["jobs"]
+    shop["send_receipt"] = decorators["shared_task"](name="send_receipt")(lambda order_id: sent.append(order_id))
     with shop["Session"]() as session:
         shop["pay"](session, SimpleNamespace(id=7))
         shop["send_receipt"].enqueue(session, 8)  # after the commit, so it is lost
-    assert outbox_run(shop["mailer"]) == {"applied": 1}
-    shop["mail_receipt"].assert_called_once_with(7)
+    assert outbox_run(shop["jobs"]) == {"applied": 1}
+    assert sent == [7]
 
 
-@pytest.mark.parametrize(("error", "calls"), [(ConnectionError, 4), (ValueError, 1)])
-def test_moved_task_runs_as_often_as_in_celery(shop: dict[str, Any], error: type[Exception], calls: int) -> None:
-    shop["mail_receipt"].side_effect = error
-    job = shop["send_receipt"].job(7)
-    result = Rehearsal(shop["mailer"]).deliver(job, strict=False)
-    assert (result.outcome(job), shop["mail_receipt"].call_count) == ("dead", calls)
-
-
-@pytest.mark.long
-def test_message_that_is_forwarded_twice_runs_once(shop: dict[str, Any], outbox_run: Any) -> None:
-    celery = SimpleNamespace(task=lambda **options: lambda function: function)
-    forward = run("forward", **shop, app=celery)["forward_receipt"]
-    task = SimpleNamespace(request=SimpleNamespace(id=str(uuid.uuid4())))
-    for _ in range(2):
-        forward(task, 7)
-        outbox_run(shop["mailer"])
-    shop["mail_receipt"].assert_called_once_with(7)
+def test_decorator_refuses_an_option_of_celery() -> None:
+    with pytest.raises(TypeError, match="max_retries"):
+        run("decorator")["shared_task"](max_retries=3)(lambda: None)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +69,7 @@ def test_cron_expression_runs_on_the_stated_days(expression: str, days: list[str
 
 def test_schedule_with_a_weekday_check_needs_both_days() -> None:
     mailer, send_offers = Consumer("mailer", queues=["mail"]), Mock()
-    run("both-days", mailer=mailer, send_offers=send_offers)
+    run("both-days", jobs=mailer, send_offers=send_offers)
     (schedule,), tick, months = mailer.schedules, START, []
     while (tick := schedule.rule.after(tick)).year == START.year:
         send_offers.reset_mock()
