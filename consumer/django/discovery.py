@@ -7,6 +7,7 @@ from importlib import import_module
 
 from django.apps import apps
 from django.conf import settings
+from django.core import checks
 from django.utils.module_loading import import_string, module_has_submodule
 
 from consumer.handlers import Consumer
@@ -16,7 +17,7 @@ _MODULES = ("consumers", "handlers", "tasks")
 
 
 def _discover() -> list[Consumer]:
-    """Import every app's modules, which may register functions on each other's consumers.
+    """Import every app's modules and the site's URLs, which may register functions on each other's consumers.
 
     Raises:
         SettingsError: Two consumers have the same name or queue.
@@ -27,6 +28,8 @@ def _discover() -> list[Consumer]:
         for name in _MODULES
         if module_has_submodule(app.module, name) and not app.name.startswith("django.")
     ]
+    # These checks load every URLconf, and so the tasks in views. Reporting their findings is left to manage.py.
+    checks.run_checks(tags=[checks.Tags.urls])
     # Not isinstance, which would evaluate Django's lazy objects.
     found = [value for module in modules for value in vars(module).values() if issubclass(type(value), Consumer)]
     for alias, parameters in getattr(settings, "TASKS", {}).items():

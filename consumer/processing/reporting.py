@@ -155,7 +155,8 @@ class Reporter:
             self._unknown_types.add(event_type)
             _log.warning(
                 "no handler for %r in consumer %s: such events are parked, and dead-lettered after %g s "
-                "(CONSUMER_NO_HANDLER_SECONDS); deploy a handler, or call Consumer.ignore(%r)",
+                "(CONSUMER_NO_HANDLER_SECONDS); if a handler or task exists, make the worker import its module; "
+                "otherwise deploy a handler, or call Consumer.ignore(%r)",
                 event_type, self._consumer.name, self._limits.no_handler_seconds, event_type,
                 extra={"action": "no_handler"},
             )  # fmt: skip

@@ -136,6 +136,7 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
         import os
         assert os.environ["DATABASE_URL"].startswith("postgis:")
         INSTALLED_APPS += ["billing"]
+        ROOT_URLCONF = "shop.urls"
         del TASKS
     """)
     project.module(
@@ -157,16 +158,30 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
             write(key)
         """,
     )
+    project.write(
+        "apps/billing/views.py",
+        """
+        from shop.handlers import jobs, write
+        @jobs.task
+        def refund():
+            write("view's job")
+        """,
+    )
+    project.write("apps/billing/urls.py", "from billing import views; urlpatterns = []")
+    # Unlike with `include`, this URLconf is not imported with the root.
+    project.module("urls", "from django.urls import path; urlpatterns = [path('', ('billing.urls', None, None))]")
     project.manage("migrate")
     worker = project.start("outbox_worker", "--processes=2")
     project.shell("""
         from billing.tasks import charge
+        from billing.views import refund
         from outbox import Event, record
         with transaction.atomic():
             record(connection, Event(topic="orders", type="placed", payload={}))
             charge.enqueue(connection, "job")
+            refund.enqueue(connection)
     """)
-    eventually(lambda: project.effects() == ["event", "job"])
+    eventually(lambda: project.effects() == ["event", "job", "view's job"])
     children = psutil.Process(worker.pid).children(recursive=True)
     worker.terminate()
     assert worker.wait(60) == 0

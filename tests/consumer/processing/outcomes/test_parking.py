@@ -94,6 +94,7 @@ def test_unknown_type_is_logged_once(
     processor.process(deliveries(entry("B"), first=5))
     first, second = [record.getMessage() for record in caplog.records if getattr(record, "action", "") == "no_handler"]
     assert "'B'" in first
+    assert "import" in first
     assert "'C'" in second
     processor.process(deliveries(*(entry(f"type {n}") for n in range(1000)), first=7))  # arbitrary types
     caplog.clear()
