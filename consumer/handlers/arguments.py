@@ -19,9 +19,9 @@ import msgspec
 
 from consumer.handlers.payloads import Payload, value_converter, value_reader
 from consumer.handlers.signatures import resolve_annotation, signature_of
-from consumer.handlers.tags import TEXT_TYPES, tag, untag
+from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
 from outbox.envelope import Job, decode_json, encode_json
-from outbox.envelope.size import check_size
+from outbox.envelope.size import check_size, min_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
 _TAGGED = "$tagged"
@@ -62,18 +62,29 @@ class Arguments(Payload):
         """
         return self._signature.bind(*args, **kwargs).arguments
 
-    def job(self, given: Mapping[str, Any], **fields: Any) -> Job:
+    def job(self, given: Mapping[str, Any], max_bytes: int | None, **fields: Any) -> Job:
         """Return a job with these fields that carries the arguments from `by_name`.
 
+        Args:
+            max_bytes: The limit of the writer that will record the job, if it is known.
+
         Raises:
-            InvalidEvent: A field is invalid, a value cannot be encoded, or as for `check`.
+            InvalidEvent: A field is invalid, a value cannot be encoded, the payload is too large, or as for `check`.
         """
+        _refuse_oversized(given, max_bytes)
+        job = self._encode(given, max_bytes, fields)
+        if max_bytes is not None and len(job.data) > max_bytes:
+            raise _too_large(max_bytes)
+        return job
+
+    def _encode(self, given: Mapping[str, Any], max_bytes: int | None, fields: Mapping[str, Any]) -> Job:
         with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below
             job = Job(payload=given, **fields)
             self.check(given, job.data)
             return job
         check_size(given, "payload")
         names = [name for name, value in given.items() if not self._is_plain(name, value)]
+        _refuse_oversized([given[name] for name in names], max_bytes, MIN_TAG_BYTES)
         tagged = {name: tag(given[name], f"payload.{name}") for name in names}
         job = Job(payload={**given, **tagged, _TAGGED: names}, **fields)
         self.check(given, job.data)
@@ -156,6 +167,19 @@ class _Reader:
             return type(sent)(value) if self._takes_sets and isinstance(sent, set | frozenset) else value
         except TypeError:
             raise PayloadMismatch("payload", "has keys or set members that its annotation cannot restore") from None
+
+
+def _refuse_oversized(value: Any, max_bytes: int | None, tag_bytes: int = 0) -> None:
+    if max_bytes is not None and min_size(value, max_bytes, tag_bytes) > max_bytes:
+        raise _too_large(max_bytes)
+
+
+def _too_large(max_bytes: int) -> InvalidEvent:
+    return InvalidEvent(
+        "payload",
+        f"has more than the limit of {max_bytes} bytes; store the data and pass its ID, or record the task's job(…) "
+        "with a Writer that has a larger max_payload_bytes",
+    )
 
 
 def _iterables_as_lists(kind: Any) -> Any:

@@ -64,12 +64,12 @@ class Payload:
         return self._reader(data)
 
 
-def value_reader(kind: Any) -> Callable[[bytes], Any]:
+def value_reader(kind: Any, *, allow_naive: bool = False) -> Callable[[bytes], Any]:
     """Return a function that decodes JSON as the type, or raises PayloadMismatch."""
     if is_pydantic_type(kind):
         return PydanticReader(kind).read
     try:
-        return _msgspec_reader(kind)
+        return _msgspec_reader(kind, allow_naive)
     except TypeError:  # msgspec supports no union of models, for example
         if not _contains_pydantic(kind, set()):
             raise
@@ -88,11 +88,12 @@ def value_converter(kind: Any) -> Callable[[Any], Any]:
     with suppress(TypeError):  # as in `value_reader`
         if not is_pydantic_type(kind) and not any(map(_pydantic_class, _parts(types.type_info(kind), set()))):
             return convert
-    read = value_reader(kind)  # pydantic objects are written in JSON mode, so they must be read in it
+    # Pydantic objects are written in JSON mode, so they must be read in it.
+    read = value_reader(kind, allow_naive=True)
     return lambda value: read(msgspec.json.encode(value))
 
 
-def _msgspec_reader(kind: Any) -> Callable[[bytes], Any]:
+def _msgspec_reader(kind: Any, allow_naive: bool) -> Callable[[bytes], Any]:
     decoder: msgspec.json.Decoder[Any] = msgspec.json.Decoder(kind)
     info = types.type_info(kind)
     parts = set()
@@ -117,7 +118,7 @@ def _msgspec_reader(kind: Any) -> Callable[[bytes], Any]:
         except (msgspec.DecodeError, RecursionError) as error:
             raise PayloadMismatch("payload", f"cannot be read: {error}") from None
         if may_be_ambiguous:
-            _reject_ambiguous(value, "payload")
+            _reject_ambiguous(value, "payload", allow_naive)
         return value
 
     return read
@@ -206,27 +207,27 @@ def _mismatch(error: msgspec.ValidationError) -> PayloadMismatch:
     return PayloadMismatch(f"payload{path}", _QUOTING.sub(r"\1", text)[:200])
 
 
-def _reject_ambiguous(value: Any, path: str) -> None:
-    """Reject naive datetimes and times, and non-finite decimals."""
+def _reject_ambiguous(value: Any, path: str, allow_naive: bool) -> None:
+    """Reject non-finite decimals and, unless they are allowed, naive datetimes and times."""
     if isinstance(value, Decimal):
         if not value.is_finite():
             raise PayloadMismatch(path, "Expected a finite decimal")
     elif isinstance(value, datetime | time):
-        if value.tzinfo is None:
+        if value.tzinfo is None and not allow_naive:
             raise PayloadMismatch(path, f"Expected `{type(value).__name__}` with a timezone component")
     elif isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
-            _reject_ambiguous(getattr(value, name), f"{path}.{name}")
+            _reject_ambiguous(getattr(value, name), f"{path}.{name}", allow_naive)
     elif dataclasses.is_dataclass(value) and not is_pydantic(type(value)):
         for field in dataclasses.fields(value):
-            _reject_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}")
+            _reject_ambiguous(getattr(value, field.name, None), f"{path}.{field.name}", allow_naive)
     elif isinstance(value, Mapping):
         for key, item in value.items():
-            _reject_ambiguous(key, f"{path}.<key>")
-            _reject_ambiguous(item, f"{path}[...]")
+            _reject_ambiguous(key, f"{path}.<key>", allow_naive)
+            _reject_ambiguous(item, f"{path}[...]", allow_naive)
     elif isinstance(value, list | tuple | set | frozenset):
         for index, item in enumerate(value):
-            _reject_ambiguous(item, f"{path}[{index}]")
+            _reject_ambiguous(item, f"{path}[{index}]", allow_naive)
 
 
 def is_pydantic_type(kind: Any) -> bool:

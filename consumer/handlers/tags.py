@@ -35,6 +35,8 @@ _SCALARS: dict[str, tuple[Any, Callable[[Any], str], Callable[[str], Any]]] = {
 _COLLECTIONS: dict[str, type[Any]] = {"$tuple": tuple, "$set": set, "$frozenset": frozenset}
 #: The types that are strings in plain JSON.
 TEXT_TYPES = (str, bytes, uuid.UUID, Decimal, datetime, date, time, timedelta)
+#: The fewest bytes that a tag adds to a scalar.
+MIN_TAG_BYTES = len('{"$uuid":}')
 #: A level takes up to three in JSON, where the limit is 64.
 _MAX_DEPTH = 20
 
@@ -63,7 +65,7 @@ def tag(value: Any, path: str, depth: int = 0) -> Any:
         pairs = [(tag(key, f"{path}.<key>", depth + 1), tag(value[key], f"{path}.{key}", depth + 1)) for key in value]
         is_plain = all(isinstance(key, str) for key in value) and not _is_tag(value)
         return dict(pairs) if is_plain else {"$dict": pairs}
-    plain = decode_json(encode_json(value, path))
+    plain = decode_json(encode_json(value, path, allow_naive=True))
     return tag(plain, path, depth) if isinstance(plain, dict | list) else plain
 
 

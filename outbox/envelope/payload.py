@@ -26,14 +26,18 @@ from outbox.errors import InvalidEvent
 BYTES_TYPES = (bytes, bytearray, memoryview)
 
 
-def encode_json(payload: Any, name: str = "payload") -> bytes:
-    """Encode a value losslessly as compact UTF-8 JSON. `name` is the root of error paths.
+def encode_json(payload: Any, name: str = "payload", *, allow_naive: bool = False) -> bytes:
+    """Encode a value losslessly as compact UTF-8 JSON.
+
+    Args:
+        name: The root of error paths.
+        allow_naive: Write times without a zone, for a caller that verifies how they will be read.
 
     Raises:
         InvalidEvent: A value has no exact JSON form; the error names its path (``payload.items[2]``). Or the result
             would exceed the limits of `outbox.envelope.size`.
     """
-    budget = Budget(payload, name)
+    budget = Budget(payload, name, allow_naive)
     plain = _to_json(payload, name, 0, budget)
     if budget.converted is not None and budget.has_objects:
         check_size(plain, name)
@@ -153,10 +157,10 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
             raise InvalidEvent(path, f"is {value}, which JSON cannot represent")
         return str(value)
     if isinstance(value, datetime):
-        if value.tzinfo is None or value.utcoffset() is None:
+        if value.utcoffset() is None and not budget.allow_naive:
             raise InvalidEvent(path, "is a naive datetime; give it a time zone")
         return value.isoformat()
-    if isinstance(value, time) and value.tzinfo is None:
+    if isinstance(value, time) and value.tzinfo is None and not budget.allow_naive:
         raise InvalidEvent(path, "is a naive time; give it a time zone")
     if isinstance(value, date | time):
         return value.isoformat()
@@ -188,4 +192,4 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
 def _pydantic_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     budget.spend_on_object(value)
     plain = partial(_to_json, path=path, depth=depth + 1, budget=budget)
-    return plain(pydantic_json.dump(value, path, fallback=plain))
+    return plain(pydantic_json.dump(value, path, fallback=plain, allow_naive=budget.allow_naive))

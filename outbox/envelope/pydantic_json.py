@@ -42,7 +42,7 @@ def is_table(kind: Any) -> bool:
     return hasattr(kind, "__table__") and hasattr(kind, "model_fields")
 
 
-def dump(value: Any, path: str, fallback: Callable[[Any], Any]) -> Any:
+def dump(value: Any, path: str, fallback: Callable[[Any], Any], allow_naive: bool) -> Any:
     """Return the JSON value of a pydantic object. `fallback` converts objects that pydantic does not support.
 
     Raises:
@@ -69,7 +69,7 @@ def dump(value: Any, path: str, fallback: Callable[[Any], Any]) -> Any:
                 dumped = serialize(by_alias=True, mode="json", fallback=fallback)
             except TypeError:  # `fallback` requires pydantic 2.11
                 raise error from None
-        _check(original, dumped, path, type(value))
+        _check(original, dumped, path, type(value), allow_naive)
     except InvalidEvent:
         raise
     except Exception as error:
@@ -123,6 +123,14 @@ def value_getter(kind: Any) -> Callable[[Any], list[Any]]:
     if is_dataclass:
         return lambda value: [getattr(value, name, None) for name in names]
     return lambda value: [*map(value.__dict__.get, names), getattr(value, "__pydantic_extra__", None)]
+
+
+def has_serializers(kind: Any) -> bool:
+    """Return whether a class, or one nested in it, replaces pydantic's default form of some value."""
+    return _overrides_model_dump(kind) or any(
+        "serialization" in node or "serialization_exclude_if" in node or "ser_json_temporal" in node.get("config", {})
+        for node in schema_nodes(_adapter(kind).core_schema)
+    )
 
 
 def schema_nodes(schema: Any) -> Iterator[dict[str, Any]]:
@@ -181,13 +189,13 @@ def _path(path: str, key: object) -> str:
     return f"{path}[{key}]" if isinstance(key, int) else f"{path}.{key}"
 
 
-def _check(original: Any, dumped: Any, path: str, root: Any) -> None:
+def _check(original: Any, dumped: Any, path: str, root: Any, allow_naive: bool) -> None:
     """Raise InvalidEvent if `dumped` loses a value of `original`. `dumped` is None where there is no counterpart."""
     if isinstance(original, (float, Decimal)):
         if not (original.is_finite() if isinstance(original, Decimal) else math.isfinite(original)):
             raise InvalidEvent(path, f"is {original}, which JSON cannot represent")
     elif isinstance(original, (datetime, time)):
-        if original.tzinfo is None and not _TIME_WITH_OFFSET.search(str(dumped)):
+        if original.tzinfo is None and not allow_naive and not _TIME_WITH_OFFSET.search(str(dumped)):
             raise InvalidEvent(path, f"is a naive {type(original).__name__}; give it a time zone")
     elif isinstance(original, (bytes, timedelta)):
         if rule := _asymmetric_settings(root).get(type(original)):
@@ -200,9 +208,10 @@ def _check(original: Any, dumped: Any, path: str, root: Any) -> None:
         # Keys that are not strings change in JSON, so they are matched by position.
         for (key, item), json_key in zip(members.items(), chain(counterparts, repeat(None)), strict=False):
             if type(key) not in _SCALARS:
-                _check(key, json_key, f"{path}.<key>", root)
+                _check(key, json_key, f"{path}.<key>", root, allow_naive)
             if type(item) not in _SCALARS:
-                _check(item, counterparts.get(key if type(key) is str else json_key), _path(path, key), root)
+                counterpart = counterparts.get(key if type(key) is str else json_key)
+                _check(item, counterpart, _path(path, key), root, allow_naive)
 
 
 @functools.lru_cache(maxsize=512)

@@ -11,8 +11,10 @@ import dataclasses
 import enum
 import functools
 import math
+import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
+from datetime import date, time
 from decimal import Decimal
 from typing import Any, Final
 
@@ -34,6 +36,7 @@ _MAX_DEPTH: Final = 128
 _SLICE: Final = 1 << 20
 _SCALARS: Final = frozenset([int, float, bool, type(None)])
 _TEXTS: Final = (str, bytes, bytearray)
+_WRITTEN_AS_TEXT: Final = (uuid.UUID, Decimal, date, time)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
@@ -45,12 +48,14 @@ class Budget:
         converted: Once the payload is known to be large, (original, JSON value) by ID and depth, so that shared values
             are converted once. Holding the original keeps its ID unique.
         has_objects: Serializers were called, whose output the payload's own size does not predict.
+        allow_naive: See `encode_json`.
     """
 
-    __slots__ = ("_name", "_payload", "converted", "has_objects", "left")
+    __slots__ = ("_name", "_payload", "allow_naive", "converted", "has_objects", "left")
 
-    def __init__(self, payload: Any, name: str) -> None:
+    def __init__(self, payload: Any, name: str, allow_naive: bool) -> None:
         self._payload, self._name, self.has_objects = payload, name, False
+        self.allow_naive = allow_naive
         self.left: float = _FREE_UNITS
         self.converted: dict[tuple[int, int], tuple[Any, Any]] | None = None
 
@@ -120,6 +125,42 @@ def check_size(payload: Any, name: str) -> None:
     limit = _MAX_EXPANDED_BYTES if 2 * repeated > size else MAX_BYTES
     if size > limit:
         raise InvalidEvent(name, f"would have about {size} bytes as JSON, more than the limit of {limit}")
+
+
+def min_size(value: Any, limit: int, tag_bytes: int = 0, depth: int = 0) -> int:
+    """Return a lower bound of a value's JSON size in bytes. Counting stops above `limit`, which bounds its cost.
+
+    Args:
+        tag_bytes: Added for each UUID, Decimal, date and time, except inside objects.
+    """
+    if isinstance(value, _TEXTS):
+        return len(value)
+    if isinstance(value, int):
+        return value.bit_length() * 3 // 10
+    if isinstance(value, _WRITTEN_AS_TEXT):
+        text = str(value).partition("+")[0]  # a UTC offset may be written as Z
+        return len(text) + len('""') + tag_bytes
+    if not isinstance(value, (*_COLLECTIONS, Mapping)):
+        tag_bytes = 0
+    elif len(value) > limit:
+        return len(value)
+    kind: Any = type(value)
+    if depth >= _MAX_DEPTH or _may_omit_members(kind):
+        return 0
+    members = [each for each in _members_of(kind)(value) if each is not None and each is not msgspec.UNSET]
+    size = max(len(members) - 1, 0)  # separators
+    for member in members:
+        if size > limit:
+            break
+        size += min_size(member, limit - size, tag_bytes, depth + 1)
+    return size
+
+
+@functools.lru_cache(maxsize=512)
+def _may_omit_members(kind: Any) -> bool:
+    if issubclass(kind, msgspec.Struct):
+        return kind.__struct_config__.omit_defaults
+    return pydantic_json.is_pydantic(kind) and pydantic_json.has_serializers(kind)
 
 
 def _string_size(text: str) -> int:

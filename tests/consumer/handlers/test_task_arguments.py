@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
 
+import msgspec
 import psycopg
 import pydantic
 import pytest
@@ -19,8 +20,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consumer import Consumer
+from consumer.handlers import arguments as arguments_module
 from consumer.handlers.arguments import Arguments
-from outbox import Envelope, InvalidEvent
+from outbox import Envelope, Event, InvalidEvent, Writer
+from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES
+from outbox.envelope.size import min_size
 from outbox.errors import PayloadMismatch
 
 ID = uuid.UUID("0190a1b2-0000-7000-8000-000000000001")
@@ -39,6 +43,35 @@ class Line:
 
 class Address(pydantic.BaseModel):
     city: str
+
+
+class Slot(pydantic.BaseModel):
+    starts: datetime
+    breaks: dict[time, list[time]] = {}
+    note: Any = None
+
+
+@pydantic.dataclasses.dataclass
+class Hours:
+    opens: time
+
+
+@dataclass
+class Booking:
+    slot: Slot
+    made: datetime
+
+
+class Shift(msgspec.Struct, omit_defaults=True):
+    starts: datetime
+    hours: Hours | None = None
+    note: str = "none" * 100
+
+
+class Repeated(pydantic.BaseModel):
+    """Its JSON is much smaller than its content."""
+
+    text: typing.Annotated[str, pydantic.PlainSerializer(len), pydantic.BeforeValidator(lambda count: "x" * count)]
 
 
 class Context:
@@ -105,7 +138,9 @@ def test_unannotated_value_arrives_as_sent(value):
     def function(value):
         return value
 
-    assert described(run(function, job_of(function, value).data)) == described(value)
+    data = job_of(function, value).data
+    assert described(run(function, data)) == described(value)
+    assert min_size(value, len(data)) <= len(data)
 
 
 @pytest.mark.parametrize(
@@ -130,6 +165,11 @@ def test_unannotated_value_arrives_as_sent(value):
         (uuid.UUID | str, ID),
         (uuid.UUID | str, str(ID)),
         (date | datetime | None, NAIVE),
+        (Slot, Slot(starts=NAIVE, breaks={time(9): [time(10)]})),
+        (list[Slot | Address], [Slot(starts=NAIVE), Address(city="Riyadh")]),
+        (Hours, Hours(time(9))),
+        (Booking, Booking(Slot(starts=NAIVE), NAIVE)),
+        (Shift, Shift(NAIVE, Hours(time(9)))),
     ],
 )
 def test_annotated_value_arrives_as_sent(kind, value):
@@ -154,6 +194,7 @@ def cycle():
         (Any, [time(1, tzinfo=ZoneInfo("Europe/Berlin"))], "payload.value[0]"),
         (Any, cycle(), "payload.value" + "[0]" * 21),
         (Any, functools.reduce(lambda inner, _: [inner] * 100, range(6), [ID]), "payload"),
+        (Slot, Slot(starts=NAIVE, note=NAIVE), "payload.value.note"),
         (list[str], ["a", ID], "payload.value[1]"),
         (list[uuid.UUID], [ID, str(ID)], "payload.value[1]"),
         (list[Line], [Line(Decimal(1), [Color.RED])], "payload.value[0].extra[0]"),
@@ -297,3 +338,69 @@ def test_unchecked_task_refuses_a_call_that_could_not_run():
         task.job(1, 2)
     with pytest.raises(InvalidEvent):
         task.job(Line(Decimal(1)))  # it would arrive as a dictionary
+
+
+@pytest.mark.parametrize("payload", [Slot(starts=NAIVE), Hours(time(9)), Shift(NAIVE)])
+def test_event_refuses_the_naive_times_that_a_task_takes(payload):
+    assert run(taking(type(payload)), job_of(taking(type(payload)), payload).data) == payload
+    with pytest.raises(InvalidEvent, match="naive"):
+        Event(topic="shifts", type="planned", payload=payload)
+
+
+class CountedId(uuid.UUID):
+    conversions = 0
+
+    def __str__(self):
+        CountedId.conversions += 1
+        return super().__str__()
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda item: [item] * 100_000,
+        lambda item: [[item] * 100] * 100_000,
+        lambda item: {"lines": (Line(Decimal(1), [item] * 100_000),)},
+        lambda item: Slot(starts=NAIVE, note=[item] * 100_000),
+        lambda item: [b"x" * 2000, item],
+        lambda item: [Decimal(0)] * 100,  # only its tags exceed the limit
+    ],
+)
+def test_oversized_argument_is_refused_after_work_proportional_to_the_limit(build, monkeypatch):
+    monkeypatch.delattr(arguments_module, "tag")
+    monkeypatch.setattr(CountedId, "conversions", 0)
+    with pytest.raises(InvalidEvent, match="max_payload_bytes"):
+        Arguments(taking(Any)).job({"value": build(CountedId(int=1))}, 1000, queue="work", type="task")
+    assert CountedId.conversions <= 1000 // 36
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Any, [ID, NAIVE, b"", None, 9, -1, 1.5, True, {1: {2}}, Decimal("1E+3")]),
+        (list[datetime], [datetime(2030, 1, 2, tzinfo=UTC)] * 50),
+        (list[pydantic.RootModel[int]], [pydantic.RootModel[int](9)] * 50),
+        (list[Color], [Color.RED] * 50),
+        (Any, [ID] * 50),
+        (list[Slot], [Slot(starts=NAIVE, breaks={time(9): [time(10)] * 50})]),
+        (Shift, Shift(NAIVE)),
+        (Repeated, Repeated(text=1000)),
+    ],
+)
+def test_limit_is_exact(kind, value):
+    size = len(job_of(taking(kind), value).data)
+    build = functools.partial(Arguments(taking(kind)).job, {"value": value}, queue="work", type="task")
+    assert len(build(size).data) == size
+    with pytest.raises(InvalidEvent, match="max_payload_bytes"):
+        build(size - 1)
+
+
+def test_only_a_job_for_a_larger_writer_may_exceed_the_default_limit(database_url):
+    task = Consumer("app", queues=["work"]).task(taking(bytes))
+    value = b"x" * DEFAULT_MAX_PAYLOAD_BYTES
+    with psycopg.connect(database_url) as connection:
+        with pytest.raises(InvalidEvent, match="max_payload_bytes"):
+            task.enqueue(connection, value)
+        job = task.job(value)
+        Writer(max_payload_bytes=2 * DEFAULT_MAX_PAYLOAD_BYTES).record(connection, job)
+    assert run(taking(bytes), job.data) == value
