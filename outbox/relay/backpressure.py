@@ -49,10 +49,13 @@ class Backpressure:
             self._unwritten = {}
 
     def check_memory(self) -> None:
-        """Pause or resume all streams according to Redis memory use."""
+        """Pause or resume all streams according to Redis memory use. Job results are dropped before a pause."""
         self._bytes = 0
         share = self._context.transport.memory_share()
         limit = self._context.settings.max_memory_share - (_RESUME_BELOW if self._memory_full else 0)
+        if share is not None and share > limit:
+            self._context.drop_results()
+            share = self._context.transport.memory_share()
         self._memory_full = share is not None and share > limit
         for name, stream in self._streams.items():
             if self._memory_full:

@@ -18,6 +18,7 @@ from outbox.store.statements import TABLES
 from outbox.telemetry import Observer, guarded
 from outbox.telemetry.health import Heartbeat
 from outbox.transport import Router, Transport, Wait
+from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
 
 #: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
@@ -73,6 +74,11 @@ class RelayContext:
     def slice_deadline(self) -> float:
         """Return the monotonic time at which a time slice that starts now ends."""
         return time.monotonic() + _TIME_SLICE_SECONDS
+
+    def drop_results(self) -> None:
+        """Make room in Redis for new events. Job results are best-effort, and no consumer would free them."""
+        if drop := capabilities_of(self.transport).drop_results:
+            drop()
 
     def connect(self) -> Connection:
         """Return the PostgreSQL connection, opening it if necessary."""

@@ -34,6 +34,8 @@ class StreamFailures:
                 error,
                 extra={"action": "stream_failed", "stream": name},
             )
+        if error.code == "OOM":  # the memory check misses a server that hides its usage, and a batch that fills it
+            self._context.drop_results()
         self.codes[name] = error.code
         self._context.observe(StreamFailed(name, error.code))
 

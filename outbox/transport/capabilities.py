@@ -42,6 +42,7 @@ class Capabilities:
         select_namespace: Makes all later calls take one outbox's local stream names. Workers need qualified names, so
             they cannot share a transport with the relay of a named outbox.
         workers: Stores the list of running workers.
+        drop_results: Frees the memory that the results of completed jobs occupy. Never raises `TransportError`.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -55,6 +56,7 @@ class Capabilities:
     outboxes: OutboxRegistry | None = None
     select_namespace: Callable[[Namespace], None] | None = None
     workers: WorkerRegistry | None = None
+    drop_results: Callable[[], None] | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -73,6 +73,7 @@ class Router:
             reports=self.reports,
             workers=self.workers,
             delays=capabilities_of(self.lists).delays,
+            drop_results=capabilities_of(self.lists).drop_results,
             select_namespace=self.select_namespace,
         )
 

@@ -21,6 +21,8 @@
 --          zset  :batches     ID of every outstanding job -> batch number, or +inf for none
 --          zset  :cancelled   IDs of cancelled delayed jobs, until the relay has deleted their copies
 --          zset  :completed, :failed   recently removed IDs -> time, or 0; :failed has every outcome except completed
+--          zset  :results     IDs of recent large results -> running total of their bytes. It may list deleted jobs,
+--                             and lacks the results that earlier releases stored.
 --          hash  :job:<id>    the wire fields (without data once the job has left the queue), plus:
 --            :status  delayed, ready, running, waiting, completed, failed or cancelled
 --            :since, :added, :due  status change, enqueue and due times, in milliseconds

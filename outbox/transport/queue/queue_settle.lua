@@ -1,7 +1,9 @@
--- Acknowledge jobs, update the outcome of jobs that already left the queue, or cancel jobs. Works when memory is full.
+-- Acknowledge jobs, update the outcome of jobs that already left the queue, cancel jobs, or drop the stored results.
+-- Works when memory is full.
 --
 -- KEYS     see queue.lua, which is prepended
--- ARGV[1]  'ack' (requires the claim token), 'settle' (skips outstanding jobs) or 'cancel'
+-- ARGV[1]  'ack' (requires the claim token), 'settle' (skips outstanding jobs), 'cancel' or 'drop' (takes no more
+--          arguments)
 -- ARGV[2]  size limit of :completed and of :failed
 -- ARGV[3]  a flat MessagePack list with, per job, the ID, token, status, result and error ('' for none), and
 --          the number of attempts
@@ -9,8 +11,26 @@
 -- 'ack' returns the IDs whose claims were lost. 'cancel' returns a flat list of IDs and previous statuses ('' for an
 -- unknown job). It may omit jobs to limit its duration, but not the first.
 
+local RESULTS_BYTES = 8 * 1024 * 1024  -- per queue
+local SMALL_BYTES = 64  -- such a result is kept, because the note that would replace it saves no memory
+
 local n, now = sizes(), format_int(clock())
 local mode, max_count = ARGV[1], tonumber(ARGV[2])
+local results = base .. ':results'
+
+local function drop_result(id)
+  if #(job_fields(id, ':result')[1] or '') <= SMALL_BYTES then return end
+  call('HDEL', job .. id, ':result')
+  call('HSET', job .. id, ':error', 'its result was dropped to free memory')
+end
+
+if mode == 'drop' then
+  for _, id in ipairs(call('ZRANGE', completed, 0, -1)) do drop_result(id) end
+  return call('DEL', results)
+end
+
+local total_bytes = tonumber(call('ZRANGE', results, -1, -1, 'WITHSCORES')[2]) or 0
+local new_results = {}
 local outcomes = cmsgpack.unpack(ARGV[3])
 local is_single = #outcomes == 6
 -- Jobs that are cancelled in bulk leave the history first, so that they do not evict waiting and failed jobs.
@@ -29,6 +49,10 @@ local function finish(id, status, result, error, attempts, is_update)  -- is_upd
   call('HSET', key, ':status', status, ':since', now)
   call('HDEL', key, 'data', ':result', ':error')
   if result ~= '' then call('HSET', key, ':result', result) end
+  if #result > SMALL_BYTES then
+    total_bytes = total_bytes + #result
+    new_results[#new_results + 1], new_results[#new_results + 2] = format_int(total_bytes), id
+  end
   if error ~= '' then call('HSET', key, ':error', error) end
   if attempts > 1 then call('HSET', key, ':attempts', attempts) end
   finished[history][#finished[history] + 1], finished[history][#finished[history] + 2] = rank, id
@@ -96,5 +120,12 @@ end
 for key, ids in pairs(finished) do
   in_chunks('ZADD', key, ids)
   if #ids > 0 then trim(key, max_count) end
+end
+if #new_results > 0 then
+  in_chunks('ZADD', results, new_results)
+  local over_size = call('ZCOUNT', results, '-inf', format_int(total_bytes - RESULTS_BYTES))
+  local over_count = call('ZCARD', results) - max_count
+  local oldest = call('ZPOPMIN', results, math.max(over_size, over_count))
+  for at = 1, 2 * over_size, 2 do drop_result(oldest[at]) end  -- the history's size limit removes the others
 end
 return reply

@@ -19,6 +19,7 @@ Reasons for the layout:
   consumer's progress. The ready lists are verified only during a repair, because that reads them in full.
 * The relay adds finished jobs again, because a restore may have lost their effects. ``enqueue`` skips every known ID.
 * Histories are bounded and omit payloads, so that acknowledging frees memory and abandoned jobs leave nothing behind.
+* Results are also bounded by bytes, and the relay drops them when memory is short, because nothing else would.
 * A released job returns to the head of its list. One that was started twice may crash its process, and runs alone.
 """
 
@@ -61,6 +62,7 @@ from outbox.transport.redis.scripts import packed
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import ConsumerReports
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait, or_raise
+from outbox.transport.workers import WorkerRegistry
 
 _log = logging.getLogger("outbox.transport.list")
 
@@ -99,6 +101,7 @@ class ListTransport(RelayedTransport):
         self._has_selected_outbox = False  # `namespace` is the same after selecting the unnamed outbox
         self._registry = QueueRegistry(self._servers, prefix)
         self.reports = ConsumerReports(self._servers, prefix)
+        self.workers = WorkerRegistry(self._servers, prefix)
         self._reader = QueueReader(self._servers, self._script, self._key, claim_ms, kept)
         self._scripts = QueueScripts(self._script)
         self._claims = QueueClaims(self._scripts, claim_ms, kept)
@@ -107,7 +110,7 @@ class ListTransport(RelayedTransport):
 
     @property
     def capabilities(self) -> Capabilities:
-        return replace(super().capabilities, delays=self.delays)
+        return replace(super().capabilities, delays=self.delays, drop_results=self._drop_results)
 
     def select_namespace(self, namespace: Namespace) -> None:
         super().select_namespace(namespace)
@@ -319,16 +322,24 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: No queue can be read.
         """
-        registered = self._registry.streams()
-        if self._has_selected_outbox:
-            registered = list(filter(None, map(self.namespace.localize, registered)))
-        streams = sorted({*registered, *(QUEUE_PREFIX + name for name in also)})
+        streams = sorted({*self._registered(), *(QUEUE_PREFIX + name for name in also)})
         return [
             parse_queue_state(self.namespace.qualify(stream), state)
             for stream, state in self._scripts.on_each(
                 streams, INSPECT, ("state", "ended" if ended else ""), logging.WARNING
             )
         ]
+
+    def _registered(self) -> list[str]:
+        """Return the streams of the covered outboxes' queues."""
+        registered = self._registry.streams()
+        if self._has_selected_outbox:
+            return list(filter(None, map(self.namespace.localize, registered)))
+        return registered
+
+    def _drop_results(self) -> None:
+        with suppress(TransportError):  # an ACL for topics alone denies the registry, and publishing reports outages
+            self._scripts.on_each(self._registered(), SETTLE, ("drop",), logging.DEBUG)
 
     def _page(self, stream: str, status: str, limit: int, after: int) -> list[JobState]:
         states = []

@@ -33,6 +33,7 @@ KEYS = {
     "batches": "zset",
     "completed": "zset",
     "failed": "zset",
+    "results": "zset",
     "relay": "hash",
 }
 
