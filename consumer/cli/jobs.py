@@ -161,6 +161,9 @@ def cancel(
     The cancellation is stored in the consumer's ledger, so it survives Redis data loss and republishing. Running jobs
     continue. A filter asks for confirmation. An unknown name or ID changes nothing. Safe to interrupt and repeat.
 
+    A filter also selects the jobs that are still in the outbox. If that outbox is in another database or cannot be
+    read, the command cancels the other jobs, prints a warning and exits with code 1.
+
     If the queue has no consumer (`-` in `outbox queues`), pass the queue's name as CONSUMER.
 
     Exit code 0: cancelled; 1: failed or incomplete; 3: some jobs are running or already finished.
@@ -245,8 +248,9 @@ def _cancel_selections(
     total, results = sum(map(len, selections)), Counter[str]()
     for each in () if as_json else selections:
         _print_counts(each.queue, [(status, type, n) for (type, status), n in each.counts.most_common()], False)
-    if total and not dry_run:
-        if not yes and not confirmed(f"Cancel {format_count(total, 'job')}?"):
+    warnings = [each.warning for each in selections if each.warning]
+    if not dry_run:
+        if total and not yes and not confirmed(f"Cancel {format_count(total, 'job')}?"):
             raise typer.Exit(1)
         stopping = Stop()
         stop_on_signals(stopping.set)  # an interrupted batch could leave Redis before the ledger has recorded it
@@ -261,8 +265,12 @@ def _cancel_selections(
         typer.echo(f"no job matches the filter; see: consumer jobs list {selections[0].queue} --counts", err=True)
     else:
         typer.echo(f"{format_count(total, 'job')} would be cancelled" if dry_run else describe_cancellations(results))
+    for warning in warnings:
+        typer.echo(warning, err=True)
     if not dry_run and results.total() < total:
         typer.echo(f"stopped after {results.total():,} of {total:,}; run the command again to finish", err=True)
+        raise typer.Exit(1)
+    if warnings:
         raise typer.Exit(1)
     if results["cancelled"] < results.total():
         raise typer.Exit(3)

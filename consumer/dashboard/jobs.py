@@ -7,6 +7,8 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from flask import Blueprint, abort, flash, redirect, render_template, request, url_for
@@ -20,12 +22,20 @@ from consumer.dashboard.security import require_write_access
 from consumer.ledger import Operations
 from consumer.ledger.operator.inspection import schedules
 from consumer.operations.jobs import FINISHED, OPEN, JobAdmin, JobDetails, cancel, open_job_admin, status_of
-from consumer.operations.jobs.by_task import CANCELLABLE, JobFilter, QueueContents, cancel_selected, select
+from consumer.operations.jobs.by_task import (
+    CANCELLABLE,
+    JobFilter,
+    QueueContents,
+    SelectedJobs,
+    cancel_selected,
+    select,
+)
 from consumer.operations.jobs.lookup import STORED
 from consumer.operations.views import describe_cancellations, field_records, job_fields, job_summary
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import SettingsError
 from outbox.operations.rates import StatusSnapshot
+from outbox.store import Store
 
 #: Jobs per page, and tasks in a queue's table of counts.
 _PAGE_SIZE, _TASKS = 50, 15
@@ -115,17 +125,20 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
             wanted = _filter()
             added_by_ms = wanted.added_by_ms or admin.lists.bulk.now_ms(queue)
-            selected = select(admin, queue, wanted)
-        search = _search() | {"added_by": added_by_ms, "through": selected.through}
+            selected, recorded_by = _select(databases, admin, queue, wanted)
+        search = _search() | {"added_by": added_by_ms, "through": selected.through, "recorded_by": recorded_by}
+        if selected.warning:
+            flash(selected.warning, "warning")
         return render_template("cancel.html", queue=queue, counts=selected.counts, search=search, ids=wanted.ids)
 
     @blueprint.post("/<queue>/cancel")
     def cancel_many(queue: str) -> ResponseReturnValue:
         wanted, results = _filter(), Counter[str]()
-        if wanted.added_by_ms is None or wanted.through is None:
+        if None in (wanted.added_by_ms, wanted.through, wanted.recorded_by):
             abort(400, "Nothing was changed. Open the queue's page and select the jobs again.")
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
-            selected, deadline = select(admin, queue, wanted), time.monotonic() + _ACTION_SECONDS
+            selected, recorded_by = _select(databases, admin, queue, wanted)
+            deadline = time.monotonic() + _ACTION_SECONDS
             for batch in cancel_selected(admin, selected):
                 results += batch
                 if time.monotonic() > deadline:
@@ -134,8 +147,12 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         if results.total() < len(selected):
             flash("The time limit was reached. Confirm again to cancel the rest.", "warning")
             rest = _search()
-            rest.update(added_by=wanted.added_by_ms, through=wanted.through, id=sorted(wanted.ids))
+            rest.update(
+                added_by=wanted.added_by_ms, through=wanted.through, recorded_by=recorded_by, id=sorted(wanted.ids)
+            )
             return redirect(url_for(".confirm_many", queue=queue, **rest), 303)
+        if selected.warning:
+            flash(selected.warning, "warning")
         return redirect(url_for(".list_jobs", queue=queue, **_search()), 303)
 
     return blueprint
@@ -162,6 +179,15 @@ def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: boo
         if needs_consumer and not has_ledger:
             raise ConsumerElsewhere(min(admin.owners[queue]))
         yield admin, has_ledger
+
+
+def _select(databases: ConsumerDatabases, admin: JobAdmin, queue: str, wanted: JobFilter) -> tuple[SelectedJobs, int]:
+    """Select with the dashboard's outbox. Also return the bound on its jobs, by default now, in Unix microseconds."""
+    store = Store(databases.default.settings.schema_name)
+    with databases.default.connect() as connection:
+        recorded_by = wanted.recorded_by or store.events.now(connection)
+        selected = select(admin, queue, replace(wanted, recorded_by=recorded_by), (connection, store))
+    return selected, round(recorded_by.timestamp() * 1e6)
 
 
 def _find_job(admin: JobAdmin, queue: str, id: uuid.UUID) -> JobDetails:
@@ -198,7 +224,9 @@ def _filter() -> JobFilter:
     if "selected" in request.values and not ids:
         raise SettingsError("No job is selected. Go back, and select the jobs to cancel.")
     statuses = [search["status"]] if "status" in search and not ids else CANCELLABLE
-    return JobFilter(statuses, search.get("type"), ids, position("added_by"), position("through"))
+    microseconds = position("recorded_by")
+    recorded_by = None if microseconds is None else datetime.fromtimestamp(microseconds / 1e6, UTC)
+    return JobFilter(statuses, search.get("type"), ids, position("added_by"), position("through"), recorded_by)
 
 
 def _report(results: Counter[str]) -> None:

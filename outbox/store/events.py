@@ -14,7 +14,7 @@ from typing import Any, LiteralString, cast
 
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Row, Statements, fetch_rows
-from outbox.store.windows import BEGINNING
+from outbox.store.windows import BEGINNING, Window
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +165,41 @@ class EventQueries:
             return set()
         query = "SELECT event_id FROM {outbox} WHERE event_id = ANY (%s) AND xid >= pg_snapshot_xmin(%s::pg_snapshot)"
         return {event_id for (event_id,) in connection.execute(self._sql(query), (list(ids), after), prepare=False)}
+
+    def unacknowledged_jobs(
+        self, connection: Connection, topic: str, type: str | None, recorded_by: datetime | None
+    ) -> list[tuple[str, str, str | None]]:
+        """Return the ID, type and `Recorded.run_at` of each job that the relay would publish to an empty Redis.
+
+        One statement reads both tables, because jobs move between them. Scans outbox_xid from the queue's first
+        unacknowledged batch, and the queue's range of outbox_delayed_pkey.
+        """
+        start = self._first_unacknowledged(connection, topic)
+        query = self._sql("""
+            SELECT event_id::text, type, headers ->> 'runat' FROM (
+                SELECT event_id, topic, type, headers, created_at FROM {outbox}
+                WHERE xid >= pg_snapshot_xmin(%(prev)s::pg_snapshot)
+                  AND NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot)
+                  AND NOT (pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot) AND position <= %(after)s)
+                UNION ALL
+                SELECT event_id, topic, type, headers, created_at FROM {outbox_delayed}
+            ) job
+            WHERE topic = %(topic)s AND (%(type)s::text IS NULL OR type = %(type)s)
+              AND (%(recorded_by)s::timestamptz IS NULL OR created_at <= %(recorded_by)s)
+        """)
+        window = {"prev": start.prev, "snap": start.snap, "after": start.after}
+        return connection.execute(query, window | {"topic": topic, "type": type, "recorded_by": recorded_by}).fetchall()
+
+    def _first_unacknowledged(self, connection: Connection, stream: str) -> Window:
+        """Return a window that starts at or before the stream's first unacknowledged event."""
+        newest = self._batches.newest_valid(connection)  # read first, so that no batch is sealed in between unseen
+        if newest is None:
+            return Window(BEGINNING, BEGINNING, 0, False)
+        query = self._sql("SELECT coalesce(min(acked), 0) FROM {outbox_group} WHERE stream = %s")
+        [(acked,)] = connection.execute(query, (stream,))
+        for batch, _ in self._batches.of_stream(connection, stream, acked, 1):
+            return Window(batch.prev, batch.snap, batch.after, True)
+        return newest.rest
 
     def retained_since(self, connection: Connection, expired: int = -1) -> datetime | None:
         """Return the time before which retention may have removed events, or None if the outbox never had any.

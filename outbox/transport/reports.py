@@ -276,11 +276,11 @@ class ConsumerReports:
         return reports
 
     def is_transactional(self, name: str) -> bool:
-        """Return False if a consumer has reported a handler that takes no session."""
+        """Return whether a consumer has reported that all its handlers have a transaction. Redis may lose that."""
         try:
             return bool(json.loads(self._read_all()[1][name.encode()].partition(b" ")[2])["transactional"])
         except (ValueError, KeyError, TypeError):
-            return True
+            return False
 
     def _read_all(self) -> tuple[int, dict[bytes, bytes]]:
         """Return the Redis time and the hash, which is empty if the ACL denies access."""

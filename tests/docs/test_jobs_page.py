@@ -46,6 +46,15 @@ def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
     assert sent == [str(submitted[0].id)]
 
 
+def test_a_view_cancels_a_job(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"DATABASE_URL": database_url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}.items():
+        monkeypatch.setenv(name, value)
+    job = Job(queue="mail", type="send_survey", payload={})
+    jobs.enqueue(redis_url, job, prefix=prefix)
+    assert run("cancel", mailer=Consumer("mailer", queues=["mail"]))["stop_survey"](job.id) == "cancelled"
+    assert jobs.state(redis_url, "mail", job.id, prefix=prefix).status == "cancelled"
+
+
 @pytest.mark.long
 def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url: str, prefix: str) -> None:
     settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}

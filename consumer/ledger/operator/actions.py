@@ -12,6 +12,7 @@ Invariants, which prevent deadlocks with workers:
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Iterable, Sequence
 from typing import LiteralString
@@ -32,6 +33,7 @@ _PRIORITY: LiteralString = """coalesce((
     SELECT encode(fields[n + 1], 'escape') FROM generate_series(1, cardinality(fields), 2) AS n
     WHERE starts_with(stream, 'queue/') AND fields[n] = 'priority' AND fields[n + 1] IN ('high', 'low') LIMIT 1
 ), 'normal')"""
+_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
 #: Copies the dead letters in ``removed``. A discard erases the error message, which may quote the payload.
 _RECORD_HISTORY: LiteralString = f"""
@@ -88,6 +90,14 @@ class OperatorActions(ConsumerQueries):
         if lock:
             statement += _SKIP_LOCKED
         return dict(self._run(connection, statement, (self.consumer, uuid_array(ids))).fetchall())
+
+    def outcomes_by_text(self, connection: Connection, ids: Iterable[str]) -> dict[str, str]:
+        """Like `outcomes` without locks, for a whole queue, whose IDs are costly to parse. Skips malformed IDs."""
+        statement = """
+            SELECT event_id::text, outcome FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[])
+        """
+        array = "{" + ",".join(filter(_UUID.fullmatch, ids)) + "}"
+        return dict(self._run(connection, statement, (self.consumer, array)).fetchall())
 
     def is_retry_running(self, connection: Connection, event_id: uuid.UUID) -> bool:
         """Return whether a worker has taken an event from message_failures. Uses message_failures_event."""

@@ -256,7 +256,7 @@ class Operations(ConsumerQueries):
 
 
 def registered_queues(connection: Connection, schema: str) -> list[tuple[str, str]]:
-    """Return (consumer, topic) for each registered queue. Reads a small table with one row per consumer and topic."""
+    """Return (consumer, topic) for each registered queue, least recently active first. Reads a small table."""
     table = sql.Identifier(schema, "consumer_retention")
-    query = sql.SQL("SELECT consumer, topic FROM {} WHERE starts_with(topic, %s) ORDER BY 1, 2").format(table)
+    query = sql.SQL("SELECT consumer, topic FROM {} WHERE starts_with(topic, %s) ORDER BY seen_at, 1, 2").format(table)
     return connection.execute(query, (QUEUE_PREFIX,)).fetchall()

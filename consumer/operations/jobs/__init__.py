@@ -3,6 +3,7 @@
 * `lookup`: find queues, their consumers and single jobs.
 * `cancellation`: cancel jobs by ID.
 * `by_task`: count, list and cancel a queue's jobs by task and status.
+* `outbox_jobs`: find the jobs that are still in the outbox.
 """
 
 from consumer.operations.jobs.cancellation import Cancelled, cancel, predict_cancellation

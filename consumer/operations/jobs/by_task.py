@@ -9,12 +9,17 @@ import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Final
 
-from consumer.ledger import Operations, Selection
+from consumer.handlers.enqueueing import configured_schema
+from consumer.ledger import Connection, Operations, Selection
 from consumer.operations.jobs.cancellation import cancel_batch
-from consumer.operations.jobs.lookup import STORED, JobAdmin, ListedJob
+from consumer.operations.jobs.lookup import STORED, JobAdmin, ListedJob, type_of
+from consumer.operations.jobs.outbox_jobs import OutboxJobs, read_outbox
+from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
+from outbox.store import Store
 
 #: The statuses in which a job can be cancelled, in the order in which a job passes through them.
 CANCELLABLE: Final = ("delayed", "ready", "waiting")
@@ -54,12 +59,14 @@ class QueueContents:
             return rows[:size], rows[size - 1][2].number if len(rows) > size else None
         ids = [job_id for job_id, its_type in self._types_by_id(status).items() if type in (None, its_type)]
         states = self._admin.lists.bulk.states(self._queue, ids[after : after + size])
-        jobs = self._admin.without_cancelled(self._queue, status, [job for job in states if job.status == status])
+        jobs = [job for job in states if job.status == status]
         return jobs, after + size if len(ids) > after + size else None
 
     def _types_by_id(self, status: str) -> dict[str, str]:
         if status not in self._types:
-            self._types[status] = self._admin.lists.bulk.types(self._queue, status)
+            types = self._admin.lists.bulk.types(self._queue, status)
+            outdated = self._admin.outdated(self._queue, status, types)
+            self._types[status] = {job_id: type for job_id, type in types.items() if job_id not in outdated}
         return self._types[status]
 
 
@@ -70,6 +77,7 @@ class JobFilter:
     Attributes:
         statuses: A subset of `CANCELLABLE`.
         added_by_ms, through: The latest enqueue time of a queued job, and the highest number of a waiting job.
+        recorded_by: The latest recording time of a job in the outbox, by its database's clock.
     """
 
     statuses: Sequence[str] = CANCELLABLE
@@ -77,6 +85,7 @@ class JobFilter:
     ids: frozenset[str] = frozenset()
     added_by_ms: int | None = None
     through: int | None = None
+    recorded_by: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,45 +96,83 @@ class SelectedJobs:
         ids: By the name of the ledger that records their cancellation.
         counts: By type and status.
         through: The highest number of a waiting job, or 0.
+        leftovers: Jobs that were cancelled earlier and are still or again in Redis. They are removed but not counted.
+        warning: Says that the selection may be incomplete.
     """
 
     queue: str
     ids: dict[str, list[str]]
     counts: Counter[tuple[str, str]]
     through: int
+    leftovers: list[str]
+    warning: str | None
 
     def __len__(self) -> int:
         return self.counts.total()
 
 
-def select(admin: JobAdmin, queue: str, wanted: JobFilter) -> SelectedJobs:
-    """Return the matching jobs. One that changes its status meanwhile counts once.
+def select(
+    admin: JobAdmin, queue: str, wanted: JobFilter, outbox: tuple[Connection, Store] | None = None
+) -> SelectedJobs:
+    """Return the matching jobs in the outbox, in Redis and among the retries.
+
+    They are read in the order in which a job passes through them, so a job that moves meanwhile is found once.
+
+    Args:
+        outbox: By default, ``OUTBOX_SCHEMA`` in the consumer's database.
 
     Raises:
         TransportError: Redis is required and unavailable.
     """
-    selection, through = Selection(type=wanted.type, through=wanted.through), 0
-    found: dict[str, tuple[str, str, str]] = {}
-    for status in (each for each in CANCELLABLE if each in wanted.statuses):
-        if status == "waiting":
-            for _, consumer, row in admin.stored_jobs(queue, status, selection):
-                found[str(row.event_id)], through = (consumer, row.type or "", status), max(through, row.number)
-        else:
-            consumer, types = admin.ledger_name(queue), admin.lists.bulk.types(queue, status, wanted.added_by_ms)
-            found.update((id, (consumer, type, status)) for id, type in types.items() if wanted.type in (None, type))
-    selected = SelectedJobs(queue, {}, Counter(), through)
-    for job_id, (consumer, type, status) in found.items():
-        if not wanted.ids or job_id in wanted.ids:
+    recorded = OutboxJobs({})
+    if statuses := [each for each in ("delayed", "ready") if each in wanted.statuses]:
+        connection, store = outbox or (admin.connection, Store(configured_schema("OUTBOX_SCHEMA")))
+        recorded = read_outbox(connection, store, admin.lists, queue, wanted.type, wanted.recorded_by)
+    found: dict[str, tuple[str, str]] = {}
+    for status in statuses:
+        types = admin.lists.bulk.types(queue, status, wanted.added_by_ms)
+        found.update((job_id, (type, status)) for job_id, type in types.items() if wanted.type in (None, type))
+    outcomes = admin.outcomes(queue, found.keys() | recorded.jobs.keys())
+    leftovers = [job_id for job_id in found if JOB_STATUS.get(outcomes.get(job_id)) == "cancelled"]
+    unlisted = {job_id: job for job_id, job in recorded.jobs.items() if job_id not in found and job_id not in outcomes}
+    found |= _with_status_in_redis(admin, queue, unlisted)
+    consumer = admin.ledger_name(queue)
+    jobs = {job_id: (consumer, *job) for job_id, job in found.items() if job_id not in outcomes}
+    through = 0
+    if "waiting" in wanted.statuses:
+        selection = Selection(type=wanted.type, through=wanted.through)
+        for status, consumer, row in admin.stored_jobs(queue, "waiting", selection):
+            jobs[str(row.event_id)] = consumer, row.type or "", status
+            through = max(through, row.number)
+    selected = SelectedJobs(queue, {}, Counter(), through, leftovers, None if wanted.ids else recorded.warning)
+    for job_id, (consumer, type, status) in jobs.items():
+        if status in wanted.statuses and (not wanted.ids or job_id in wanted.ids):
             selected.ids.setdefault(consumer, []).append(job_id)
             selected.counts[type, status] += 1
     return selected
 
 
+def _with_status_in_redis(admin: JobAdmin, queue: str, jobs: dict[str, tuple[str, str]]) -> dict[str, tuple[str, str]]:
+    """Correct the statuses of the `OutboxJobs` that are published. Redis marks one whose data it lost as failed."""
+    corrected = dict(jobs)
+    for batch in _batches(list(jobs)):
+        for state in admin.lists.bulk.states(queue, list(map(str, batch))):
+            if state.status in ("delayed", "ready", "running", "completed"):
+                corrected[str(state.id)] = type_of(state), state.status
+    return corrected
+
+
+def _batches(ids: Sequence[str]) -> Iterator[list[uuid.UUID]]:
+    for first in range(0, len(ids), _BATCH_JOBS):
+        yield list(map(uuid.UUID, ids[first : first + _BATCH_JOBS]))
+
+
 def cancel_selected(admin: JobAdmin, selected: SelectedJobs) -> Iterator[Counter[str]]:
     """Cancel one batch per iteration, and yield its counts by `Cancelled.status`."""
+    for batch in _batches(selected.leftovers):
+        admin.lists.bulk.cancel(selected.queue, batch)
     for consumer, ids in selected.ids.items():
         operations = Operations(consumer, admin.schema)
-        for first in range(0, len(ids), _BATCH_JOBS):
-            batch = list(map(uuid.UUID, ids[first : first + _BATCH_JOBS]))
+        for batch in _batches(ids):
             results = cancel_batch(admin.connection, operations, admin.lists, selected.queue, batch)
             yield Counter(result.status for result in results.values())

@@ -83,12 +83,15 @@ def cancel_batch(
     """Like `cancel`, for up to 500 jobs. Among several, claimed jobs count as running, so as not to wait for each."""
     # A consumer that has just opened the queue does not see the placeholder's row.
     transactional = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
-    claimed: dict[str, str] = {}
+    claimed: set[str] = set()
     if transactional and isinstance(transport, ListTransport):
         with suppress(TransportError):  # the results then have no previous status
             transactional = transport.reports.is_transactional(operations.consumer)
             if not transactional or len(ids) > 1:
-                claimed = transport.bulk.types(queue, "running")
+                claimed.update(transport.bulk.types(queue, "running"))
+            if not transactional:  # a job keeps running when Redis loses its claim
+                workers = [each for each in transport.workers.read() if each.consumer == operations.consumer]
+                claimed.update(str(call.id) for each in workers if not each.is_overdue for call in each.calls)
     lock_seconds = _LOCK_TIMEOUT_SECONDS if len(ids) == 1 else _BATCH_LOCK_TIMEOUT_SECONDS
     cancellation = _Cancellation(connection, operations, transport, queue, transactional, lock_seconds)
     results = dict.fromkeys(ids, Cancelled("running"))

@@ -7,7 +7,7 @@ if the two differ.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
@@ -88,6 +88,7 @@ class JobAdmin:
         self._current: dict[str, str] = {}
         for consumer, topic in registered_queues(connection, schema):
             self.owners.setdefault(queue_of(topic), set()).add(consumer)
+            self._current[queue_of(topic)] = consumer  # the last active one, in case Redis has lost the owner
         try:
             for state in lists.queues(ended=False):
                 self.owners.setdefault(state.queue, set())
@@ -102,7 +103,7 @@ class JobAdmin:
 
     def ledger_name(self, queue: str) -> str:
         """Return the name under which the ledger records a cancellation of a queued job."""
-        return self._current.get(queue) or min(self.owners[queue], default=placeholder_consumer(QUEUE_PREFIX + queue))
+        return self._current.get(queue) or placeholder_consumer(QUEUE_PREFIX + queue)
 
     def cancellation_target(self, name: str) -> tuple[str, list[str]]:
         """Return the ledger name and queues of a consumer, or of a queue that has none.
@@ -147,8 +148,9 @@ class JobAdmin:
         seen, after = set[uuid.UUID](), 0
         while page := self.lists.jobs(queue, status, _PAGE, after):
             matching = [job for job in page if type is None or type_of(job) == type]
-            for job in self.without_cancelled(queue, status, matching):
-                if job.id not in seen:  # concurrent inserts shift the pages
+            outdated = self.outdated(queue, status, [str(job.id) for job in matching])
+            for job in matching:
+                if job.id not in seen and str(job.id) not in outdated:  # concurrent inserts shift the pages
                     yield job
             seen.update(job.id for job in page)
             after += _PAGE
@@ -162,16 +164,19 @@ class JobAdmin:
                 query = operations.waiting if status == "waiting" else operations.dead_letters
                 yield from ((status, consumer, job) for job in query(self.connection, selection))
 
-    def without_cancelled(self, queue: str, status: str, jobs: list[JobState]) -> list[JobState]:
-        """Omit the queued jobs that the ledger records as cancelled, superseded or expired."""
-        if status not in ("ready", "delayed") or not jobs:
-            return jobs
-        ids, cancelled = [job.id for job in jobs], set[uuid.UUID]()
-        for consumer in self.owners.get(queue, ()):
-            with read_only_snapshot(self.connection):
-                outcomes = Operations(consumer, self.schema).actions.outcomes(self.connection, ids, lock=False)
-            cancelled.update(job_id for job_id, outcome in outcomes.items() if JOB_STATUS.get(outcome) == "cancelled")
-        return [job for job in jobs if job.id not in cancelled]
+    def outcomes(self, queue: str, ids: Collection[str]) -> dict[str, str]:
+        """Return the ledger outcomes of a queue's jobs by ID."""
+        outcomes: dict[str, str] = {}
+        for consumer in self.owners[queue] or [self.ledger_name(queue)]:
+            outcomes |= Operations(consumer, self.schema).actions.outcomes_by_text(self.connection, ids)
+        return outcomes
+
+    def outdated(self, queue: str, status: str, ids: Collection[str]) -> Collection[str]:
+        """Return the jobs that Redis lists as queued although they have an outcome, as it does after data loss.
+
+        In a queue without a consumer they stay listed, because only another cancellation removes them.
+        """
+        return self.outcomes(queue, ids) if status in ("ready", "delayed") and self.owners[queue] else ()
 
     def find_jobs(
         self, texts: Sequence[str], consumers: Sequence[str], queues: Sequence[str], *, unseen: bool = False
