@@ -138,7 +138,7 @@ def test_view_cancels_a_delayed_job_by_its_stored_id(site: DjangoProject, reache
     assert timedelta(minutes=55) < reaches(job_id, "delayed").due_at - recorded_at <= timedelta(minutes=61)
     site.shell(CLIENT + f"client.post('/orders/{order_id}/cancel-reminder')")
     reaches(job_id, "cancelled")
-    assert effects(site, "reminder") == []
+    assert f"reminder {order_id}" not in site.effects()
 
 
 def test_failed_task_keeps_its_name_and_its_writes_and_is_not_retried(site: DjangoProject, reaches: Any) -> None:
@@ -190,7 +190,6 @@ def test_worker_registers_the_schedule(site: DjangoProject) -> None:
 def test_eager_runs_the_tasks_of_a_view_without_a_worker(site: DjangoProject) -> None:
     site.shell(CLIENT + "from consumer.testing import eager\nwith eager(): client.post('/orders', {'email': 'eager'})")
     assert effects(site, "receipt eager") + effects(site, "staff eager") == ["receipt eager", "staff eager 5"]
-    site.sql("DELETE FROM effects WHERE key LIKE 'reminder%'")  # eager mode ignores run_at
 
 
 def test_message_that_is_forwarded_twice_runs_once(site: DjangoProject, reaches: Any) -> None:
