@@ -422,7 +422,11 @@ def metadata(schema: str = "public") -> MetaData:
         Column("run_at", time, doc="when the job is due; NULL for at once"),
         Column("expires_at", time, doc="when the job expires; NULL for never"),
         Column(
-            "state", Text, nullable=False, server_default=text("'waiting'"), doc="`waiting`, `started` or `superseded`"
+            "state",
+            Text,
+            nullable=False,
+            server_default=text("'waiting'"),
+            doc="`waiting` or `superseded`; a call that starts gets a second row, with `started`",
         ),
         PrimaryKeyConstraint("consumer", "job_id", "position"),
         Index(

@@ -1,12 +1,15 @@
 """SQL for ``consumer_unique_calls``, and the admission of jobs that are unique or expire.
 
-A unique call has a row, which its producer inserts together with the job. It is *waiting* until it starts or the
-ledger has a final outcome for it.
+A unique call has a ``waiting`` row, which its producer inserts together with the job. The call is *waiting* until it
+starts or the ledger has a final outcome for it. Starting adds a ``started`` row and keeps the first, through which the
+key's next call finds it in the partial index.
 
 Invariants:
 
 * A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts after
   every call that it replaces has committed. No clocks are compared.
+* Once a call has started, no call of its key that started earlier is admitted again, unless it is a requeued dead
+  letter. Such a call may still be running, so only its own next admission makes it stale in the ledger.
 * A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data. A
   superseded call keeps its own row until it is due, which may be after its ledger row has expired.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
@@ -50,54 +53,70 @@ class Admission(ConsumerQueries):
     """The calls of one consumer's tasks. Every method is idempotent, and needs a connection in autocommit mode."""
 
     # The lock has its own statement, so that the snapshot of the next includes the previous holder's decision.
+    # Statistics lag behind a burst of calls, so the plan must not depend on them: lookups by ID are scalar subqueries
+    # that cannot use the partial index, and scans of a key are ordered so that they do use it.
     _ADMIT = """
+        SET LOCAL jit = off;
+        SET LOCAL enable_sort = off;
         SELECT pg_advisory_xact_lock(%(lock)s::bigint);
-        WITH waiting AS NOT MATERIALIZED (
-            SELECT job_id, position, expires_at FROM {consumer_unique_calls} c
+        WITH calls AS NOT MATERIALIZED (
+            SELECT job_id, position, expires_at,
+                (SELECT bool_or(state <> 'waiting') FROM {consumer_unique_calls} same
+                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id) AS has_started,
+                (SELECT outcome <> 'waiting' FROM {processed_messages} p
+                    WHERE p.consumer = c.consumer AND event_id = c.job_id) IS TRUE AS is_finished
+            FROM {consumer_unique_calls} c
             WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND state = 'waiting'
-                AND NOT EXISTS (  -- a job ID that was enqueued again is not another call
-                    SELECT FROM {consumer_unique_calls} same
-                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id
-                        AND (same.state <> 'waiting' OR same.position < c.position))
-                AND NOT EXISTS (
-                    SELECT FROM {processed_messages} p
-                    WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
+                AND job_id <> %(id)s
+                AND position = (  -- a job ID that was enqueued again is not another call
+                    SELECT min(position) FROM {consumer_unique_calls} same
+                    WHERE same.consumer = c.consumer AND same.job_id = c.job_id)
+            ORDER BY position
+        ), own AS MATERIALIZED (
+            SELECT min(position) AS position, max(run_at) AS run_at,
+                bool_and(type = %(type)s AND key = %(key)s) AS has_key,
+                bool_or(state = 'started') AS has_started, bool_or(state = 'superseded') AS is_superseded
+            FROM {consumer_unique_calls} WHERE consumer = %(consumer)s AND job_id = %(id)s
         ), decided AS MATERIALIZED (
             SELECT CASE
                 WHEN outcome <> 'waiting' THEN 'finished'
                 WHEN %(expires)s::timestamptz <= clock_timestamp() THEN 'expired'
-                WHEN EXISTS (
-                    SELECT FROM {consumer_unique_calls}
-                    WHERE consumer = %(consumer)s AND job_id = %(id)s AND state = 'superseded') THEN 'superseded'
-                WHEN own.position IS NULL THEN 'runs alone'
-                WHEN %(debounces)s AND EXISTS (
-                    SELECT FROM waiting
-                    WHERE position > own.position AND coalesce(expires_at > clock_timestamp(), true)) THEN 'superseded'
+                WHEN own.is_superseded THEN 'superseded'
+                WHEN own.has_key IS NOT TRUE THEN 'runs alone'
+                WHEN (%(debounces)s OR own.has_started) AND (
+                    SELECT true FROM calls
+                    WHERE position > own.position AND NOT has_started AND NOT is_finished
+                        AND coalesce(expires_at > (SELECT clock_timestamp()), true)
+                    ORDER BY position LIMIT 1) THEN 'superseded'
+                WHEN own.has_started THEN 'runs alone'
                 ELSE 'starts'
             END AS decision, outcome
-            FROM (SELECT) AS job
-                LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
-                LEFT JOIN waiting own ON own.job_id = %(id)s
+            FROM own LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
+        ), others AS MATERIALIZED (
+            SELECT * FROM calls WHERE (SELECT decision = 'starts' FROM decided)
         ), dropped AS MATERIALIZED (
-            SELECT %(id)s::uuid AS job_id FROM decided WHERE decision IN ('expired', 'superseded')
+            SELECT %(id)s::uuid AS job_id, false AS may_be_running FROM decided
+            WHERE decision IN ('expired', 'superseded')
             UNION ALL
-            SELECT job_id FROM waiting WHERE job_id <> %(id)s AND (SELECT decision = 'starts' FROM decided)
+            SELECT job_id, has_started FROM others WHERE NOT is_finished
         ), recorded AS (
             INSERT INTO {processed_messages} AS p (consumer, event_id, outcome)
-            SELECT %(consumer)s, job_id, 'stale' FROM dropped ORDER BY job_id
+            SELECT %(consumer)s, job_id, 'stale' FROM dropped WHERE NOT may_be_running ORDER BY job_id
             ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'stale', processed_at = now()
             WHERE p.outcome = 'waiting'
         ), superseded AS (
             UPDATE {consumer_unique_calls} SET state = 'superseded'
             WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM dropped))
-        ), marked AS (
-            UPDATE {consumer_unique_calls} SET state = 'started'
-            WHERE consumer = %(consumer)s AND job_id = %(id)s AND (SELECT decision = 'starts' FROM decided)
+        ), forgotten AS (  -- or each start would read all that have finished since the last purge
+            DELETE FROM {consumer_unique_calls}
+            WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM others WHERE is_finished))
+        ), started AS (
+            INSERT INTO {consumer_unique_calls} (consumer, type, key, job_id, run_at, state)
+            SELECT %(consumer)s, %(type)s, %(key)s, %(id)s, run_at, 'started' FROM own, decided
+            WHERE decision = 'starts'
         )
-        -- A requeued dead letter has a ledger row, and its call's row may have been purged.
-        SELECT decision, outcome, outcome IS NOT NULL OR EXISTS (
-            SELECT FROM {consumer_unique_calls} WHERE consumer = %(consumer)s AND job_id = %(id)s)
-        FROM decided
+        -- A requeued dead letter has a ledger row, and its call's rows may have been purged.
+        SELECT decision, outcome, outcome IS NOT NULL OR own.position IS NOT NULL FROM own, decided
     """
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
@@ -107,8 +126,8 @@ class Admission(ConsumerQueries):
     def refuse(self, connection: Connection, event: Envelope) -> str | None:
         """Return None if the job's handler is to be called now, and otherwise the job's final outcome in the ledger.
 
-        An expired job becomes stale. So does a waiting call with ``run_at`` if a later call of its key is waiting. Any
-        other waiting call starts, and the rest of its key's become stale. A call that has started only runs again.
+        An expired or superseded job becomes stale. So does a call that has ``run_at`` or has started before, if a later
+        call of its key is waiting. Any other waiting call starts, and supersedes the rest of its key's.
 
         Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys and
         consumer_unique_calls_waiting.

@@ -226,7 +226,9 @@ class Runner:
             return []
         if unit[0].stage is READY and unit[0].needs_admission:
             transactions.rollback()
-            self._callbacks.admit(unit[0])  # if it must not run, the ledger insert finds a duplicate
+            if not self._try_admission(unit[0]):
+                unit[0].outcome = LOCKED
+                return []
         try:
             inserted = transactions.begin(unit)
             outcomes = self._bookkeeper.write(transactions.raw, unit, inserted)
@@ -267,6 +269,17 @@ class Runner:
             return []
         finally:
             self._callbacks.starting(())
+
+    def _try_admission(self, item: Item) -> bool:
+        """Return whether the job's admission was decided. If it must not run, the ledger insert finds a duplicate."""
+        try:
+            self._callbacks.admit(item)
+        except DatabaseUnavailable as error:
+            # A job that was replaced or has expired may be redelivered while its first attempt holds the ledger row.
+            if errors.sqlstate(error.__cause__ or error) == errors.LOCK_TIMEOUT:
+                return False
+            raise
+        return True
 
     def _call(self, invocation: Invocation, items: Sequence[Item]) -> None:
         events = [item.event for item in items if item.event]

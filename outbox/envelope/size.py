@@ -159,7 +159,7 @@ def min_size(value: Any, limit: int, tag_bytes: int = 0, depth: int = 0) -> int:
 @functools.lru_cache(maxsize=512)
 def _may_omit_members(kind: Any) -> bool:
     if issubclass(kind, msgspec.Struct):
-        return kind.__struct_config__.omit_defaults
+        return bool(kind.__struct_config__.omit_defaults)
     return pydantic_json.is_pydantic(kind) and pydantic_json.has_serializers(kind)
 
 

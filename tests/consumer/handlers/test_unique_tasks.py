@@ -9,9 +9,11 @@ import pytest
 import redis
 import sqlalchemy
 
-from consumer import Consumer, Envelope, Retry
+from consumer import Consumer, Envelope, Retry, RetryLater
 from consumer.ledger import Ledger
 from consumer.ledger.admission import UNIQUE
+from consumer.processing.outcomes import LOCKED, Item
+from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job
@@ -19,6 +21,7 @@ from tests.support.drivers import dialect
 from tests.support.job_commands import JobCommands
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.waiting import eventually
+from tests.support.wallet import deliveries, entry
 
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
 NOW = timedelta(0)
@@ -62,9 +65,9 @@ class RecordingTask:
         eventually(is_finished, timeout_seconds=20)
         return self.outcomes(*ids)
 
-    def admit(self, job_id, connection=None, run_at=None):
+    def admit(self, job_id, connection=None, run_at=None, key="key"):
         """Admit a call, as a worker does just before it runs one."""
-        job = Envelope(job_id, "queue/mail", "index", b"{}", {}, headers={UNIQUE: "key"}, run_at=run_at)
+        job = Envelope(job_id, "queue/mail", "index", b"{}", {}, headers={UNIQUE: key}, run_at=run_at)
         return Ledger("mailer").admission.refuse(connection or self.db, job) is None
 
 
@@ -148,32 +151,146 @@ def test_call_made_during_the_run_is_kept(site):
 
 
 @pytest.mark.long
-def test_retry_neither_replaces_a_call_nor_is_replaced(site):
+def test_retry_is_replaced_by_a_waiting_call(site):
     later = []
 
     def fail_once(number):
         if not later:
-            later.append(site.call(2))
+            later.append(site.call(2, run_at=timedelta(seconds=0.3)))
             raise ValueError
 
     site.during = fail_once
     first = site.call(1)
     site.finish(first)
-    assert (site.finish(first, *later), sorted(site.ran)) == (["applied", "applied"], [1, 1, 2])
+    assert (site.finish(first, *later), site.ran) == (["stale", "applied"], [1, 2])
 
 
 @pytest.mark.long
-def test_call_that_started_before_a_crash_runs_without_replacing_later_ones(site):
-    first, second = site.call(1), site.call(2)
+@pytest.mark.parametrize("loses_redis", [False, True])
+def test_retry_does_not_overwrite_a_newer_call_that_has_finished(site, loses_redis, redis_url, prefix):
+    def fail(number):
+        if number == 100:
+            raise RetryLater(3600)
+
+    site.during = fail
+    worker = site.jobs.worker(site.app)
+
+    def run_until(job_id, outcome):
+        eventually(lambda: (site.jobs.relay.run_once(), worker.run_once(), site.outcomes(job_id) == [outcome])[2])
+
+    run_until(old := site.call(100, run_at=NOW), "waiting")
+    run_until(new := site.call(200, run_at=NOW), "applied")
+    assert Ledger("mailer").admission.purge(site.db, 100) == 0
+    site.db.execute("UPDATE consumer_unique_calls SET run_at = NULL")  # as if an hour had passed
+    assert Ledger("mailer").admission.purge(site.db, 100) > 0
+    if loses_redis:
+        with redis.Redis.from_url(redis_url) as client:
+            assert client.delete(*client.scan_iter(f"{prefix}*"))
+    site.db.execute("UPDATE message_failures SET next_attempt_at = now()")
+    run_until(old, "stale")
+    assert (site.finish(site.call(300), worker=worker), site.ran) == (["applied"], [100, 200, 300])
+    assert site.outcomes(old, new) == ["stale", "applied"]
+
+
+def test_call_that_started_before_a_crash_runs_again(plain):
+    first, second = plain.call(1), plain.call(2)
+    assert [plain.admit(first), plain.admit(first), plain.admit(second)] == [True, True, False]
+
+
+def test_of_calls_that_started_before_crashes_only_the_newest_runs_again(plain):
+    ids = []
+    for number in range(3):
+        ids.append(plain.call(number))
+        assert plain.admit(ids[-1])
+    assert plain.outcomes(*ids) == [None] * 3  # each may still be running
+    assert (plain.finish(*ids), plain.ran) == (["stale", "stale", "applied"], [2])
+
+
+def test_call_that_commits_late_replaces_the_retry_of_one_that_started_before(plain):
+    with psycopg.connect(plain.url) as connection:
+        late = plain.call(1, connection, run_at=PAST)
+        assert plain.admit(early := plain.call(2, run_at=PAST), run_at=PAST)
+    assert [plain.admit(late, run_at=PAST), plain.admit(early, run_at=PAST)] == [True, False]
+
+
+def test_expired_call_does_not_replace_a_retry(plain):
+    assert plain.admit(first := plain.call(1))
+    plain.call(2, expires=PAST)
+    assert plain.admit(first)
+
+
+@pytest.mark.long
+def test_running_call_finishes_although_a_newer_one_starts(site):
+    later = []
+
+    def start_another(number):
+        if number == 1:
+            later.append(site.call(2))
+            assert site.admit(later[0])
+
+    site.during = start_another
+    site.finish(first := site.call(1))
+    assert (site.finish(first, *later), site.ran) == (["applied", "applied"], [1, 2])
+
+
+@pytest.mark.long
+def test_redelivery_of_a_running_call_that_is_replaced_is_not_an_outage(jobs, monkeypatch):
+    monkeypatch.setattr("consumer.ledger.statements.LOCK_TIMEOUT_SECONDS", 0.01)
+    site = RecordingTask(jobs, transaction=True)
+    first = site.call(1)
     assert site.admit(first)
-    assert (site.finish(first, second, site.call(3)), site.ran) == (["applied", "stale", "applied"], [1, 3])
+    assert site.admit(site.call(2))
+    engine = sqlalchemy.create_engine(dialect(site.url))
+    jobs.stack.callback(engine.dispose)
+    processor = Processor(site.app, engine)
+    job = Envelope(first, "queue/mail", "index", b"{}", {}, headers={UNIQUE: "key"})
+    item = Item(deliveries(entry())[0], job, site.app.handler("index"), None)
+    with psycopg.connect(site.url) as running:
+        running.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('mailer', %s)", [first])
+        processor.run_items([item])
+    assert (item.outcome, site.outcomes(first), site.ran) == (LOCKED, ["applied"], [])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("statistics", ["none", "stale", "current"])
+@pytest.mark.parametrize("has_one_key", [True, False])
+def test_admission_reads_few_of_the_waiting_calls(plain, has_one_key, statistics):
+    insert = """
+        INSERT INTO consumer_unique_calls (consumer, job_id, type, key, state)
+        SELECT %s, gen_random_uuid(), 'index', (n * %s)::text, %s FROM generate_series(1, %s) n RETURNING job_id, key
+    """
+    plain.db.execute("ALTER TABLE consumer_unique_calls SET (autovacuum_enabled = false)")
+    if statistics == "stale":
+        plain.db.execute(insert, ["other", 1, "started", 200])
+        plain.db.execute("ANALYZE consumer_unique_calls")
+    calls = plain.db.execute(insert, ["mailer", int(not has_one_key), "waiting", 10_000]).fetchall()
+    if statistics == "current":
+        plain.db.execute("ANALYZE consumer_unique_calls")
+    rows_read = """
+        SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname LIKE 'consumer_unique_calls%'
+    """
+    for job_id, key in calls[0], calls[5000]:
+        for _ in "first attempt", "second attempt":
+            with plain.db.transaction():  # the counters are not reset during a transaction
+                [(before,)] = plain.db.execute(rows_read)
+                assert plain.admit(job_id, run_at=PAST, key=key) is not has_one_key
+                [(after,)] = plain.db.execute(rows_read)
+            assert 0 < after - before < 50
+
+
+def test_start_deletes_the_finished_calls_of_its_key(plain):
+    for number in range(5):
+        job_id = plain.call(number)
+        assert plain.admit(job_id)
+        plain.db.execute("INSERT INTO processed_messages (consumer, event_id) VALUES ('mailer', %s)", [job_id])
+    assert plain.db.execute("SELECT DISTINCT job_id FROM consumer_unique_calls").fetchall() == [(job_id,)]
 
 
 @pytest.mark.long
 def test_lost_reply_of_the_admission_loses_no_call(jobs, database_url):
     with Proxy(port_of(database_url)) as proxy:
         site = RecordingTask(jobs, transaction=True)
-        proxy.cut_at(b"WITH waiting AS NOT MATERIALIZED", lambda number: "after" if number == 1 else None)
+        proxy.cut_at(b"WITH calls AS NOT MATERIALIZED", lambda number: "after" if number == 1 else None)
         addresses = jobs.addresses | {"database_url": through(proxy, database_url)}
         ids = site.call(1), site.call(2)
         jobs.relay.run_once()
