@@ -37,6 +37,8 @@ _log = logging.getLogger("outbox.writer")
 _MAX_EVENTS = 1000  # asyncpg allows 32,767 parameters per statement
 #: The schemas that have been compared with OUTBOX_SCHEMA.
 _compared_schemas: set[str] = set()
+#: The `max_payload_bytes` of the writers that this process has created.
+payload_limits: set[int] = set()
 
 
 class Writer:
@@ -55,6 +57,7 @@ class Writer:
     def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
         self.schema = check_schema(schema)
         self.max_payload_bytes = max_payload_bytes
+        payload_limits.add(max_payload_bytes)
 
     def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.
@@ -150,7 +153,9 @@ class Writer:
                 raise TypeError(f"record takes Events (a list as *events), not {type(event).__name__}")
             if len(event.data) > self.max_payload_bytes:
                 raise InvalidEvent(
-                    "payload", f"has {len(event.data)} bytes, more than the limit of {self.max_payload_bytes}"
+                    "payload",
+                    f"has {len(event.data)} bytes, more than the limit of {self.max_payload_bytes}; store the data and "
+                    "pass its ID, or use a Writer with a larger max_payload_bytes",
                 )
         if len(events) > 1 and len({event.id for event in events}) < len(events):
             twice = next(e.id for n, e in enumerate(events) if e.id in {other.id for other in events[:n]})

@@ -23,8 +23,11 @@ from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
 from outbox.envelope import Job, decode_json, encode_json
 from outbox.envelope.size import check_size, min_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
+from outbox.writer import payload_limits
 
 _TAGGED = "$tagged"
+#: Tagging is slow. A job for an unknown writer may exceed this only if the process has a writer that accepts it.
+_MAX_TAGGED_BYTES = 8 << 20
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _NAMES = msgspec.json.Decoder(set[str])
 _FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
@@ -84,7 +87,8 @@ class Arguments(Payload):
             return job
         check_size(given, "payload")
         names = [name for name, value in given.items() if not self._is_plain(name, value)]
-        _refuse_oversized([given[name] for name in names], max_bytes, MIN_TAG_BYTES)
+        limit = max_bytes or max(_MAX_TAGGED_BYTES, *payload_limits)
+        _refuse_oversized([given[name] for name in names], limit, MIN_TAG_BYTES)
         tagged = {name: tag(given[name], f"payload.{name}") for name in names}
         job = Job(payload={**given, **tagged, _TAGGED: names}, **fields)
         self.check(given, job.data)

@@ -39,6 +39,14 @@ def _outcomes(project, *calls):
     return project.shell("from shop.work import *\n" + _OUTCOME + "\n".join(f"outcome({call})" for call in calls))
 
 
+def _is_running(pid):
+    """A killed process stays a zombie if its event loop has closed first."""
+    try:
+        return psutil.Process(int(pid)).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
 def _use_port(project, port):
     project.configure(f"DATABASES['default']['OPTIONS']['port'] = {port}")
 
@@ -366,7 +374,7 @@ def test_time_limit_kills_the_processes_of_an_async_task(project, transaction):
     assert _outcomes(project, "convert.enqueue()") == [["FAILED", 1, ["HandlerTimeout"]]]
     processes = (project.folder / "processes").read_text().split()
     assert len(processes) == 2
-    eventually(lambda: not any(psutil.pid_exists(int(pid)) for pid in processes))
+    eventually(lambda: not any(map(_is_running, processes)))
     assert worker.poll() is None
 
 

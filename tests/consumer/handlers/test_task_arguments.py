@@ -20,6 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consumer import Consumer
+from consumer.handlers import arguments
 from consumer.handlers import arguments as arguments_module
 from consumer.handlers.arguments import Arguments
 from outbox import Envelope, Event, InvalidEvent, Writer
@@ -393,6 +394,17 @@ def test_limit_is_exact(kind, value):
     assert len(build(size).data) == size
     with pytest.raises(InvalidEvent, match="max_payload_bytes"):
         build(size - 1)
+
+
+def test_job_that_no_writer_accepts_is_not_tagged(monkeypatch):
+    monkeypatch.setattr(arguments, "_MAX_TAGGED_BYTES", 1000)
+    monkeypatch.setattr(arguments, "payload_limits", limits := {1000})
+    monkeypatch.setattr("outbox.writer.payload_limits", limits)
+    task = Consumer("app", queues=["work"]).task(type="take")(lambda values: None)
+    with pytest.raises(InvalidEvent, match="larger max_payload_bytes"):
+        task.job([Decimal(0)] * 200)
+    Writer(max_payload_bytes=10_000)
+    assert len(task.job([Decimal(0)] * 200).data) > 1000
 
 
 def test_only_a_job_for_a_larger_writer_may_exceed_the_default_limit(database_url):
