@@ -6,9 +6,10 @@ import sys
 import uuid
 from typing import Any
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, tasks
 from consumer.ledger import Operations
 from consumer.operations.jobs import Cancelled, cancel, open_queues
+from consumer.processing.django_requests import is_configured
 from consumer.processing.joined.startup import default_settings, open_database
 from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError
@@ -37,6 +38,8 @@ def cancel_job(consumer: Consumer, job_id: uuid.UUID) -> bool:
     if not consumer.has_queues:
         raise SettingsError(f"consumer {consumer.name}: reads topics, so it has no jobs to cancel")
     job_id = uuid.UUID(str(job_id))  # a view may pass a path parameter as text
+    if tasks.eager_modes:  # the call has run, and the test may have no servers
+        return False
     settings = ConsumerSettings(**_overrides(consumer))
     operations = Operations(consumer.name, settings.schema_name)
     url = settings.database_url.get_secret_value()
@@ -68,4 +71,4 @@ def _overrides(consumer: Consumer) -> dict[str, Any]:
 
 def _has_django_app() -> bool:
     apps = getattr(sys.modules.get("django.apps"), "apps", None)
-    return bool(apps and apps.apps_ready and apps.is_installed("consumer.django"))
+    return bool(apps and is_configured() and apps.apps_ready and apps.is_installed("consumer.django"))

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
+from outbox.envelope.deferred import DeferredJob
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.postgres import drivers
@@ -37,8 +38,6 @@ _log = logging.getLogger("outbox.writer")
 _MAX_EVENTS = 1000  # asyncpg allows 32,767 parameters per statement
 #: The schemas that have been compared with OUTBOX_SCHEMA.
 _compared_schemas: set[str] = set()
-#: The `max_payload_bytes` of the writers that this process has created.
-payload_limits: set[int] = set()
 
 
 class Writer:
@@ -57,7 +56,6 @@ class Writer:
     def __init__(self, schema: str = "public", max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> None:
         self.schema = check_schema(schema)
         self.max_payload_bytes = max_payload_bytes
-        payload_limits.add(max_payload_bytes)
 
     def record(self, session: SyncCaller, *events: Event) -> None:
         """Record events and jobs in the transaction of `session`, in the given order, with one statement.
@@ -151,6 +149,8 @@ class Writer:
         for event in events:
             if not isinstance(event, Event):
                 raise TypeError(f"record takes Events (a list as *events), not {type(event).__name__}")
+            if isinstance(event, DeferredJob):
+                event.encode(self.max_payload_bytes)
             if len(event.data) > self.max_payload_bytes:
                 raise InvalidEvent(
                     "payload",

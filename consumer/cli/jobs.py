@@ -270,7 +270,7 @@ def _cancel_selections(
     if not dry_run and results.total() < total:
         typer.echo(f"stopped after {results.total():,} of {total:,}; run the command again to finish", err=True)
         raise typer.Exit(1)
-    if warnings:
+    if warnings and not dry_run:
         raise typer.Exit(1)
     if results["cancelled"] < results.total():
         raise typer.Exit(3)

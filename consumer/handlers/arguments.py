@@ -12,6 +12,7 @@ import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from types import UnionType
 from typing import Any
 
@@ -20,14 +21,12 @@ import msgspec
 from consumer.handlers.payloads import Payload, value_converter, value_reader
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
-from outbox.envelope import Job, decode_json, encode_json
+from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, decode_json, encode_json
+from outbox.envelope.deferred import DeferredJob
 from outbox.envelope.size import check_size, min_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
-from outbox.writer import payload_limits
 
 _TAGGED = "$tagged"
-#: Tagging is slow. A job for an unknown writer may exceed this only if the process has a writer that accepts it.
-_MAX_TAGGED_BYTES = 8 << 20
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _NAMES = msgspec.json.Decoder(set[str])
 _FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
@@ -69,7 +68,7 @@ class Arguments(Payload):
         """Return a job with these fields that carries the arguments from `by_name`.
 
         Args:
-            max_bytes: The limit of the writer that will record the job, if it is known.
+            max_bytes: The limit of the writer that will record the job, or None for no limit.
 
         Raises:
             InvalidEvent: A field is invalid, a value cannot be encoded, the payload is too large, or as for `check`.
@@ -80,6 +79,12 @@ class Arguments(Payload):
             raise _too_large(max_bytes)
         return job
 
+    def job_for_any_writer(self, given: Mapping[str, Any], **fields: Any) -> Job:
+        """Like `job`. Encoding is slow, so a payload that may exceed the default limit waits for its writer's."""
+        if min_size(given, DEFAULT_MAX_PAYLOAD_BYTES, MIN_TAG_BYTES) <= DEFAULT_MAX_PAYLOAD_BYTES:
+            return self.job(given, None, **fields)
+        return DeferredJob.of(Job(payload={}, **fields), partial(self.job, given, **fields))
+
     def _encode(self, given: Mapping[str, Any], max_bytes: int | None, fields: Mapping[str, Any]) -> Job:
         with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below
             job = Job(payload=given, **fields)
@@ -87,8 +92,7 @@ class Arguments(Payload):
             return job
         check_size(given, "payload")
         names = [name for name, value in given.items() if not self._is_plain(name, value)]
-        limit = max_bytes or max(_MAX_TAGGED_BYTES, *payload_limits)
-        _refuse_oversized([given[name] for name in names], limit, MIN_TAG_BYTES)
+        _refuse_oversized([given[name] for name in names], max_bytes, MIN_TAG_BYTES)
         tagged = {name: tag(given[name], f"payload.{name}") for name in names}
         job = Job(payload={**given, **tagged, _TAGGED: names}, **fields)
         self.check(given, job.data)

@@ -7,16 +7,18 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
 from consumer.handlers import spare_pool
 from consumer.ledger import admission
-from outbox.envelope import RUN_AT, Job, rfc3339
+from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
 from outbox.envelope.validation import check_run_at, check_text, key_text
 from outbox.errors import InvalidEvent, SchemaError, SettingsError
 from outbox.postgres import drivers
@@ -27,6 +29,9 @@ from outbox.writer import JobWriter
 
 if TYPE_CHECKING:
     from outbox.postgres.drivers import AsyncCaller
+
+#: The job of the task that is running in this context.
+running_job: ContextVar[Envelope | None] = ContextVar("current_job", default=None)
 
 
 def job_fields(
@@ -128,15 +133,18 @@ def current_caller(database: Any, task: str) -> Any:
         return connections[database]
     scoped = scoped_of(database)
     assert scoped is not None
-    if _awaits_commit(scoped()):
-        return scoped()
-    is_per_thread = isinstance(scoped.registry, ThreadLocalRegistry)
-    if is_per_thread and _is_in_coroutine() and not spare_pool.is_lent(drivers.session_bind(scoped, "delay")):
+    # A framework may have given the coroutine the Session of another thread. A worker gives it none.
+    is_unknown = isinstance(scoped.registry, ThreadLocalRegistry) and not scoped.registry.has()
+    if is_unknown and _is_in_coroutine() and not running_job.get() and not _is_in_handler(scoped):
         raise SettingsError(
-            f"task {task}: delay cannot find a coroutine's transaction, because the scoped session is per thread. "
-            f"Pass the session instead: {task}.enqueue(session, …)"
+            f"task {task}: delay cannot find a coroutine's transaction, because the scoped session is per thread and "
+            f"this thread has none. Pass the session, before its commit: {task}.enqueue(session, …)"
         )
-    return None
+    return scoped() if _awaits_commit(scoped()) else None
+
+
+def _is_in_handler(scoped: scoped_session[Any]) -> bool:
+    return spare_pool.is_lent(drivers.session_bind(scoped.session_factory(), "delay"))
 
 
 def refuse_django_in_coroutine(task: str, method: str) -> None:
@@ -182,6 +190,8 @@ def _awaits_commit(session: Session) -> bool:
     if any(map(session.is_modified, session.dirty)):
         return True
     connection = drivers.connection_of(session, "delay", autocommit=True)
+    if isinstance(drivers.session_bind(session, "delay"), Connection):  # a test's, which has earlier sessions' writes
+        return False
     driver = connection.connection.dbapi_connection
     if hasattr(driver, "loan"):  # a view of a handler's transaction, in which the ledger has already written
         return bool(driver.has_written())

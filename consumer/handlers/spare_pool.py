@@ -35,15 +35,26 @@ def commit_separately(bind: Engine | Connection, write: Callable[[Session], None
         _commit(bind, write)  # a test's or a handler's transaction
         return
     pool, turns = _spares.get(bind.pool) or _add_spare(bind)
-    options = bind.get_execution_options()
-    engine = Engine(pool, bind.dialect, bind.url, execution_options=options, hide_parameters=bind.hide_parameters)
     with turns:
         try:
-            _commit(engine, write)
+            _commit_on(pool, bind, write)
         except DBAPIError as error:
             if not error.connection_invalidated:
                 raise
-            _commit(engine, write)  # the application's own queries cannot reveal that these connections are stale
+            pool.dispose()  # the application's own queries cannot reveal that these connections are stale
+            _commit_on(pool, bind, write)
+
+
+def _commit_on(pool: Pool, engine: Engine, write: Callable[[Session], None]) -> None:
+    """Use a connection of `pool` with the engine's options and listeners."""
+    driver_error = engine.dialect.loaded_dbapi.Error
+    try:
+        pooled = pool.connect()
+    except driver_error as error:
+        raise DBAPIError.instance(None, None, error, driver_error) from error
+    with Connection(engine, pooled) as connection:
+        _commit(connection, write)
+        connection.commit()  # a listener may have begun the transaction, which the Session then leaves open
 
 
 def _commit(bind: Engine | Connection, write: Callable[[Session], None]) -> None:

@@ -8,7 +8,6 @@ import inspect
 import uuid
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from contextvars import ContextVar
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar
 
@@ -28,7 +27,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _USAGE = "The session comes first: enqueue(session, …), or await enqueue_async(session, …) for an async session."
-_current_job: ContextVar[Envelope | None] = ContextVar("current_job", default=None)
 
 
 class EagerMode(Protocol):
@@ -47,7 +45,7 @@ eager_modes: list[EagerMode] = []
 
 def current_job() -> Envelope | None:
     """Return the job of the running task, with its ``id`` and ``attempt``, or None if the task was called directly."""
-    return _current_job.get()
+    return enqueueing.running_job.get()
 
 
 class Task(Generic[P, R]):
@@ -69,7 +67,7 @@ class Task(Generic[P, R]):
         self.handler = job_handler(function, lambda job: self._run(job, self.arguments.call, function, job.payload))
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if _current_job.get() is None:
+        if enqueueing.running_job.get() is None:
             return self._function(*args, **kwargs)
         result: R = self._run(None, functools.partial(self._function, *args, **kwargs))
         return result
@@ -78,11 +76,11 @@ class Task(Generic[P, R]):
         """Call the function with `job` as the current job."""
         if inspect.iscoroutinefunction(self.handler):
             return _await_as(job, function, *arguments)
-        token = _current_job.set(job)
+        token = enqueueing.running_job.set(job)
         try:
             return function(*arguments)
         finally:
-            _current_job.reset(token)
+            enqueueing.running_job.reset(token)
 
     def delay(self, /, *args: P.args, **kwargs: P.kwargs) -> uuid.UUID:
         """`enqueue` on the current connection of the consumer's ``database``: a Django alias or a scoped session.
@@ -140,17 +138,19 @@ class Task(Generic[P, R]):
         """
         if "unique" in self._options:
             raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")
-        return self._job(args, kwargs, max_bytes=None)  # the caller's Writer has its own limit
+        return self.arguments.job_for_any_writer(self._by_name(args, kwargs), **self._fields())
 
-    def _job(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], max_bytes: int | None = DEFAULT_MAX_PAYLOAD_BYTES
-    ) -> Job:
+    def _job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job:
+        return self.arguments.job(self._by_name(args, kwargs), DEFAULT_MAX_PAYLOAD_BYTES, **self._fields())
+
+    def _by_name(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
         try:
-            payload = self.arguments.by_name(args, kwargs)
+            return self.arguments.by_name(args, kwargs)
         except TypeError as error:
             raise TypeError(f"task {self.type}: {error}") from None
-        fields = enqueueing.job_fields(**self._options)
-        return self.arguments.job(payload, max_bytes, queue=self.queue, type=self.type, **fields)
+
+    def _fields(self) -> dict[str, Any]:
+        return {"queue": self.queue, "type": self.type, **enqueueing.job_fields(**self._options)}
 
     def using(
         self,
@@ -188,11 +188,11 @@ class Task(Generic[P, R]):
 
 
 async def _await_as(job: Envelope | None, function: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
-    token = _current_job.set(job)
+    token = enqueueing.running_job.set(job)
     try:
         return await function(*arguments)
     finally:
-        _current_job.reset(token)
+        enqueueing.running_job.reset(token)
 
 
 @contextmanager

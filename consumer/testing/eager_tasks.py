@@ -109,10 +109,12 @@ class _Commits:
 
     def __init__(self, cleanup: ExitStack) -> None:
         self._cleanup = cleanup
-        self._capture = Capture(None, cleanup)
+        self._following = ExitStack()  # the listeners on single connections and sessions
+        self._capture = Capture(None, self._following)
+        cleanup.enter_context(self._following.pop_all())
+        cleanup.callback(self._stop_following)
         #: By the Session, SQLAlchemy Connection or Django connection that ends their transaction.
         self._calls: dict[object, list[tuple[Event, Callable[[], None]]]] = {}
-        self._listen(Session, "after_transaction_end", self._session_ended)
         if "django.db" in sys.modules:
             self._follow_atomic_blocks()
 
@@ -122,28 +124,41 @@ class _Commits:
         if hasattr(session, "in_atomic_block"):
             with session.cursor() as cursor:  # `django.db.connection` is a proxy for the current thread's connection
                 owner = cursor.db
-        elif session is connection and not event.contains(connection, "commit", self._connection_commits):
+        elif session is connection:
             self._listen(connection, "commit", self._connection_commits)
+        else:
+            self._listen(owner, "after_transaction_end", self._session_ended)
+            if owner.bind is connection:  # the Session's commit counts, and so does that of the outer transaction
+                owner = connection
+                self._listen(connection, "commit", self._connection_commits)
         self._calls.setdefault(owner, []).append((job, call))
         if hasattr(session, "in_atomic_block"):
             session.on_commit(partial(self._run, owner))
             self._run(owner)  # a TestCase's transaction does not count
 
     def _run(self, owner: object) -> None:
-        for entry in list(self._calls.get(owner, ())):
-            job, call = entry
-            is_committed = any(job is each for each in self._capture.committed())
-            if is_committed and entry in self._calls[owner]:  # an earlier call may have run it
-                self._calls[owner].remove(entry)
-                call()
+        """Make the owner's committed calls in order, even if one of them raises."""
+        calls = self._calls.get(owner, [])
+        committed = {id(job) for job in self._capture.committed()} if calls else set()
+        with ExitStack() as due:
+            for entry in reversed(calls.copy()):
+                if id(entry[0]) in committed:
+                    calls[:] = [each for each in calls if each is not entry]
+                    due.callback(entry[1])
+
+    def _stop_following(self) -> None:
+        if not self._capture.has_open_writes():  # otherwise the commit follows the block
+            self._following.close()
 
     def _listen(self, target: Any, name: str, listener: Callable[..., None]) -> None:
-        event.listen(target, name, listener)
-        self._cleanup.callback(event.remove, target, name, listener)
+        if not event.contains(target, name, listener):
+            event.listen(target, name, listener)
+            self._following.callback(event.remove, target, name, listener)
 
     def _session_ended(self, session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is None:
             self._run(session)
+            self._run(session.bind)
 
     def _connection_commits(self, connection: Connection) -> None:
         if self._calls[connection]:

@@ -103,6 +103,11 @@ class Capture:
             self._refresh()
             return [event for write in self._writes if write.state == "committed" for event in write.events]
 
+    def has_open_writes(self) -> bool:
+        with self._lock:
+            self._refresh()
+            return any(write.state == "open" for write in self._writes)
+
     def freeze(self) -> None:
         """Stop following transactions, so that later commits and rollbacks do not change the result."""
         with self._lock:

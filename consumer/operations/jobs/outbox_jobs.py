@@ -76,5 +76,5 @@ def _status(run_at: str | None) -> str:
 def _warning(queue: str, reason: str) -> str:
     return (
         f"Unpublished jobs of queue {queue} may still run, because {reason}. "
-        "Cancel again when `outbox status` shows that the producer's outbox has published them."
+        "Cancel again, once `outbox status` shows that the producer's outbox has published them; this warning remains."
     )

@@ -29,7 +29,9 @@ if mode == 'drop' then
   return call('DEL', results)
 end
 
-local total_bytes = tonumber(call('ZRANGE', results, -1, -1, 'WITHSCORES')[2]) or 0
+local newest = redis.pcall('ZRANGE', results, -1, -1, 'WITHSCORES')
+if newest.err then call('DEL', results) end  -- a key of another type must not stop acknowledgements
+local total_bytes = tonumber(newest[2]) or 0
 local new_results = {}
 local outcomes = cmsgpack.unpack(ARGV[3])
 local is_single = #outcomes == 6

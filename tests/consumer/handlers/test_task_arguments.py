@@ -1,5 +1,6 @@
 """A task's arguments arrive as they were sent, or the call fails with the path of the value that would not."""
 
+import dataclasses
 import enum
 import functools
 import json
@@ -208,7 +209,7 @@ def cycle():
 )
 def test_error_names_the_nested_value(kind, value, field):
     with pytest.raises(InvalidEvent) as caught:
-        job_of(taking(kind), value)
+        len(job_of(taking(kind), value).data)  # an oversized job is encoded on demand
     assert caught.value.field == field
 
 
@@ -396,15 +397,20 @@ def test_limit_is_exact(kind, value):
         build(size - 1)
 
 
-def test_job_that_no_writer_accepts_is_not_tagged(monkeypatch):
-    monkeypatch.setattr(arguments, "_MAX_TAGGED_BYTES", 1000)
-    monkeypatch.setattr(arguments, "payload_limits", limits := {1000})
-    monkeypatch.setattr("outbox.writer.payload_limits", limits)
-    task = Consumer("app", queues=["work"]).task(type="take")(lambda values: None)
+def test_oversized_job_is_refused_by_its_writer_before_it_is_tagged(monkeypatch):
+    monkeypatch.setattr(arguments, "tag", None)
+    job = Consumer("app", queues=["work"]).task(type="take")(lambda values: None).job([[Decimal(0)] * 1000] * 1000)
     with pytest.raises(InvalidEvent, match="larger max_payload_bytes"):
-        task.job([Decimal(0)] * 200)
-    Writer(max_payload_bytes=10_000)
-    assert len(task.job([Decimal(0)] * 200).data) > 1000
+        Writer().record(None, job)
+
+
+def test_oversized_job_is_an_ordinary_job_for_other_code():
+    job_id, text = uuid.uuid4(), "x" * 2 * DEFAULT_MAX_PAYLOAD_BYTES
+    task = Consumer("app", queues=["work"]).task(type="take")(lambda text: None)
+    job = task.using(id=job_id, priority="high").job(text)
+    assert (job.id, job.topic, job.all_headers) == (job_id, "queue/work", {"priority": "high"})
+    assert job.payload == {"text": text}
+    assert dataclasses.replace(job, key="a").data == job.data
 
 
 def test_only_a_job_for_a_larger_writer_may_exceed_the_default_limit(database_url):

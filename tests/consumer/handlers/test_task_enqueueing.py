@@ -204,6 +204,28 @@ def test_delay_does_not_wait_for_its_callers_pool(small_pool, db):
     assert all(connection.closed for connection in opened)
 
 
+def test_engines_listeners_apply_to_delay(small_pool, db):
+    scoped, _ = small_pool
+    statements = []
+    sa.event.listen(scoped.get_bind(), "engine_connect", lambda connection: connection.exec_driver_sql("SELECT 1"))
+    sa.event.listen(scoped.get_bind(), "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+    mail_task(scoped).delay(1)
+    assert ([statement.split()[0] for statement in statements], count(db)) == (["SELECT", "INSERT"], 1)
+
+
+@pytest.mark.long
+def test_async_task_without_a_transaction_may_call_delay(small_pool, outbox_run):
+    app, ran = Consumer("app", queues=["work"], database=small_pool[0]), []
+    child = app.task(type="child", transaction=False)(lambda: ran.append(1))
+
+    @app.task(transaction=False)
+    async def parent():
+        child.delay()
+
+    parent.delay()
+    eventually(lambda: (outbox_run(app), ran)[1], 10)
+
+
 def test_delay_replaces_a_stale_connection(small_pool, db):
     scoped, opened = small_pool
     mail_task(scoped).delay(1)

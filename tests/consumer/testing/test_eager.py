@@ -12,6 +12,7 @@ from django.db import transaction
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from consumer import Consumer
+from consumer.jobs import cancel_job
 from consumer.testing import eager
 from outbox import InvalidEvent, SettingsError
 from outbox.envelope import decode_json
@@ -108,6 +109,14 @@ def test_savepoint_discards_its_call(shop, kind):
     assert shop.calls() == ["kept"]
 
 
+def test_session_leaves_the_commit_to_its_connection(shop):
+    with opened("connection", shop.url) as connection, connection.begin():
+        with Session(connection) as session:
+            shop.task().enqueue(session, "kept")
+        assert shop.calls() == []
+    assert shop.calls() == ["kept"]
+
+
 def test_delay_waits_for_the_outermost_atomic_block(shop):
     task = shop.task("own")
     with opened("django", shop.url, autocommit=True), transaction.atomic("own"):
@@ -161,10 +170,11 @@ def test_coroutine_must_have_the_threads_session(shop):
         scoped.execute(sa.text("INSERT INTO orders VALUES (1)"))
         task.delay("joined")
         scoped.commit()
+        task.delay("after the commit")
 
     asyncio.run(view())
     scoped.remove()
-    assert shop.calls() == ["joined"]
+    assert shop.calls() == ["joined", "after the commit"]
 
 
 def test_outermost_block_of_the_application_counts_as_a_commit_in_a_test_case(database_url):
@@ -181,3 +191,45 @@ def test_outermost_block_of_the_application_counts_as_a_commit_in_a_test_case(da
             task.delay("kept")
             assert ran == ["alone"]
         assert ran == ["alone", "kept"]
+
+
+def test_commit_may_follow_the_block(database_url):
+    ran = []
+    task = Consumer("shop", queues=["shop"]).task(type="note")(lambda: ran.append(1))
+    with opened("session", database_url) as session:
+        with eager():
+            task.enqueue(session)
+        assert ran == []
+        session.commit()
+    assert ran == [1]
+
+
+def test_failing_task_does_not_postpone_the_others(database_url):
+    ran = []
+    task = Consumer("shop", queues=["shop"]).task(type="divide")(lambda number: ran.append(1 // number))
+    with opened("session", database_url) as session, eager():
+        for number in 0, 1, -1:
+            task.enqueue(session, number)
+        with pytest.raises(ZeroDivisionError):
+            session.commit()
+        assert ran == [1, -1]
+
+
+def test_delay_after_a_commit_runs_inside_a_tests_transaction(database_url):
+    ran = []
+    with opened("connection", database_url) as connection, eager():
+        connection.begin()
+        scoped = scoped_session(sessionmaker(connection, join_transaction_mode="create_savepoint"))
+        task = Consumer("shop", queues=["shop"], database=scoped).task(type="note")(lambda: ran.append(1))
+        scoped.execute(sa.text("INSERT INTO orders VALUES (1)"))
+        scoped.commit()
+        scoped.execute(sa.text("SELECT FROM orders"))
+        task.delay()
+        scoped.remove()
+    assert ran == [1]
+
+
+def test_cancel_job_needs_no_server():
+    app = Consumer("shop", queues=["shop"])
+    with eager():
+        assert cancel_job(app, app.task(type="note")(lambda: None).enqueue(None)) is False

@@ -69,5 +69,5 @@ def test_results_of_an_earlier_release_yield_to_a_new_job(database_url, own_valk
         if hides_memory:
             with pytest.raises(TransportUnavailable, match="maxmemory"):
                 drain(relay)
-        eventually(lambda: drain(relay) is not None and lists.job("mail", new.id), 5)
+        eventually(lambda: drain(relay) is not None and lists.job("mail", new.id), ignoring=(TransportUnavailable,))
         assert {lists.job("mail", job_id).error for job_id in ids} == {DROPPED}

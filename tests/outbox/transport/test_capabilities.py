@@ -20,6 +20,7 @@ NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
 REPORTS = {"reports", "workers"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
+ALL |= {"drop_results"}
 
 
 class Forwarding:
@@ -50,8 +51,8 @@ def router(redis_url: str, prefix: str) -> Iterator[Router]:
 def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - REPORTS
-    assert offered(router.streams) == ALL - {*REPORTS, "delays"}
-    assert offered(router.lists) == {*CHECKPOINTS, "backfills", "leases", "delays", *NAMING}
+    assert offered(router.streams) == ALL - {*REPORTS, "delays", "drop_results"}
+    assert offered(router.lists) == {*CHECKPOINTS, "backfills", "leases", "delays", "drop_results", *NAMING}
     assert offered(MemoryTransport()) == {"pending_entries"}
 
 

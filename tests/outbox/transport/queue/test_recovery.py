@@ -29,6 +29,9 @@ from tests.outbox.transport.queue.harness import (
 from tests.outbox.transport.transports import SERVERS, Queue, marker
 from tests.support.waiting import eventually
 
+#: The keys on which jobs depend. The index of results only bounds their memory.
+JOB_KEYS = [key for key in KEYS if key != "results"]
+
 
 def make_due(backend: Queue, job_ids: list[str]) -> None:
     """Move the due times of delayed jobs into the past, in the given order."""
@@ -79,7 +82,7 @@ def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(
     backend.close()
 
 
-@pytest.mark.parametrize("end", [*KEYS, "job"])
+@pytest.mark.parametrize("end", [*JOB_KEYS, "job"])
 def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end: str) -> None:
     """With jobs in every state, one key is deleted. All jobs finish after one relay check and republication."""
     transport = backend.transport
@@ -133,7 +136,7 @@ def test_externally_deleted_key_is_recovered_by_republishing(backend: Queue, end
     assert (state.marker, state.missing) == (marker(2), 0)
 
 
-@pytest.mark.parametrize("end", [*KEYS, "job"])
+@pytest.mark.parametrize("end", [*JOB_KEYS, "job"])
 def test_a_key_of_another_type_is_named_and_loses_no_job(backend: Queue, end: str) -> None:
     transport = backend.transport
     jobs = [job(), job()]
