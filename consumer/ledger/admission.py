@@ -55,6 +55,7 @@ class Admission(ConsumerQueries):
     # The lock has its own statement, so that the snapshot of the next includes the previous holder's decision.
     # Statistics lag behind a burst of calls, so the plan must not depend on them: lookups by ID are scalar subqueries
     # that cannot use the partial index, and scans of a key are ordered so that they do use it.
+    # Rows are changed by ctid, because PostgreSQL 14 can plan `job_id = ANY` as a filter on all of a consumer's rows.
     _ADMIT = """
         SET LOCAL jit = off;
         SET LOCAL enable_sort = off;
@@ -105,11 +106,15 @@ class Admission(ConsumerQueries):
             ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'stale', processed_at = now()
             WHERE p.outcome = 'waiting'
         ), superseded AS (
-            UPDATE {consumer_unique_calls} SET state = 'superseded'
-            WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM dropped))
+            UPDATE {consumer_unique_calls} SET state = 'superseded' WHERE ctid = ANY (ARRAY(
+                SELECT unnest(ARRAY(SELECT ctid FROM {consumer_unique_calls} same
+                    WHERE same.consumer = %(consumer)s AND same.job_id = dropped.job_id))
+                FROM dropped))
         ), forgotten AS (  -- or each start would read all that have finished since the last purge
-            DELETE FROM {consumer_unique_calls}
-            WHERE consumer = %(consumer)s AND job_id = ANY (ARRAY(SELECT job_id FROM others WHERE is_finished))
+            DELETE FROM {consumer_unique_calls} WHERE ctid = ANY (ARRAY(
+                SELECT unnest(ARRAY(SELECT ctid FROM {consumer_unique_calls} same
+                    WHERE same.consumer = %(consumer)s AND same.job_id = others.job_id))
+                FROM others WHERE is_finished))
         ), started AS (
             INSERT INTO {consumer_unique_calls} (consumer, type, key, job_id, run_at, state)
             SELECT %(consumer)s, %(type)s, %(key)s, %(id)s, run_at, 'started' FROM own, decided
