@@ -202,7 +202,7 @@ def _open_queue(databases: ConsumerDatabases, queue: str, *, needs_consumer: boo
             raise
         database, elsewhere = databases.default, True
     with open_job_admin(database.settings, database.schema) as admin:
-        if queue not in admin.owners:
+        if not admin.has_queue(queue):
             abort(404)
         has_ledger = not (elsewhere and admin.owners[queue])
         if needs_consumer and not has_ledger:

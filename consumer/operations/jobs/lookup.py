@@ -17,12 +17,12 @@ from consumer.ledger import Connection, FailedMessage, Operations, Selection, re
 from consumer.ledger.operator.actions import placeholder_consumer
 from consumer.ledger.session import read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
-from outbox.envelope import QUEUE_PREFIX
-from outbox.errors import SettingsError, TransportError
+from outbox.envelope import QUEUE_PREFIX, check_queue
+from outbox.errors import InvalidEvent, SettingsError, TransportError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
-from outbox.transport import JobState, ListTransport, queue_of
+from outbox.transport import JobState, ListTransport, QueueState, queue_of
 from outbox.transport.naming import outbox_of
 
 #: Job statuses in listing order. A failed job is stored as a dead letter, and counts as open.
@@ -91,12 +91,31 @@ class JobAdmin:
             self._current[queue_of(topic)] = consumer  # the last active one, in case Redis has lost the owner
         try:
             for state in lists.queues(ended=False):
-                self.owners.setdefault(state.queue, set())
-                if state.group:
-                    self.owners[state.queue].add(state.group)
-                    self._current[state.queue] = state.group
+                self._add_queue(state)
         except TransportError as error:
             self.redis_error = error
+
+    def _add_queue(self, state: QueueState) -> None:
+        owners = self.owners.setdefault(state.queue, set())
+        if state.group:
+            owners.add(state.group)
+            self._current[state.queue] = state.group
+
+    def has_queue(self, name: str) -> bool:
+        """Return whether a queue exists. If so, it is in `owners`.
+
+        The relay registers a new queue some seconds after its first job, so Redis is asked for an unknown name.
+        """
+        if name not in self.owners and self.redis_error is None:
+            try:
+                for state in self.lists.queues(also=[check_queue(name)]):
+                    if any(state.counts.values()):
+                        self._add_queue(state)
+            except InvalidEvent:
+                return False
+            except TransportError as error:
+                self.redis_error = error
+        return name in self.owners
 
     def queues_of(self, consumer: str) -> list[str]:
         return sorted(queue for queue, consumers in self.owners.items() if consumer in consumers)
@@ -111,7 +130,7 @@ class JobAdmin:
         Raises:
             SettingsError: The name is neither.
         """
-        if name in self.owners and not self.queues_of(name):
+        if not self.queues_of(name) and self.has_queue(name):
             if owners := self.owners[name]:
                 raise SettingsError(
                     f"queue {name!r} has a consumer; pass its name instead: {', '.join(sorted(owners))}"
@@ -121,20 +140,22 @@ class JobAdmin:
         return name, self.queues_of(name)
 
     def check_queue(self, name: str) -> None:
-        self._check("queue", name, self.owners)
+        if not self.has_queue(name):
+            raise self._not_found("queue", name, self.owners)
 
     def check_consumer(self, name: str) -> None:
-        hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
-        self._check("queue consumer", name, set().union(*self.owners.values()), hint)
+        consumers = set[str]().union(*self.owners.values())
+        if name not in consumers:
+            hint = "; use the name passed to Consumer(…), not MODULE:NAME" if ":" in name else ""
+            raise self._not_found("queue consumer", name, consumers, hint)
 
-    def _check(self, kind: str, name: str, known: Iterable[str], hint: str = "") -> None:
-        if name in (names := sorted(known)):
-            return
+    def _not_found(self, kind: str, name: str, known: Iterable[str], hint: str = "") -> SettingsError:
         if self.redis_error:
-            raise SettingsError(
+            return SettingsError(
                 f"{kind} {name!r} was not found in PostgreSQL, and Redis is unavailable: {self.redis_error}"
             )
-        raise SettingsError(f"there is no {kind} {name!r}{hint}{_suggest(queue_of(name), names)}; see: outbox queues")
+        similar = _suggest(queue_of(name), sorted(known))
+        return SettingsError(f"there is no {kind} {name!r}{hint}{similar}; see: outbox queues")
 
     def jobs(self, queue: str, status: str, type: str | None = None) -> Iterator[ListedJob]:
         """Yield the jobs with a status and, if given, a type.

@@ -273,6 +273,16 @@ def test_jobs_are_cancelled_by_the_name_of_a_queue_without_a_consumer(jobs: JobC
     assert "pass its name instead: mailer" in jobs.refused("cancel", "mail", kept)
 
 
+def test_a_queue_is_found_before_the_relay_registers_it(jobs: JobCommands) -> None:
+    job = jobs.job()
+    jobs.redis("DEL", jobs.addresses["key_prefix"] + "queues")
+    assert jobs.listed() == [("ready", job)]
+    assert [each["before"] for each in jobs.json("cancel", "mail", job)] == ["ready"]
+    assert jobs.listed("--status", "cancelled") == [("cancelled", job)]
+    for name in ("sms", "not a {name}"):
+        assert "there is no queue" in jobs.refused("list", name)
+
+
 @pytest.mark.long
 def test_a_consumer_without_handlers_allows_cancelling_in_an_unopened_queue(
     jobs: JobCommands,
