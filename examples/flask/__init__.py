@@ -3,7 +3,6 @@
 outbox migrate && consumer migrate
 flask --app examples.flask.wsgi create-tables
 flask --app examples.flask.wsgi run
-outbox relay
-consumer run examples.flask.wsgi:loyalty
+consumer run examples.flask.wsgi:loyalty --relay
 pytest examples/flask    # needs no servers
 """

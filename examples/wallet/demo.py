@@ -138,23 +138,22 @@ def end_to_end(report: Report, sandbox: Sandbox) -> None:
         report.check("signal that killed the relay", expected=int(signal.SIGKILL), actual=-relay.wait())
         report.check("entries in the stream", expected=5, actual=sandbox.length("payments"))
 
-        report.step("a second relay takes over; a customer moves (version 4)")
-        relay = sandbox.start("the second relay", "outbox", "relay")
+        report.step("start a worker, whose relay takes over: consumer run examples.wallet.handlers:wallet --relay")
+        worker = sandbox.start("the worker", "consumer", "run", "examples.wallet.handlers:wallet", "--relay")
+        report.step("a customer moves (version 4)")
         with Session(engine) as session, session.begin():
             session.add(Customer(id="k1", city="Dammam", version=3))
         with Session(engine) as session, session.begin():
             move_customer(session, "k1", "Riyadh", record)
-        sandbox.wait_for("version 4 to be published", lambda: sandbox.length("customers") == 1, relay)
+        sandbox.wait_for("version 4 to be published", lambda: sandbox.length("customers") == 1, worker)
         report.step("the previous move (version 3, to Dammam) is announced late")
         with Session(engine) as session, session.begin():
             announce_move(session, "k1", "Dammam", 3, record)
-        sandbox.wait_for("version 3 to be published", lambda: sandbox.length("customers") == 2, relay)
+        sandbox.wait_for("version 3 to be published", lambda: sandbox.length("customers") == 2, worker)
         report.check("payments in the stream, each once", expected=5, actual=sandbox.length("payments"))
 
-    report.step("start the consumer: consumer run examples.wallet.handlers:wallet")
-    consumer = sandbox.start("the consumer", "consumer", "run", "examples.wallet.handlers:wallet")
     for topic in ("payments", "customers"):
-        sandbox.wait_for(f"the consumer to drain {topic}", partial(sandbox.is_drained, topic, "wallet"), consumer)
+        sandbox.wait_for(f"the consumer to drain {topic}", partial(sandbox.is_drained, topic, "wallet"), worker)
     report.check("balance", expected="250.00", actual=riyal(sandbox.value(BALANCE)))
     report.check("city", expected="Riyadh", actual=sandbox.value("SELECT city FROM address WHERE customer_id = 'k1'"))
     for outcome, expected in (("applied", 6), ("stale", 1)):

@@ -1,52 +1,52 @@
-"""The consumer: ``consumer run examples.wallet.handlers:wallet``.
+"""The consumer: ``consumer run examples.wallet.handlers:wallet --relay``.
 
-A handler's changes commit together with the event's ledger row. Duplicates are skipped before the handler is called,
-so handlers need not be idempotent.
+The handlers are ordinary SQLAlchemy code. With `database`, their sessions commit together with the event's ledger row.
+Duplicates are skipped before a handler is called, so handlers need not be idempotent.
 """
 
 from __future__ import annotations
 
-from sqlalchemy import Connection, Engine
+from collections.abc import Iterator
+
 from sqlalchemy.dialects.postgresql import insert
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Envelope, Order
+from consumer.settings import ConsumerSettings
 from examples.wallet.models import Address, Wallet, create_tables
+from outbox import schema
 
-__all__ = ["create_tables", "wallet"]
+# Like `create_engine`, but for every address that the worker accepts, including one in DATABASE_URL_FILE.
+engine = schema.engine(ConsumerSettings().database_url.get_secret_value(), "wallet")
+SessionLocal = sessionmaker(engine)
 
-wallet = Consumer("wallet", topics=["payments", "customers"])
+wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLocal)
+
+
+@wallet.lifespan
+def prepare_tables() -> Iterator[None]:
+    """Create the demo's tables when the worker starts. A real application would use migrations."""
+    create_tables(engine)
+    yield
 
 
 @wallet.on("payment.received", order=Order.ANY)  # a delta: apply each event once, in any order
-def credit(event: Envelope, session: Session) -> None:
+def credit(event: Envelope) -> None:
     """Credit the wallet, creating it on its first payment."""
-    ensure_tables(session)
     amount = event.payload["amount_halala"]
     statement = insert(Wallet).values(id=event.key, balance_halala=amount)
-    session.execute(
-        statement.on_conflict_do_update(
-            index_elements=[Wallet.id], set_={"balance_halala": Wallet.balance_halala + amount}
-        )
+    statement = statement.on_conflict_do_update(
+        index_elements=[Wallet.id], set_={"balance_halala": Wallet.balance_halala + amount}
     )
+    with SessionLocal.begin() as session:
+        session.execute(statement)
 
 
 @wallet.on("customer.moved", order=Order.LATEST)  # a snapshot: skip it unless its version is newer
-def move(event: Envelope, session: Session) -> None:
+def move(event: Envelope) -> None:
     """Store the customer's latest city."""
-    ensure_tables(session)
     city = event.payload["city"]
     statement = insert(Address).values(customer_id=event.key, city=city)
-    session.execute(statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city}))
-
-
-_prepared: set[Engine] = set()
-
-
-def ensure_tables(session: Session) -> None:
-    """Create the demo's tables on first use. A real application would use migrations."""
-    bind = session.get_bind()
-    engine = bind.engine if isinstance(bind, Connection) else bind
-    if engine not in _prepared:
-        create_tables(engine)  # uses a separate connection, so the tables survive a handler rollback
-        _prepared.add(engine)
+    statement = statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city})
+    with SessionLocal.begin() as session:
+        session.execute(statement)

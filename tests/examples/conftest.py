@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import runpy
 import signal
 from collections.abc import Iterator
 
 import pytest
+
+from consumer import Consumer
 
 
 @pytest.fixture
@@ -16,3 +19,13 @@ def restore_process_state() -> Iterator[None]:
     yield
     signal.signal(signal.SIGTERM, handler)
     os.environ.update(environment)
+
+
+@pytest.fixture
+def wallet(database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Consumer]:
+    """The wallet demo's consumer. Its module creates an engine, so each test runs it anew."""
+    monkeypatch.setenv("DATABASE_URL", database_url)
+    monkeypatch.setenv("REDIS_URL", redis_url)
+    module = runpy.run_module("examples.wallet.handlers")
+    yield module["wallet"]
+    module["engine"].dispose()

@@ -12,7 +12,6 @@ import pytest
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from examples.wallet import compose
-from examples.wallet.handlers import wallet
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 
@@ -35,7 +34,7 @@ def relay() -> Iterator[Relay]:
 
 
 @pytest.fixture
-def worker() -> Iterator[Worker]:
+def worker(wallet) -> Iterator[Worker]:
     with closing(Worker(wallet, ConsumerSettings(block_seconds=0.05))) as worker:
         yield worker
 

@@ -22,7 +22,6 @@ import redis
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from examples.wallet import demo, sandbox
-from examples.wallet.handlers import wallet
 from examples.wallet.report import Report, riyal
 from tests.support import forkserver
 from tests.support.paths import ROOT
@@ -142,7 +141,7 @@ def test_interrupted_demo_leaves_no_processes(number: signal.Signals, status: in
 
 
 @pytest.mark.long
-def test_consumer_creates_its_tables(database_url: str, redis_url: str, prefix: str) -> None:
+def test_consumer_creates_its_tables(wallet, database_url: str, redis_url: str, prefix: str) -> None:
     """In compose.yaml, the consumer starts before the demo's tables exist."""
     with redis.Redis.from_url(redis_url) as client:
         entry = {"id": str(uuid.uuid4()), "type": "payment.received", "subject": "w9"}
