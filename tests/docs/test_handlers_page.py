@@ -126,6 +126,13 @@ def test_service_function_joins_the_transaction(shop: Shop) -> None:
     assert shop.all("SELECT id FROM customers") == [("w1",)]
 
 
+def test_commit_in_the_reference_example_joins_the_transaction(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("reference/transaction-semantics.md", "crm")
+    events = [shop.event("customer.opened", {}) for _ in range(2)]  # the second is a duplicate key
+    assert shop.processor.process(events) == [APPLIED, RETRY]
+    assert shop.all("SELECT id FROM customers") == [("w1",)]
+
+
 def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("reference/transaction-semantics.md", "crm")
     events = [shop.event("customer.checked", {}) for _ in range(2)]  # the second is a duplicate key
