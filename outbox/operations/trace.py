@@ -347,7 +347,7 @@ def _add_redis_state(transport: Router, found: Trace) -> Trace:
         TransportError: Redis is unavailable or the stream cannot be used.
     """
     stream = found.stream
-    if stream is None:  # a job added without a transaction bypasses the outbox
+    if stream is None:  # a job enqueued directly to Redis bypasses the outbox
         for state in transport.lists.queues():
             if job := transport.lists.job(state.queue, found.id):
                 return replace(found, job=_without_payload(job))

@@ -182,7 +182,7 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
         return
     where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
     if found.job:
-        yield TraceStep(found.job.added_at, "queue", "added without a transaction, bypassing the outbox")
+        yield TraceStep(found.job.added_at, "queue", "enqueued directly to Redis, bypassing the outbox")
         return
     if not found.searched:
         do = "see: outbox trace with a larger --seconds"
