@@ -146,7 +146,7 @@ def test_migration_from_existing_outbox_applies_each_event_once(
         connection.exec_driver_sql("CREATE TABLE balance (wallet text, amount bigint)")
         connection.exec_driver_sql(shown("docs/how-to/existing-outbox.md", "old"))
     old = run("existing-outbox", "old-consumer", add=add)
-    new = run("existing-outbox", "new-consumer", add=add)["wallet"]
+    new = run("existing-outbox", "new-consumer", add=add, SessionLocal=sessions)["wallet"]
     produce(1)  # predates the trigger, so it is not copied
     with outbox_engine.begin() as connection:
         connection.exec_driver_sql(shown("docs/how-to/existing-outbox.md", "trigger"))
@@ -238,7 +238,7 @@ def test_producer_and_consumer_use_separate_databases(
 def test_parked_events_are_applied_after_a_deployment(
     outbox_engine: Engine, outbox_run: Callable[..., Counter[str]], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    new = run("upgrade", "ignore")["wallet"]
+    new = run("upgrade", "ignore", SessionLocal=sessionmaker(outbox_engine))["wallet"]
     old = Consumer("wallet", topics=["payments"])
     with Session(outbox_engine) as session, session.begin():
         for payload in ({"amount_cents": 1}, {"amount_cents": 2, "currency": "USD", "further": True}):

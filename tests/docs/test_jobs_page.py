@@ -18,7 +18,6 @@ from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, jobs
-from outbox.postgres import connections
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import JobState, ListTransport
@@ -97,13 +96,17 @@ def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url:
     settings: dict[str, Any] = {"database_url": database_url, "redis_url": redis_url, "key_prefix": prefix}
     sent: list[tuple[str, str]] = []
     producer = run("record")
-    mailer = run("work", deliver=lambda to, idempotency_key: sent.append((to, idempotency_key)) or len(sent))["mailer"]
+    engine = create_engine(database_url.replace("postgresql://", "postgresql+psycopg://"))
+
+    def deliver(to: str, idempotency_key: str) -> int:
+        sent.append((to, idempotency_key))
+        return len(sent)
+
+    mailer = run("work", deliver=deliver, SessionLocal=sessionmaker(engine))["mailer"]
     assert isinstance(mailer, Consumer)
-    engine = connections.engine(database_url, "shop")
     before = time.time()
     with Session(engine) as session, session.begin():
         receipt = producer["pay"](session, SimpleNamespace(id="o1", email="a@shop.example"))
-    engine.dispose()
     with psycopg.connect(database_url) as connection:
         row = connection.execute(shown("docs/how-to/jobs.md", "sql").encode()).fetchone()
     assert row is not None
@@ -137,3 +140,4 @@ def test_job_snippets_record_run_and_schedule_jobs(database_url: str, redis_url:
         lists.close()
         worker.close()
         relay.close()
+        engine.dispose()
