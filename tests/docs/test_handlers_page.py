@@ -27,6 +27,7 @@ from outbox.postgres import connections
 from outbox.transport import Delivery
 from tests.support.paths import ROOT
 from tests.support.snippets import blocks
+from tests.support.user_project import run_pytest
 
 PAGE = ROOT / "docs/how-to/handlers.md"
 TABLES = """
@@ -46,7 +47,8 @@ class Shop:
 
     def __init__(self, url: str, page: str, consumer: str) -> None:
         self.module = ModuleType(consumer)
-        code = "\n\n".join(block.text for block in blocks(ROOT / "docs" / page) if block.language == "python")
+        snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file"]
+        code = "\n\n".join(block.text for block in snippets if block.language == "python")
         exec(compile(code, page, "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
         self.engine = connections.engine(url, "page")
         self.processor = Processor(getattr(self.module, consumer), self.engine)
@@ -215,3 +217,11 @@ def test_event_is_postponed_until_it_is_too_old(open_shop: Callable[[str, str], 
     ]
     assert shop.processor.process(batch) == [APPLIED, RETRY, DEAD]
     assert shop.all("SELECT attempts FROM message_failures") == [(0,)]
+
+
+@pytest.mark.long
+def test_flask_shop_passes_its_tests(tmp_path, postgres_url, redis_url):
+    files = {block.name: block.text for block in blocks(PAGE) if block.mark == "file"}
+    files["test_wsgi.py"] = "def test_wsgi():\n    from wsgi import app, loyalty, mailer\n    assert app.blueprints\n"
+    status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
+    assert (status, "3 passed" in output) == (0, True), output

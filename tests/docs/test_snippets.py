@@ -38,6 +38,7 @@ RUN_AS_WRITTEN = {
     "docs/tutorial.md",
     "docs/how-to/django.md",
     "docs/how-to/fastapi.md",
+    "docs/how-to/handlers.md",
     "docs/how-to/testing.md",
 }
 #: The arguments of builtins do not appear in the process list.
