@@ -17,12 +17,13 @@ from consumer.ledger import Connection, FailedMessage, Operations, Selection, re
 from consumer.ledger.operator.actions import placeholder_consumer
 from consumer.ledger.session import read_only_snapshot
 from consumer.processing.outcomes import JOB_STATUS
-from outbox.envelope import QUEUE_PREFIX, check_queue
-from outbox.errors import InvalidEvent, SettingsError, TransportError
+from outbox import envelope
+from outbox.envelope import QUEUE_PREFIX
+from outbox.errors import AccessDenied, InvalidEvent, SettingsError, TransportError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import Settings
-from outbox.transport import JobState, ListTransport, QueueState, queue_of
+from outbox.transport import JobState, ListTransport, queue_of
 from outbox.transport.naming import outbox_of
 
 #: Job statuses in listing order. A failed job is stored as a dead letter, and counts as open.
@@ -91,27 +92,24 @@ class JobAdmin:
             self._current[queue_of(topic)] = consumer  # the last active one, in case Redis has lost the owner
         try:
             for state in lists.queues(ended=False):
-                self._add_queue(state)
+                self.owners.setdefault(state.queue, set())
+                if state.group:
+                    self.owners[state.queue].add(state.group)
+                    self._current[state.queue] = state.group
         except TransportError as error:
             self.redis_error = error
-
-    def _add_queue(self, state: QueueState) -> None:
-        owners = self.owners.setdefault(state.queue, set())
-        if state.group:
-            owners.add(state.group)
-            self._current[state.queue] = state.group
 
     def has_queue(self, name: str) -> bool:
         """Return whether a queue exists. If so, it is in `owners`.
 
-        The relay registers a new queue some seconds after its first job, so Redis is asked for an unknown name.
+        A queue without a consumer is registered some seconds after its first job, so Redis is asked for its jobs.
         """
         if name not in self.owners and self.redis_error is None:
             try:
-                for state in self.lists.queues(also=[check_queue(name)]):
-                    if any(state.counts.values()):
-                        self._add_queue(state)
-            except InvalidEvent:
+                queue = envelope.check_queue(name)
+                if any(self.lists.jobs(queue, status, 1) for status in ("ready", "delayed", "cancelled")):
+                    self.owners[queue] = set()
+            except (InvalidEvent, AccessDenied):
                 return False
             except TransportError as error:
                 self.redis_error = error

@@ -9,6 +9,7 @@ import threading
 import time
 import uuid
 from datetime import datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy.orm import Session
@@ -20,6 +21,8 @@ from consumer.worker import Worker
 from outbox import Job
 from outbox.cli import app as outbox_app
 from outbox.cli import main as outbox_main
+from outbox.errors import AccessDenied
+from outbox.transport import ListTransport
 from tests.support.job_commands import JobCommands, drain_queue, mailer
 from tests.support.waiting import eventually
 
@@ -281,6 +284,11 @@ def test_a_queue_is_found_before_the_relay_registers_it(jobs: JobCommands) -> No
     assert jobs.listed("--status", "cancelled") == [("cancelled", job)]
     for name in ("sms", "not a {name}"):
         assert "there is no queue" in jobs.refused("list", name)
+
+
+def test_a_queue_that_the_acl_hides_is_reported_as_missing(jobs: JobCommands, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ListTransport, "jobs", Mock(side_effect=AccessDenied("no permissions", "NOPERM")))
+    assert "there is no queue" in jobs.refused("list", "sms")
 
 
 @pytest.mark.long
