@@ -6,12 +6,12 @@ Duplicates are skipped before a handler is called, so handlers need not be idemp
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from functools import cache
 
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import sessionmaker
 
-from consumer import Consumer, Envelope, Order
+from consumer import Consumer, Envelope, Order, separate_transaction
 from consumer.settings import ConsumerSettings
 from examples.wallet.models import Address, Wallet, create_tables
 from outbox import schema
@@ -23,16 +23,10 @@ SessionLocal = sessionmaker(engine)
 wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLocal)
 
 
-@wallet.lifespan
-def prepare_tables() -> Iterator[None]:
-    """Create the demo's tables when the worker starts. A real application would use migrations."""
-    create_tables(engine)
-    yield
-
-
 @wallet.on("payment.received", order=Order.ANY)  # a delta: apply each event once, in any order
 def credit(event: Envelope) -> None:
     """Credit the wallet, creating it on its first payment."""
+    ensure_tables()
     amount = event.payload["amount_halala"]
     statement = insert(Wallet).values(id=event.key, balance_halala=amount)
     statement = statement.on_conflict_do_update(
@@ -45,8 +39,16 @@ def credit(event: Envelope) -> None:
 @wallet.on("customer.moved", order=Order.LATEST)  # a snapshot: skip it unless its version is newer
 def move(event: Envelope) -> None:
     """Store the customer's latest city."""
+    ensure_tables()
     city = event.payload["city"]
     statement = insert(Address).values(customer_id=event.key, city=city)
     statement = statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city})
     with SessionLocal.begin() as session:
         session.execute(statement)
+
+
+@cache
+def ensure_tables() -> None:
+    """Create the demo's tables on first use. A real application would use migrations."""
+    with separate_transaction():  # the tables must survive a rollback of the handler
+        create_tables(engine)
