@@ -26,6 +26,7 @@ RELEASES = {
     "2dbd95b": ("outbox_0010", "consumer_0009"),
     "fdce5afd": ("outbox_0014", "consumer_0015"),
     "d14fcc0d": ("outbox_0014", "consumer_0017"),
+    "e5d76dee": ("outbox_0014", "consumer_0017"),
 }
 
 #: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.
