@@ -35,7 +35,6 @@ from consumer.django.results import task_result
 from consumer.handlers import Registered
 from consumer.ledger import Connection
 from consumer.ledger.processed import Insert
-from consumer.ledger.scripts import with_names
 from consumer.ledger.statements import execute, uuid_array
 from consumer.processing.aio.event_loop import with_own_loop
 from consumer.processing.django_requests import RequestCycle
@@ -48,23 +47,25 @@ from outbox.text.exceptions import SafeError, trim_traceback
 for _name in ("django.tasks", "django_tasks"):  # Django, or the backport, also logs each failed task
     logging.getLogger(_name).addFilter(trim_traceback)
 
-_ADD = (
-    "INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker) VALUES ($1::uuid, $2::timestamptz, $3::text)"
-)
+_ADD = """
+    INSERT INTO outbox_consumer_taskattempt (call_id, started_at, worker)
+    VALUES (%(call_id)s, %(started_at)s, %(worker)s)
+"""
 #: Its commit does not wait for the disk, because that of the outcome flushes it.
 _START = _ADD + " RETURNING set_config('synchronous_commit', 'off', true)"
-_UNDO_START = "DELETE FROM outbox_consumer_taskattempt WHERE call_id = $1::uuid AND started_at = $2::timestamptz"
+_UNDO_START = "DELETE FROM outbox_consumer_taskattempt WHERE call_id = %(call_id)s AND started_at = %(started_at)s"
 _ERROR = """
-    UPDATE outbox_consumer_taskattempt SET error_class = $3::text, traceback = $4::text
-    WHERE call_id = $1::uuid AND started_at = $2::timestamptz
+    UPDATE outbox_consumer_taskattempt SET error_class = %(error_class)s, traceback = %(traceback)s
+    WHERE call_id = %(call_id)s AND started_at = %(started_at)s
 """
-_SUCCEEDED = (
-    "UPDATE outbox_consumer_taskcall SET finished_at = $2::timestamptz, return_value = $3::text WHERE id = $1::uuid"
-)
+_SUCCEEDED = """
+    UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s, return_value = %(return_value)s
+    WHERE id = %(call_id)s
+"""
 _FAILED = """
-    UPDATE outbox_consumer_taskcall SET finished_at = $2::timestamptz,
-        failed_after = (SELECT count(*) FROM outbox_consumer_taskattempt WHERE call_id = $1)
-    WHERE id = $1::uuid
+    UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s,
+        failed_after = (SELECT count(*) FROM outbox_consumer_taskattempt WHERE call_id = %(call_id)s)
+    WHERE id = %(call_id)s
 """
 
 
@@ -118,7 +119,7 @@ class Call:
     def start(self) -> list[Insert]:
         statements = [*self._errors(self._own), *self._undo_start()]  # an earlier start may have lost only its reply
         attempt = self._next = _new_attempt()
-        return [] if self._is_duplicate else [*statements, (_START, [*self._key(attempt), attempt.worker])]
+        return [] if self._is_duplicate else [*statements, (_START, self._values(attempt))]
 
     def run(self, _job: Envelope) -> None:
         """Call the task as Django's immediate backend does, with the arguments from PostgreSQL and not the job's."""
@@ -151,9 +152,9 @@ class Call:
             self._fail(self._own[-1], error)  # the task returned, or was interrupted
         statements = self._errors(self._own)
         self._row.finished_at = timezone.now()
-        finished = [str(self._row.id), _text(self._row.finished_at)]
+        finished = {"call_id": str(self._row.id), "finished_at": _text(self._row.finished_at)}
         if outcome is APPLIED:
-            statements.append((_SUCCEEDED, [*finished, self._return_value]))
+            statements.append((_SUCCEEDED, finished | {"return_value": self._return_value}))
         elif outcome is DEAD:
             statements += [*self._explain(item), (_FAILED, finished)]
         return statements
@@ -212,20 +213,20 @@ class Call:
         if last.error_class is None:
             self._fail(last, _dead_letter_error(item))
         is_stored = last.pk is not None or any(last is each for each in self._own)
-        return [*([] if is_stored else [(_ADD, [*self._key(last), last.worker])]), *self._errors([last])]
+        return [*([] if is_stored else [(_ADD, self._values(last))]), *self._errors([last])]
 
     def _undo_start(self) -> list[Insert]:
-        return [(_UNDO_START, self._key(self._next))] if self._next else []
+        return [(_UNDO_START, self._values(self._next))] if self._next else []
 
     def _errors(self, attempts: Sequence[TaskAttempt]) -> list[Insert]:
         return [
-            (_ERROR, [*self._key(each), each.error_class, each.traceback or ""])
+            (_ERROR, self._values(each) | {"error_class": each.error_class, "traceback": each.traceback or ""})
             for each in attempts
             if each.error_class
         ]
 
-    def _key(self, attempt: TaskAttempt) -> list[str]:
-        return [str(self._row.id), _text(attempt.started_at)]
+    def _values(self, attempt: TaskAttempt) -> dict[str, str]:
+        return {"call_id": str(self._row.id), "started_at": _text(attempt.started_at), "worker": attempt.worker}
 
 
 def _dead_letter_error(item: Item) -> OutboxError:
@@ -247,4 +248,4 @@ def _as_in_orm(time: datetime) -> datetime:
 
 def _execute(connection: Connection, statements: Sequence[Insert]) -> None:
     for statement in statements:
-        execute(connection, *with_names(statement))
+        execute(connection, *statement)

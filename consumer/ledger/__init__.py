@@ -1,6 +1,7 @@
 """SQL for the consumer's tables. The caller passes a psycopg connection and manages the transaction.
 
-* `processed`: deduplication (``processed_messages``). `scripts` sends its insert on any driver.
+* `processed`: deduplication (``processed_messages``).
+* `insert_settings`, `scripts`: the session settings around its insert, and how any driver sends it.
 * `sqlite_keys`: the keys of `first_time` in tests on SQLite.
 * `versions`: ordering (``entity_versions``).
 * `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
@@ -27,10 +28,11 @@ from consumer.ledger.admission import Admission
 from consumer.ledger.dead_letters import MAX_EVENT_BYTES, DeadLetter, DeadLetters
 from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
+from consumer.ledger.insert_settings import InsertResult
 from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
 from consumer.ledger.operator.operations import Operations, registered_queues
 from consumer.ledger.operator.selection import FailedMessage, Selection
-from consumer.ledger.processed import InsertResult, ProcessedMessages, insert_key
+from consumer.ledger.processed import ProcessedMessages, insert_key
 from consumer.ledger.retention import LedgerPartitions, Retention, RetentionHolder, RowCleanup
 from consumer.ledger.retries import LeasedRetry, Retries, ScheduledRetry
 from consumer.ledger.statements import TABLES, Connection

@@ -11,11 +11,19 @@ Invariants:
 
 from __future__ import annotations
 
-import enum
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 
+from consumer.ledger.insert_settings import (
+    CHANGE_SETTINGS,
+    DUPLICATE,
+    OUT_OF_ORDER,
+    READY,
+    RESTORE_SETTINGS,
+    SKIPPED,
+    with_settings,
+)
 from consumer.ledger.key_backlog import OrderingKey, lock_id
 from consumer.ledger.retries import LeasedRetry
 from consumer.ledger.statements import (
@@ -29,17 +37,110 @@ from consumer.ledger.statements import (
 )
 from consumer.ledger.versions import Entity
 
-#: A statement with ``$n`` placeholders, and its values.
-Insert = tuple[str, list[str]]
+#: A statement with ``%(name)s`` placeholders, and its values.
+Insert = tuple[str, dict[str, str]]
 
+#: `Order.ANY`. The conflict target costs a catalog scan per insert, but makes the statement fail while a restore has
+#: dropped the primary key.
+_INSERT_UNORDERED = f"""
+    INSERT INTO {{processed_messages}} (consumer, event_id)
+    SELECT %(consumer)s, %(event_id)s::uuid WHERE {CHANGE_SETTINGS}
+    ON CONFLICT (consumer, event_id) DO NOTHING
+    RETURNING {RESTORE_SETTINGS}
+"""
 
-class InsertResult(enum.Enum):
-    """The result of `ProcessedMessages.insert_one`."""
+#: The first step of every ordered insert. It yields a row unless the event is a duplicate.
+_INSERTED = """inserted AS (
+        INSERT INTO {processed_messages} (consumer, event_id)
+        SELECT %(consumer)s, %(event_id)s::uuid FROM settings
+        ON CONFLICT (consumer, event_id) DO NOTHING
+        RETURNING 1
+    )"""
+_READY_IF_ADVANCED = f"""
+    SELECT CASE WHEN i.count = 0 THEN {DUPLICATE} WHEN a.count = 0 THEN {OUT_OF_ORDER} ELSE {READY} END
+    FROM (SELECT count(version) FROM advanced) AS a, (SELECT count(*) FROM inserted) AS i
+"""
 
-    DUPLICATE = b"0"
-    OUT_OF_ORDER = b"1"  # the ledger row was inserted, but the version is stale or early, or the key is blocked
-    READY = b"2"  # the ledger row was inserted, and the version, if any, was advanced
-    SKIPPED = b"3"  # nothing was written, because the lease was lost or the event is not first in its key's backlog
+#: `Order.LATEST`: the version must be higher than the stored one.
+_INSERT_LATEST = with_settings(
+    f"""{_INSERTED}, advanced AS (
+        INSERT INTO {{entity_versions}} AS v (consumer, topic, type, key, version)
+        SELECT %(consumer)s, %(topic)s, %(type)s, %(key)s, %(version)s::bigint FROM inserted
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, updated_at = now()
+        WHERE v.version < %(version)s
+        RETURNING version
+    )""",
+    result=_READY_IF_ADVANCED,
+)
+
+#: `Order.NEXT`: the version must directly follow the stored one. A new key's row gets a version only if that is 1.
+_INSERT_NEXT = with_settings(
+    f"""{_INSERTED}, advanced AS (
+        INSERT INTO {{entity_versions}} AS v (consumer, topic, type, key, version)
+        SELECT %(consumer)s, %(topic)s, %(type)s, %(key)s, CASE WHEN %(version)s::bigint = 1 THEN 1 END FROM inserted
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, updated_at = now()
+        WHERE v.version = %(version)s::bigint - 1
+        RETURNING version
+    )""",
+    result=_READY_IF_ADVANCED,
+)
+
+#: `Order.KEY`: the key must have no backlog.
+_INSERT_KEYED = with_settings(
+    _INSERTED,
+    result=f"""
+        SELECT CASE
+            WHEN count(*) = 0 THEN {DUPLICATE}
+            WHEN EXISTS (
+                SELECT FROM {{consumer_key_backlog}}
+                WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s
+            ) THEN {OUT_OF_ORDER}
+            WHEN pg_advisory_xact_lock(%(key_lock)s::bigint)::text = '' THEN {READY}
+        END FROM inserted
+    """,
+)
+
+#: `Order.KEY`, for a leased event: it must be first in its key's backlog.
+_INSERT_FROM_BACKLOG = with_settings(
+    """heads AS MATERIALIZED (
+        SELECT ARRAY(
+            SELECT event_id FROM {consumer_key_backlog}
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s
+            ORDER BY position LIMIT 2) AS ids
+        FROM settings
+    ), leased AS (
+        DELETE FROM {message_failures}
+        WHERE id = %(row_id)s::bigint AND lease = %(lease)s::uuid AND %(event_id)s::uuid = (SELECT ids[1] FROM heads)
+        RETURNING 1
+    ), inserted AS (
+        INSERT INTO {processed_messages} AS p (consumer, event_id)
+        SELECT %(consumer)s, %(event_id)s::uuid FROM leased
+        ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
+        WHERE p.outcome = 'waiting'
+        RETURNING 1
+    ), finished AS (
+        DELETE FROM {consumer_key_backlog}
+        WHERE consumer = %(consumer)s AND event_id = (SELECT %(event_id)s::uuid FROM leased)
+    ), following AS (
+        UPDATE {message_failures} SET
+            lease = CASE WHEN lease = %(lease)s THEN lease END,
+            starts = CASE WHEN lease = %(lease)s THEN starts + 1 ELSE starts END,
+            next_attempt_at = clock_timestamp()
+                + make_interval(secs => CASE WHEN lease = %(lease)s THEN %(lease_seconds)s::float8 ELSE 0 END)
+        WHERE id = (
+            SELECT id FROM {message_failures}
+            WHERE consumer = %(consumer)s AND event_id = (SELECT ids[2] FROM heads, leased)
+                AND coalesce(next_attempt_at, 'infinity') = 'infinity'  -- IS NULL could scan message_failures_due
+            FOR UPDATE SKIP LOCKED)
+    )""",
+    result=f"""
+        SELECT CASE
+            WHEN NOT EXISTS (SELECT FROM leased) THEN {SKIPPED}
+            WHEN count(*) = 0 THEN {DUPLICATE}
+            WHEN pg_advisory_xact_lock(%(key_lock)s::bigint)::text = '' THEN {READY}
+        END FROM inserted
+    """,
+)
 
 
 class ProcessedMessages(ConsumerQueries):
@@ -88,99 +189,22 @@ class ProcessedMessages(ConsumerQueries):
         [(count, inserted)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
         return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, inserted)))
 
-    # Without CTEs, which would double the time to plan it. A duplicate yields no row, and runs no handler that would
-    # need lock_timeout restored. The conflict target costs a catalog scan per insert, but makes the statement fail
-    # while a restore has dropped the primary key.
-    _INSERT_UNORDERED = """
-        INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid
-        WHERE concat(
-            set_config('consumer.lock_timeout', current_setting('lock_timeout'), true),
-            set_config('lock_timeout', $1, true), set_config('application_name', $2, true),
-            set_config('consumer.inserted', '0', true)) <> ''
-        ON CONFLICT (consumer, event_id) DO NOTHING
-        RETURNING set_config('consumer.inserted', '2', true),
-                  set_config('lock_timeout', current_setting('consumer.lock_timeout'), true)
-    """
-    # lock_timeout is restored last: the final projection runs after the aggregates have consumed the inserts.
-    _BEFORE = """
-        WITH before AS MATERIALIZED (
-            SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', $1, true),
-                   set_config('application_name', $2, true)
-        )"""
-    _INSERT_ONE = (
-        _BEFORE
-        + """, inserted AS (
-            INSERT INTO {processed_messages} (consumer, event_id) SELECT $3, $4::uuid FROM before
-            ON CONFLICT (consumer, event_id) DO NOTHING RETURNING 1
-        )"""
-    )
-    _INSERT_ORDERED = (
-        _INSERT_ONE
-        + """, advanced AS (
-            INSERT INTO {entity_versions} AS v (consumer, topic, type, key, version)
-            SELECT $3, $5::text, $6::text, $7::text, CASE WHEN $6 <> '' OR $8::bigint = 1 THEN $8 END FROM inserted
-            ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = $8, updated_at = now()
-            WHERE CASE WHEN $6 = '' THEN coalesce(v.version, 0) = $8 - 1 ELSE coalesce(v.version < $8, true) END
-            RETURNING version
-        )
-        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
-        FROM before, (
-            SELECT a.count + c.count FROM (SELECT count(version) FROM advanced) a, (SELECT count(*) FROM inserted) c
-        ) AS r (result)
-        """
-    )
-    _INSERT_KEYED = (
-        _INSERT_ONE
-        + """
-        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
-        FROM before, (
-            SELECT CASE
-                WHEN count(*) = 0 THEN 0
-                WHEN EXISTS (SELECT FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6) THEN 1
-                WHEN pg_advisory_xact_lock($7::bigint)::text = '' THEN 2
-            END FROM inserted
-        ) AS r (result)
-        """
-    )
+    def insert_one(
+        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
+    ) -> Insert:
+        """Return the statement that does `insert` for one event, and yields an `InsertResult`."""
+        values = self._values(event_id, lock_timeout_seconds)
+        if entity is None:
+            return qualify(self.schema, _INSERT_UNORDERED), values
+        values |= {"topic": entity.topic, "type": entity.type, "key": entity.key, "version": str(version)}
+        return qualify(self.schema, _INSERT_NEXT if entity.is_sequence else _INSERT_LATEST), values
 
-    _INSERT_FROM_BACKLOG = (
-        _BEFORE
-        + """, heads AS MATERIALIZED (
-            SELECT ARRAY(
-                SELECT event_id FROM {consumer_key_backlog} WHERE consumer = $3 AND topic = $5 AND key = $6
-                ORDER BY position LIMIT 2) AS ids
-            FROM before
-        ), leased AS (
-            DELETE FROM {message_failures}
-            WHERE id = $8::bigint AND lease = $9::uuid AND $4::uuid = (SELECT ids[1] FROM heads) RETURNING 1
-        ), inserted AS (
-            INSERT INTO {processed_messages} AS p (consumer, event_id) SELECT $3, $4 FROM leased
-            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
-            WHERE p.outcome = 'waiting' RETURNING 1
-        ), finished AS (
-            DELETE FROM {consumer_key_backlog} WHERE consumer = $3 AND event_id = (SELECT $4 FROM leased)
-        ), following AS (
-            UPDATE {message_failures} SET
-                lease = CASE WHEN lease = $9 THEN lease END,
-                starts = CASE WHEN lease = $9 THEN starts + 1 ELSE starts END,
-                next_attempt_at = clock_timestamp()
-                    + make_interval(secs => CASE WHEN lease = $9 THEN $10::float8 ELSE 0 END)
-            WHERE id = (
-                SELECT id FROM {message_failures}
-                WHERE consumer = $3 AND event_id = (SELECT ids[2] FROM heads, leased)
-                    AND coalesce(next_attempt_at, 'infinity') = 'infinity'  -- IS NULL could scan message_failures_due
-                FOR UPDATE SKIP LOCKED)
-        )
-        SELECT set_config('consumer.inserted', result::text, true), set_config('lock_timeout', lock_timeout, true)
-        FROM before, (
-            SELECT CASE
-                WHEN NOT EXISTS (SELECT FROM leased) THEN 3
-                WHEN count(*) = 0 THEN 0
-                WHEN pg_advisory_xact_lock($7::bigint)::text = '' THEN 2
-            END FROM inserted
-        ) AS r (result)
-        """
-    )
+    def insert_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Insert:
+        """Like `insert_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
+        values = self._values(event_id, lock_timeout_seconds)
+        values["topic"], values["key"] = key
+        values["key_lock"] = str(lock_id(self.schema, self.consumer, key))
+        return qualify(self.schema, _INSERT_KEYED), values
 
     def insert_from_backlog(
         self, event_id: uuid.UUID, key: OrderingKey, leased: LeasedRetry, lock_timeout_seconds: float
@@ -190,29 +214,20 @@ class ProcessedMessages(ConsumerQueries):
         The statement then also deletes the event's ``message_failures`` row and does what `KeyBacklog.finish` does.
         """
         _, values = self.insert_keyed(event_id, key, lock_timeout_seconds)
-        lease = [str(leased.id), leased.lease.hex, f"{leased.lease_seconds:f}"]
-        return qualify(self.schema, self._INSERT_FROM_BACKLOG), values + lease
+        values["row_id"] = str(leased.id)
+        values["lease"] = leased.lease.hex
+        values["lease_seconds"] = f"{leased.lease_seconds:f}"
+        return qualify(self.schema, _INSERT_FROM_BACKLOG), values
 
-    def insert_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Insert:
-        """Like `insert_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
-        values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex, *key]
-        return qualify(self.schema, self._INSERT_KEYED), [*values, str(lock_id(self.schema, self.consumer, key))]
+    def _values(self, event_id: uuid.UUID, lock_timeout_seconds: float) -> dict[str, str]:
+        return {
+            "consumer": self.consumer,
+            "event_id": event_id.hex,
+            "lock_timeout": milliseconds(lock_timeout_seconds),
+            "tag": self._tag,
+        }
 
-    def insert_one(
-        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
-    ) -> Insert:
-        """Return a statement (``$n`` placeholders) and its values: `insert` for one event, yielding an `InsertResult`.
-
-        No row also means a duplicate. With an entity, it also locks the version row, and advances it if `version` is
-        in order.
-        """
-        values = [milliseconds(lock_timeout_seconds), self._tag, self.consumer, event_id.hex]
-        if entity is None:
-            return qualify(self.schema, self._INSERT_UNORDERED), values
-        values += [entity.topic, entity.type, entity.key, str(version)]
-        return qualify(self.schema, self._INSERT_ORDERED), values
-
-    def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, list[str]]:
+    def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, dict[str, str]]:
         """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
 
         Its row locks are written to the WAL, so its COMMIT waits for the disk, and thereby for every earlier commit.
@@ -220,14 +235,17 @@ class ProcessedMessages(ConsumerQueries):
         """
         statement = """
             SELECT n - 1, outcome
-            FROM set_config('lock_timeout', $1, true), unnest($3::uuid[]) WITH ORDINALITY AS batch (event_id, n),
+            FROM set_config('lock_timeout', %(lock_timeout)s, true),
+                 unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (event_id, n),
                  LATERAL (
-                     SELECT outcome FROM {processed_messages} p WHERE consumer = $2 AND p.event_id = batch.event_id
+                     SELECT outcome FROM {processed_messages} p
+                     WHERE consumer = %(consumer)s AND p.event_id = batch.event_id
                      FOR KEY SHARE
                  ) AS stored
         """
         array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
-        return qualify(self.schema, statement), [milliseconds(lock_timeout_seconds), self.consumer, array]
+        values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
+        return qualify(self.schema, statement), values
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
         """Set an outcome other than ``applied`` on ledger rows that this transaction inserted."""

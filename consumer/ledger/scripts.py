@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from functools import lru_cache
 
 from consumer.ledger.processed import Insert
-from consumer.ledger.statements import with_literals
+from consumer.ledger.statements import numbered, with_literals
 
 #: Follows an insert, and yields as many rows as the value of its `InsertResult`. Some drivers report only the row
 #: count of a script's last statement.
@@ -37,31 +36,21 @@ class InsertScripts:
     def script(self, first: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
         self._length += 1
-        return [*self.statement(first), between, *self.statement((_STORED_RESULT, []))]
+        return [*self.statement(first), between, *self.statement((_STORED_RESULT, {}))]
 
     def statement(self, insert: Insert) -> list[str]:
         """Return the SQL that executes a statement in the current chain."""
         if not (self.may_prepare and self._length > _PREPARE_AFTER):
-            return [with_literals(*with_names(insert))]
-        statement, values = insert
+            return [with_literals(*insert)]
+        text, values_by_name = insert
+        statement, names = numbered(text)
+        values = [values_by_name[name] for name in names]
         preparation = []
         if statement not in self._prepared:
             preparation.append(_prepare(statement))
             self._prepared.add(statement)
         arguments = with_literals(f"({', '.join(['%s'] * len(values))})", values) if values else ""
         return [*preparation, f"EXECUTE {_name(statement)}{arguments}"]
-
-
-def with_names(insert: Insert) -> tuple[str, dict[str, str]]:
-    """Return a statement with psycopg's named placeholders, and its parameters."""
-    statement, values = insert
-    return _template(statement), {str(n): value for n, value in enumerate(values, 1)}
-
-
-@lru_cache(maxsize=64)
-def _template(statement: str) -> str:
-    casts = dict(re.findall(r"\$(\d+)(::\w+)", statement))  # each literal needs its parameter's cast
-    return re.sub(r"\$(\d+)(?:::\w+)?", lambda found: f"%({found[1]})s{casts.get(found[1], '')}", statement)
 
 
 @lru_cache(maxsize=64)

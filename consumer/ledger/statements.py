@@ -27,6 +27,7 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
+_PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?(.?)")
 _PLAIN_TEXT = re.compile(r"[\w *./:+-]*", re.ASCII)
 TABLES = (
     "processed_messages",
@@ -140,6 +141,26 @@ def execute(
     if isinstance(connection, ApplicationConnection):
         return connection.execute(query, parameters)  # type: ignore[no-any-return]  # iterated like a cursor
     return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
+
+
+@lru_cache(maxsize=1024)
+def numbered(query: str) -> tuple[str, list[Any]]:
+    """Replace ``%s`` and ``%(name)s`` with ``$n``. Also return the name or position of each ``$n``.
+
+    Raises:
+        ValueError: The query has another kind of placeholder.
+    """
+    if any(match[2] != "s" and match[0] != "%%" for match in _PLACEHOLDER.finditer(query)):
+        raise ValueError("unsupported placeholder")
+    numbers: dict[str | int, int] = {}
+
+    def number(match: re.Match[str]) -> str:
+        if match[0] == "%%":
+            return "%"
+        key = match[1] or len(numbers)  # its name, or else its position
+        return f"${numbers.setdefault(key, len(numbers) + 1)}"
+
+    return _PLACEHOLDER.sub(number, query), list(numbers)
 
 
 def with_literals(query: str, parameters: Any) -> str:

@@ -6,12 +6,10 @@ from an error in the next event's ledger insert. This module uses the documented
 
 from __future__ import annotations
 
-import re
 import secrets
 import select
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 import psycopg
@@ -20,8 +18,9 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus
 from psycopg.pq.abc import PGresult
 
+from consumer.ledger.statements import numbered
+
 _MAX_PREPARED = 100
-_PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?(.?)")
 _SYNC = int(ExecStatus.PIPELINE_SYNC)
 _ERROR = int(ExecStatus.FATAL_ERROR)
 
@@ -146,10 +145,10 @@ class Pipeline:
 
 def bind(context: AdaptContext, query: str, parameters: Any) -> Statement | None:
     """Encode a query as psycopg would. Return None for unusual input, which psycopg should handle or reject itself."""
-    converted = _numbered(query)
-    if converted is None:
+    try:
+        text, keys = numbered(query)
+    except ValueError:
         return None
-    text, keys = converted
     if isinstance(parameters, list | tuple) and len(parameters) == len(keys):
         parameters = dict(enumerate(parameters))
     if not isinstance(parameters, Mapping) or not all(key in parameters for key in keys):
@@ -157,19 +156,3 @@ def bind(context: AdaptContext, query: str, parameters: Any) -> Statement | None
     transformer = Transformer(context)
     values = transformer.dump_sequence([parameters[key] for key in keys], [PyFormat.AUTO] * len(keys))
     return Statement(text.encode(transformer.encoding), values, transformer.types, transformer.formats)
-
-
-@lru_cache(maxsize=1024)
-def _numbered(query: str) -> tuple[str, list[str | int]] | None:
-    """Replace ``%s`` and ``%(name)s`` with ``$n``. Also return the name or position of each ``$n``."""
-    if any(match[2] != "s" and match[0] != "%%" for match in _PLACEHOLDER.finditer(query)):
-        return None
-    numbers: dict[str | int, int] = {}
-
-    def number(match: re.Match[str]) -> str:
-        if match[0] == "%%":
-            return "%"
-        key = match[1] or len(numbers)  # its name, or else its position
-        return f"${numbers.setdefault(key, len(numbers) + 1)}"
-
-    return _PLACEHOLDER.sub(number, query), list(numbers)

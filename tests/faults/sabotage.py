@@ -19,7 +19,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Envelope
-from consumer.ledger import Entity
+from consumer.ledger import Entity, processed
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
 from consumer.processing.joined.loan import Loan
@@ -232,9 +232,9 @@ def acknowledges_locked() -> None:
 
 def ignores_key_backlog() -> None:
     """Run an `Order.KEY` event although earlier events of its key have failed or are parked."""
-    statement = ProcessedMessages._INSERT_KEYED.replace("WHEN EXISTS", "WHEN false AND EXISTS")
-    assert statement != ProcessedMessages._INSERT_KEYED
-    _patch(ProcessedMessages, "_INSERT_KEYED", statement)
+    statement = processed._INSERT_KEYED.replace("WHEN EXISTS", "WHEN false AND EXISTS")
+    assert statement != processed._INSERT_KEYED
+    _patch(processed, "_INSERT_KEYED", statement)
 
 
 def ignores_pending_entries() -> None:

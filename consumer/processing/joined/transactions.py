@@ -47,8 +47,6 @@ _CATALOG_SECONDS = 10.0
 #: The transaction was ended or aborted before `Savepoints.closing`.
 _RELEASE_ERRORS = ("3B001", "25P02")
 _NOT_PREPARED = "26000"
-#: The result of a ledger insert, by the row count of `InsertScripts.script`.
-_RESULTS = {int(result.value): result for result in InsertResult}
 
 
 class _Begun(NamedTuple):
@@ -136,7 +134,7 @@ class JoinedTransactions(Transactions):
             return None
         self._call(self._driver.begin)
         rows = self._call(self._driver.send, *statements)
-        return _Begun(unit, _RESULTS[rows]) if opening else None
+        return _Begun(unit, InsertResult(rows)) if opening else None
 
     def connect(self) -> None:
         """Take a connection unless one is checked out, and use it for a transaction."""
@@ -228,7 +226,7 @@ class JoinedTransactions(Transactions):
             return
         self._is_open = True
         self._is_chained = True
-        self._begun = _Begun(following, _RESULTS[rows]) if opening else None
+        self._begun = _Begun(following, InsertResult(rows)) if opening else None
 
     def _opening_after_commit(self, unit: Unit) -> list[str]:
         """Return `_opening`, unless an encoding error in it could reject the whole script, with the commit."""

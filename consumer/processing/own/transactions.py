@@ -9,7 +9,7 @@ from __future__ import annotations
 import select
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 import psycopg
@@ -21,7 +21,7 @@ from consumer.handlers import Registered
 from consumer.ledger import InsertResult, Ledger
 from consumer.ledger.processed import Insert
 from consumer.ledger.session import set_local
-from consumer.ledger.statements import execute
+from consumer.ledger.statements import execute, numbered
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.gateway import connect, driver_connection
@@ -115,7 +115,7 @@ class OwnTransactions(Transactions):
         self._has_statement_limit = True
         if not reply.ntuples:
             return InsertResult.DUPLICATE
-        return InsertResult(reply.get_value(0, 0))
+        return InsertResult(int(reply.get_value(0, 0) or b""))
 
     def invocation(self, handler: Registered) -> OwnInvocation:
         connection = self._connection
@@ -297,7 +297,9 @@ class OwnTransactions(Transactions):
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
 
-    def _encode(self, text: str, values: Sequence[str]) -> Statement:
+    def _encode(self, statement: str, values_by_name: Mapping[str, str]) -> Statement:
+        text, names = numbered(statement)
+        values = [values_by_name[name] for name in names]
         is_ascii = text.isascii() and "".join(values).isascii()
         encoding = "ascii" if is_ascii else self.raw.info.encoding  # looking up the connection's encoding is slow
         return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
