@@ -21,7 +21,7 @@ from sqlalchemy import (
     Uuid,
     text,
 )
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB
+from sqlalchemy.dialects.postgresql import ARRAY, INT8MULTIRANGE, JSONB
 
 from outbox.settings import check_schema
 
@@ -69,11 +69,26 @@ def metadata(schema: str = "public") -> MetaData:
         meta,
         Column("consumer", Text, nullable=False, doc="the consumer"),
         Column("topic", Text, nullable=False, doc="the topic"),
-        Column("type", Text, nullable=False, doc="the event type; empty for `Order.NEXT`, whose versions span types"),
+        Column(
+            "type",
+            Text,
+            nullable=False,
+            doc="the event type; `*` for the version of `across_types`; empty for `Order.NEXT`",
+        ),
         Column("key", Text, nullable=False, doc="the key"),
         Column("version", BigInteger, doc="the highest applied version; NULL if none has been applied"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="when the row last changed"),
+        Column("event_id", Uuid, doc="the event that set `version`, provided that `event_version` equals it"),
+        Column("event_version", BigInteger, doc="that event's version"),
+        Column("recorded_at", time, doc="when that event was recorded, by its producer's clock"),
+        Column("stream_id", Text, doc="that event's stream entry ID"),
+        Column(
+            "first_version", BigInteger, doc="for `Order.NEXT`, the version since which all were applied or `skipped`"
+        ),
+        Column("skipped", INT8MULTIRANGE, doc="for `Order.NEXT`, the versions that an operator skipped"),
+        Column("reused_at", time, doc="when a reused version left no dead letter; a later event clears it"),
         PrimaryKeyConstraint("consumer", "topic", "type", "key"),
+        Index("entity_versions_reused", "consumer", "reused_at", postgresql_where="reused_at IS NOT NULL"),
         info={"doc": "The highest applied version of each key, for ordered handlers."},
     )
     Table(

@@ -19,7 +19,7 @@ from psycopg import Connection
 
 from outbox.errors import SettingsError
 from outbox.settings import DashboardSettings
-from outbox.transport.reports import FailureSummary, GapSummary, Pause, ScheduleSummary
+from outbox.transport.reports import FailureSummary, GapSummary, Pause, ReuseSummary, ScheduleSummary
 
 _log = logging.getLogger("outbox")
 _loading = threading.Lock()
@@ -121,6 +121,9 @@ class ConsumerExtension(Protocol):
     def gap_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
         """Return the ranges of events that each consumer may lack. Scans a table that is usually empty."""
 
+    def reuse_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[ReuseSummary]] | None:
+        """Return the keys with reused versions by consumer. Reads a bounded number of rows per consumer."""
+
     def pauses(self, connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
         """Return the operators' pauses by consumer."""
 
@@ -150,7 +153,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    event_records = failed_events = pauses = schedules = _unreadable
+    event_records = failed_events = pauses = reuse_summaries = schedules = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

@@ -124,6 +124,9 @@ def requeue(
     past_gap: Annotated[
         bool, typer.Option("--past-gap", help="Apply each key's first event even if earlier versions are missing.")
     ] = False,
+    restart_sequence: Annotated[
+        bool, typer.Option("--restart-sequence", help="Continue each key from its lowest reused version (Order.NEXT).")
+    ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
 ) -> None:  # fmt: skip
     """Retry dead letters immediately, in number order, with their original event IDs and attempts reset.
@@ -140,12 +143,20 @@ def requeue(
             connection, operations, id, reason, type, topic, key, since, until, limit, all, error
         )
         reject_json_prompt(as_json and not yes and not dry_run)
-        chosen = choose(connection, operations, selection, by_version=past_gap)
+        chosen = choose(connection, operations, selection, by_version=past_gap or restart_sequence)
         print_selection(connection, operations, selection, chosen, as_json, waiting=False)
         if chosen and not dry_run and not yes and not confirmed("Requeue these dead letters?"):
             raise typer.Exit(1)
         stopping = Stop()
-        steps = requeue_chosen(connection, operations, chosen, past_gap=past_gap, dry_run=dry_run, stopping=stopping)
+        steps = requeue_chosen(
+            connection,
+            operations,
+            chosen,
+            past_gap=past_gap,
+            restart_sequence=restart_sequence,
+            dry_run=dry_run,
+            stopping=stopping,
+        )
         run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
 
 

@@ -55,6 +55,7 @@ REASONS = (
     "lost_applied",
     "too_large",
     "undecodable",
+    "version_reused",
 )
 
 

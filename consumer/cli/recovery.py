@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import sys
+import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
-from itertools import islice
+from itertools import chain, islice
 from typing import Annotated, Any
 
 import typer
@@ -167,14 +168,16 @@ def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> F
     """Repair the lost versions, and return the events to republish: those they suppressed, then the missing ones."""
     if not report.lost_versions:
         return report.missing
-    queries, missing, repaired = LostEvents(name, settings.schema_name), Found(), 0
+    queries = LostEvents(name, settings.schema_name)
+    suppressed: dict[uuid.UUID, int] = {}  # with across_types, two versions can suppress one event
+    repaired = 0
     with connections.connect(settings.database_url.get_secret_value(), "consumer reconcile", autocommit=True) as ledger:
         for found in report.lost_versions:
             if repair_lost_version(queries, ledger, found):
                 repaired += found.correct != found.stored
-                for event_id, position in found.suppressed:
-                    missing.add(event_id, position)
-    for event_id, position in report.missing.numbered():
+                suppressed.update(found.suppressed)
+    missing = Found()
+    for event_id, position in chain(suppressed.items(), report.missing.numbered()):
         missing.add(event_id, position)
     typer.echo(f"{repaired:,} versions reset", err=True)
     return missing
@@ -194,9 +197,9 @@ def _lines(report: Report, name: str) -> Iterator[str]:
         yield from (f"  {event_id}" for event_id in islice(found, 20))
         if len(found) > 20:
             yield f"  and {len(found) - 20:,} more"
-    if lost := report.lost_versions:
+    if lost := _lost_keys(report):
         yield f"{len(lost):,} keys have the version of an extra event, which suppresses committed ones:"
-        yield from (f"  {each.entity.topic} {plain(each.entity.key)}" for each in lost[:20])
+        yield from (f"  {topic} {plain(key)}" for topic, key in lost[:20])
         if len(lost) > 20:
             yield f"  and {len(lost) - 20:,} more"
     if report.older:
@@ -207,6 +210,11 @@ def _lines(report: Report, name: str) -> Iterator[str]:
             f"{report.unchecked:,} processed events may belong to other outboxes ({names}) and were not compared; "
             "to find extra events, pass their databases with --other-outbox"
         )
+
+
+def _lost_keys(report: Report) -> list[tuple[str, str]]:
+    """Return each topic and key once, although it may have several versions."""
+    return sorted({(each.entity.topic, each.entity.key) for each in report.lost_versions})
 
 
 def _json(report: Report) -> Iterator[str]:
@@ -220,7 +228,7 @@ def _json(report: Report) -> Iterator[str]:
     yield from (
         f'  "{name}": {json.dumps(getattr(report, name))},' for name in ("outbox", "unchecked", "unchecked_outboxes")
     )
-    keys = [{"topic": each.entity.topic, "key": each.entity.key} for each in report.lost_versions]
+    keys = [{"topic": topic, "key": key} for topic, key in _lost_keys(report)]
     yield f'  "lost_versions": {json.dumps(keys)},'
     for number, (kind, found) in enumerate(kinds.items(), 1):
         yield f'  "{kind}": ['

@@ -161,7 +161,14 @@ _STAGE_PROBLEMS: Final = {
     "unpublished": ("stale-relay", "relay-missing", "backlog-old", "stream-paused"),
     "streams": ("redis-unavailable", "stream-unusable"),
     "consumers": ("consumer-absent", "consumer-stalled", "consumer-paused", "operator-pause", "group-behind"),
-    "failures": ("consumer-failing", "consumer-retrying", "dead-letters", "events-lost", "events-parked"),
+    "failures": (
+        "consumer-failing",
+        "consumer-retrying",
+        "dead-letters",
+        "events-lost",
+        "events-parked",
+        "version-reused",
+    ),
 }
 
 

@@ -24,10 +24,11 @@ class Order(enum.Enum):
     #: retried or dead-lettered holds up the later events of its key.
     KEY = "key"
     #: Only versions newer than the last applied: for states ("lives in Riyadh"). Events need a key and a version.
+    #: Each type has its own version, unless its handler sets ``across_types``.
     LATEST = "latest"
     #: Every version of a key consecutively, starting at 1: for transitions ("opened", then "closed"). Events need a key
     #: and a version. The sequence is per topic and key, across all types that the consumer handles with this order. An
-    #: early event is parked until the missing versions arrive.
+    #: early event is parked until the missing versions arrive, and one whose version is already used is dead-lettered.
     NEXT = "next"
 
 

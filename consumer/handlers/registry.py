@@ -20,6 +20,7 @@ from consumer.handlers.validation import (
     check_called,
     check_database_type,
     check_hook,
+    check_ignored_order,
     check_job_type,
     check_method,
     check_name,
@@ -96,7 +97,7 @@ class Consumer:
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
-        self._table = HandlerTable(name)
+        self.handler_table = HandlerTable(name)  # internal
         self.dead_callback: DeadCallback | None = None
         self.schedules: list[Schedule] = []
 
@@ -106,6 +107,7 @@ class Consumer:
         type: str,
         *,
         order: Order = Order.ANY,
+        across_types: bool | None = None,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -126,6 +128,9 @@ class Consumer:
         Args:
             type: The exact event type, or ``"*"`` for every type that has no handler of its own and is not ignored.
             order: See `Order`.
+            across_types: For `Order.LATEST`. The handlers that set it to True share one version per key, so that a late
+                update cannot undo a deletion. Otherwise each type has its own version, which suits independent fields.
+                A worker warns if several types have that order and one of them omits this option.
             raw: Pass the psycopg connection, or the DB-API connection of ``database``, instead of a session.
             retry: Overrides the consumer's retry policy.
             timeout_seconds: Time limit per call. A handler that exceeds it is interrupted, and the failure is retried
@@ -135,7 +140,7 @@ class Consumer:
             SettingsError: The type is already handled or ignored; the function takes other arguments, is a
                 generator, or is async with `raw` or without greenlet; or an annotation or argument is invalid.
         """
-        return self._register("on", type, retry, timeout_seconds, order=order, raw=raw)
+        return self._register("on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
 
     @explaining_options
     def on_batch(
@@ -143,6 +148,7 @@ class Consumer:
         type: str,
         *,
         order: Order = Order.ANY,
+        across_types: bool | None = None,
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
@@ -157,7 +163,7 @@ class Consumer:
         """
         if order in (Order.KEY, Order.NEXT):
             raise SettingsError(f"consumer {self.name}: on_batch does not support {order}; use on")
-        return self._register("on_batch", type, retry, timeout_seconds, order=order, raw=raw)
+        return self._register("on_batch", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
 
     @explaining_options
     def job(
@@ -357,7 +363,7 @@ class Consumer:
             raise SettingsError(f"consumer {self.name}: periodic passes no arguments to {error}") from None
         if type != task.type:
             check_type(self.name, type)
-            self._table.add(type, handler, self.session_config, self.wrapper, transaction=handler.transactional)
+            self.handler_table.add(type, handler, self.session_config, self.wrapper, transaction=handler.transactional)
 
     def around(self, function: W) -> W:
         """Register the wrapper of every handler call: ``wrapper(event, session)``, which yields once.
@@ -379,7 +385,7 @@ class Consumer:
     def set_session_config(self, config: SessionConfig) -> None:
         """Apply `config` and the wrapper to all handlers. Internal; call it before any worker starts."""
         self.session_config = config
-        self._table.configure(config, self.wrapper)
+        self.handler_table.configure(config, self.wrapper)
         if self.dead_callback:
             self.dead_callback.set_session_config(config)
 
@@ -404,6 +410,7 @@ class Consumer:
         timeout_seconds: float | None,
         *,
         order: Order = Order.ANY,
+        across_types: bool | None = None,
         raw: bool = False,
         transaction: bool | None = True,
         payload: Arguments | None = None,
@@ -411,7 +418,7 @@ class Consumer:
         check_called(self.name, method, type)
         check_type(self.name, type)
         check_method(self.name, method, has_queues=self.has_queues)
-        check_order(self.name, order)
+        check_order(self.name, order, across_types)
         if timeout_seconds is not None:
             check_timeout(self.name, timeout_seconds)
         if type != CATCH_ALL:
@@ -419,23 +426,37 @@ class Consumer:
         retry = check_retry(self.name, retry) or self.retry
 
         def register(function: F) -> F:
-            handler = Registered(function, order, raw, method == "on_batch", retry, timeout_seconds, payload=payload)
-            self._table.add(type, handler, self.session_config, self.wrapper, transaction=transaction)
+            handler = Registered(
+                function,
+                order=order,
+                across_types=across_types,
+                raw=raw,
+                batch=method == "on_batch",
+                retry=retry,
+                timeout_seconds=timeout_seconds,
+                payload=payload,
+            )
+            self.handler_table.add(type, handler, self.session_config, self.wrapper, transaction=transaction)
             return function
 
         return register
 
-    def ignore(self, *types: str) -> None:
+    def ignore(self, *types: str, order: Order = Order.ANY) -> None:
         """Acknowledge events of these types without processing them.
 
         Events that are neither handled nor ignored are parked for CONSUMER_NO_HANDLER_SECONDS, then dead-lettered.
 
+        Args:
+            order: With `Order.NEXT`, each event counts as a step in its key's sequence. Use it for types that take a
+                version but need no work.
+
         Raises:
-            SettingsError: A type already has a handler.
+            SettingsError: A type already has a handler, or the order is not supported.
         """
+        check_ignored_order(self.name, order, has_queues=self.has_queues)
         for type in types:
             check_type(self.name, type)
-            self._table.ignore(type)
+            self.handler_table.ignore(type, is_step=order is Order.NEXT)
             warn_of_pattern(self.name, type)
 
     @property
@@ -445,7 +466,7 @@ class Consumer:
 
     @property
     def _functions(self) -> list[Registered | DeadCallback]:
-        return [*self._table.handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
+        return [*self.handler_table.handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
 
     @property
     def transactional_functions(self) -> list[Registered | DeadCallback]:
@@ -460,12 +481,12 @@ class Consumer:
     @property
     def has_catch_all(self) -> bool:
         """Whether a handler is registered for ``"*"``."""
-        return CATCH_ALL in self._table.handlers
+        return CATCH_ALL in self.handler_table.handlers
 
     @property
     def types(self) -> list[str]:
         """The types that have a handler or are ignored."""
-        return [*self._table.handlers, *self._table.ignored]
+        return [*self.handler_table.handlers, *self.handler_table.ignored]
 
     @property
     def asynchronous(self) -> bool:
@@ -475,17 +496,17 @@ class Consumer:
     @property
     def is_transactional(self) -> bool:
         """Whether every handler runs in a transaction."""
-        return all(handler.transactional for handler in self._table.handlers.values())
+        return all(handler.transactional for handler in self.handler_table.handlers.values())
 
     @property
     def has_key_order(self) -> bool:
         """Whether any handler has `Order.KEY`."""
-        return any(handler.order is Order.KEY for handler in self._table.handlers.values())
+        return any(handler.order is Order.KEY for handler in self.handler_table.handlers.values())
 
     def handler(self, type: str) -> Registered | None:
         """The handler of a type, which may be the catch-all handler, or None."""
-        return self._table.find(type)
+        return self.handler_table.find(type)
 
     def ignores(self, type: str) -> bool:
         """Whether events of the type are to be acknowledged without doing anything."""
-        return type in self._table.ignored
+        return type in self.handler_table.ignored

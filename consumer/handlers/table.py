@@ -29,6 +29,7 @@ class Registered:
         transactional: False for a job handler that runs without a transaction.
         takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
+        across_types: See `Consumer.on`. None if it was not stated.
     """
 
     function: Callable[..., object]
@@ -43,6 +44,7 @@ class Registered:
     transactional: bool = True
     around: Wrapper | None = None
     takes_session: bool = True
+    across_types: bool | None = None
 
     def call(self, argument: object, session: object) -> object:
         """Call `function`. The engines use `arguments` instead, which saves this frame."""
@@ -62,12 +64,19 @@ class Registered:
 
 
 class HandlerTable:
-    """The handled and ignored types of one consumer. No type is in both."""
+    """The handled and ignored types of one consumer. No type is in both.
+
+    Attributes:
+        steps: The ignored types that take a version of an `Order.NEXT` sequence.
+        sharing_types: The types whose handlers have ``across_types``.
+    """
 
     def __init__(self, consumer_name: str) -> None:
         self._name = consumer_name
         self.handlers: dict[str, Registered] = {}
         self.ignored: set[str] = set()
+        self.steps: set[str] = set()
+        self.sharing_types: list[str] = []
 
     def add(
         self,
@@ -111,12 +120,16 @@ class HandlerTable:
             takes_session=has_session,
             around=session.wrap(wrapper),
         )
+        if handler.across_types:
+            self.sharing_types.append(type)
 
-    def ignore(self, type: str) -> None:
+    def ignore(self, type: str, *, is_step: bool) -> None:
         """Mark a type as ignored. Raises SettingsError if it has a handler."""
         if type in self.handlers:
             raise SettingsError(f"consumer {self._name}: {type!r} already has a handler")
         self.ignored.add(type)
+        if is_step:
+            self.steps.add(type)
 
     def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
         """Apply a session configuration and a wrapper to every handler."""
@@ -126,3 +139,16 @@ class HandlerTable:
 
     def find(self, type: str) -> Registered | None:
         return self.handlers.get(type) or (None if type in self.ignored else self.handlers.get(CATCH_ALL))
+
+    def order(self, type: str) -> Order:
+        """Return the order to which events of a type are subject."""
+        if handler := self.find(type):
+            return handler.order
+        return Order.NEXT if type in self.steps else Order.ANY
+
+    def types_with_unstated_scope(self) -> list[str]:
+        """Return the `Order.LATEST` types that omit ``across_types``, if there are several types that could share."""
+        latest = [type for type, handler in self.handlers.items() if handler.order is Order.LATEST]
+        if len(latest) == 1 and CATCH_ALL not in latest:
+            return []
+        return [type for type in latest if self.handlers[type].across_types is None]

@@ -93,11 +93,22 @@ def check_job_type(consumer: str, method: str, function: object, type: str | Non
     return name
 
 
-def check_order(consumer: str, order: Order) -> None:
+def check_order(consumer: str, order: Order, across_types: object) -> None:
     if not isinstance(order, Order):
         raise SettingsError(
             f"consumer {consumer}: order must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got {order!r}"
         )
+    if not isinstance(across_types, bool | None):
+        raise SettingsError(f"consumer {consumer}: across_types must be True or False, got {across_types!r}")
+    if across_types is not None and order is not Order.LATEST:
+        raise SettingsError(f"consumer {consumer}: across_types needs order=Order.LATEST, got {order}")
+
+
+def check_ignored_order(consumer: str, order: Order, *, has_queues: bool) -> None:
+    if order not in (Order.ANY, Order.NEXT):
+        raise SettingsError(f"consumer {consumer}: the order of ignore must be Order.ANY or Order.NEXT, got {order}")
+    if order is Order.NEXT and has_queues:
+        raise SettingsError(f"consumer {consumer}: ignore cannot use Order.NEXT, because jobs have no order")
 
 
 def check_called(consumer: str, method: str, type: object) -> None:

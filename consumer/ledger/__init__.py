@@ -3,7 +3,7 @@
 * `processed`: deduplication (``processed_messages``).
 * `insert_settings`, `scripts`: the session settings around its insert, and how any driver sends it.
 * `sqlite_keys`: the keys of `first_time` in tests on SQLite.
-* `versions`: ordering (``entity_versions``).
+* `versions`, `origins`: order by version (``entity_versions``). `missing_versions`: the events that wait for one.
 * `key_backlog`, `lanes`: `Order.KEY` (``consumer_key_backlog``; ``consumer_workers``, ``consumer_lanes``).
 * `retries`: scheduled retries and parked events (``message_failures``).
 * `dead_letters`: permanent failures (``dead_letters``).
@@ -30,6 +30,7 @@ from consumer.ledger.entries import size
 from consumer.ledger.gaps import Gaps
 from consumer.ledger.insert_settings import InsertResult
 from consumer.ledger.key_backlog import KEY_BLOCKED, KeyBacklog, OrderingKey
+from consumer.ledger.missing_versions import MissingVersions
 from consumer.ledger.operator.operations import Operations, registered_queues
 from consumer.ledger.operator.selection import FailedMessage, Selection
 from consumer.ledger.processed import ProcessedMessages, insert_key
@@ -68,6 +69,7 @@ class Ledger:
         self.schema = schema
         self.processed = ProcessedMessages(consumer, schema)
         self.versions = Versions(consumer, schema)
+        self.missing_versions = MissingVersions(consumer, schema)
         self.key_backlog = KeyBacklog(consumer, schema)
         self.retries = Retries(consumer, schema)
         self.dead_letters = DeadLetters(consumer, schema)

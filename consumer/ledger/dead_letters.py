@@ -24,7 +24,7 @@ from consumer.ledger.statements import (
 )
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
-from outbox.transport.reports import LOST, LOST_APPLIED
+from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED
 
 #: Byte and field limits for truncating a dead letter.
 TRUNCATED_BYTES = 1 << 20
@@ -35,8 +35,8 @@ MAX_EVENT_BYTES = 256 << 20
 RESTORED = "restored"
 #: The reason for a waiting event that an operator has dead-lettered.
 GIVEN_UP = "given_up"
-#: Reasons that stem from a recovery or an operator, and not from the consumer.
-_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED, GIVEN_UP]
+#: Reasons that stem from a recovery, an operator or the producer, and not from the consumer.
+_NOT_FAILURES = [RESTORED, LOST, LOST_APPLIED, GIVEN_UP, VERSION_REUSED]
 #: The keys of ``message_failures.dead_letter``, which are attributes of `DeadLetter`. `WaitingActions` writes
 #: them too.
 _PENDING_KEYS = ("reason", "error", "attempts", "error_class", "causes", "traceback", "payload_dropped")

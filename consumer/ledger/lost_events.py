@@ -17,7 +17,7 @@ from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
 from consumer.ledger.versions import Entity
 from outbox.transport import Delivery
-from outbox.transport.reports import LOST, LOST_APPLIED
+from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED
 
 
 class LostEvents(ConsumerQueries):
@@ -102,18 +102,33 @@ class LostEvents(ConsumerQueries):
     def replace_version(self, connection: Connection, entity: Entity, old: int | None, new: int | None) -> bool:
         """Set a version if it is still `old`, and return whether it was."""
         statement = """
-            UPDATE {entity_versions} SET version = %(version)s
+            UPDATE {entity_versions} SET version = %(version)s, reused_at = NULL
             WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
                 AND version IS NOT DISTINCT FROM %(old)s::bigint
         """
         return bool(self._run(connection, statement, {**self._parameters(entity, new), "old": old}).rowcount)
 
-    def forget_stale(self, connection: Connection, ids: Collection[uuid.UUID]) -> None:
-        """Delete the ledger rows of stale events, so that they are processed again if they are republished."""
+    def reused(self, connection: Connection, ids: Collection[uuid.UUID]) -> set[uuid.UUID]:
+        """Return those of the events that were dead-lettered for a reused version. Uses dead_letters_event."""
         statement = """
-            DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = 'stale'
+            SELECT event_id FROM {dead_letters} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND reason = %s
         """
-        self._run(connection, statement, (self.consumer, uuid_array(ids)))
+        rows = self._run(connection, statement, (self.consumer, uuid_array(ids), VERSION_REUSED))
+        return {event_id for (event_id,) in rows}
+
+    def forget_suppressed(self, connection: Connection, ids: Collection[uuid.UUID]) -> None:
+        """Delete the records of stale and reused events, so that they are processed again if they are republished."""
+        statement = """
+            WITH letters AS (
+                DELETE FROM {dead_letters}
+                WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[]) AND reason = %(reason)s
+                RETURNING event_id
+            )
+            DELETE FROM {processed_messages}
+            WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
+                AND (outcome = 'stale' OR (outcome = 'dead' AND event_id IN (SELECT event_id FROM letters)))
+        """
+        self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(ids), "reason": VERSION_REUSED})
 
     def _parameters(self, entity: Entity, version: int | None) -> dict[str, str | int | None]:
         names = {"consumer": self.consumer, "topic": entity.topic, "type": entity.type, "key": entity.key}

@@ -25,6 +25,7 @@ from consumer.ledger.insert_settings import (
     with_settings,
 )
 from consumer.ledger.key_backlog import OrderingKey, lock_id
+from consumer.ledger.origins import Origin
 from consumer.ledger.retries import LeasedRetry
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
@@ -32,10 +33,12 @@ from consumer.ledger.statements import (
     ConsumerQueries,
     milliseconds,
     qualify,
+    text_array,
     uuid_array,
     with_lock_timeout,
 )
-from consumer.ledger.versions import Entity
+from consumer.ledger.versions import EVENT_COLUMNS, SEQUENCE, SHARED, STORE_EVENT, Entity
+from outbox.envelope import Envelope
 
 #: A statement with ``%(name)s`` placeholders, and its values.
 Insert = tuple[str, dict[str, str]]
@@ -60,14 +63,41 @@ _READY_IF_ADVANCED = f"""
     SELECT CASE WHEN i.count = 0 THEN {DUPLICATE} WHEN a.count = 0 THEN {OUT_OF_ORDER} ELSE {READY} END
     FROM (SELECT count(version) FROM advanced) AS a, (SELECT count(*) FROM inserted) AS i
 """
+#: The values of `EVENT_COLUMNS`.
+_EVENT = """%(consumer)s, %(topic)s, %(key)s, %(event_id)s::uuid, %(version)s::bigint,
+            to_timestamp(%(recorded_seconds)s), %(stream_id)s"""
+#: A higher version that was recorded earlier suggests a reuse, which `VersionRules` must examine.
+_NOT_RECORDED_EARLIER = "((excluded.recorded_at, excluded.event_id) < (v.recorded_at, v.event_id)) IS NOT TRUE"
 
-#: `Order.LATEST`: the version must be higher than the stored one.
+#: `Order.LATEST`: the version must be higher than the one stored for its type.
 _INSERT_LATEST = with_settings(
     f"""{_INSERTED}, advanced AS (
-        INSERT INTO {{entity_versions}} AS v (consumer, topic, type, key, version)
-        SELECT %(consumer)s, %(topic)s, %(type)s, %(key)s, %(version)s::bigint FROM inserted
-        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, updated_at = now()
-        WHERE v.version < %(version)s
+        INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
+        SELECT {_EVENT}, %(type)s, %(version)s FROM inserted
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
+        WHERE v.version < %(version)s AND {_NOT_RECORDED_EARLIER}
+        RETURNING version
+    )""",
+    result=_READY_IF_ADVANCED,
+)
+
+#: `Order.LATEST` with ``across_types``: the version must also be higher than those of the other sharing types.
+_INSERT_SHARED = with_settings(
+    f"""{_INSERTED}, shared AS (
+        INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
+        SELECT {_EVENT}, '{SHARED}', %(version)s FROM inserted
+        WHERE NOT EXISTS (
+            SELECT FROM {{entity_versions}}
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = ANY (%(sharing_types)s) AND key = %(key)s
+                AND version >= %(version)s)
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
+        WHERE v.version < %(version)s AND {_NOT_RECORDED_EARLIER}
+        RETURNING 1
+    ), advanced AS (
+        INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
+        SELECT {_EVENT}, %(type)s, %(version)s FROM shared
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
+        WHERE v.version < %(version)s OR v.version IS NULL
         RETURNING version
     )""",
     result=_READY_IF_ADVANCED,
@@ -76,9 +106,10 @@ _INSERT_LATEST = with_settings(
 #: `Order.NEXT`: the version must directly follow the stored one. A new key's row gets a version only if that is 1.
 _INSERT_NEXT = with_settings(
     f"""{_INSERTED}, advanced AS (
-        INSERT INTO {{entity_versions}} AS v (consumer, topic, type, key, version)
-        SELECT %(consumer)s, %(topic)s, %(type)s, %(key)s, CASE WHEN %(version)s::bigint = 1 THEN 1 END FROM inserted
-        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, updated_at = now()
+        INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
+        SELECT {_EVENT}, '{SEQUENCE}', CASE WHEN %(version)s::bigint = 1 THEN 1 END, %(version)s FROM inserted
+        ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT},
+            first_version = CASE WHEN v.event_version = v.version THEN v.first_version ELSE %(version)s END
         WHERE v.version = %(version)s::bigint - 1
         RETURNING version
     )""",
@@ -189,15 +220,27 @@ class ProcessedMessages(ConsumerQueries):
         [(count, inserted)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
         return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, inserted)))
 
-    def insert_one(
-        self, event_id: uuid.UUID, entity: Entity | None, version: int, lock_timeout_seconds: float
-    ) -> Insert:
+    def insert_one(self, event_id: uuid.UUID, lock_timeout_seconds: float) -> Insert:
         """Return the statement that does `insert` for one event, and yields an `InsertResult`."""
-        values = self._values(event_id, lock_timeout_seconds)
-        if entity is None:
-            return qualify(self.schema, _INSERT_UNORDERED), values
-        values |= {"topic": entity.topic, "type": entity.type, "key": entity.key, "version": str(version)}
-        return qualify(self.schema, _INSERT_NEXT if entity.is_sequence else _INSERT_LATEST), values
+        return qualify(self.schema, _INSERT_UNORDERED), self._values(event_id, lock_timeout_seconds)
+
+    def insert_versioned(
+        self, event: Envelope, entity: Entity, origin: Origin, sharing_types: Sequence[str], lock_timeout_seconds: float
+    ) -> Insert:
+        """Like `insert_one`. It is ready if the event's version is in order, and then locks and advances the entity."""
+        values = self._values(event.id, lock_timeout_seconds)
+        values["topic"] = entity.topic
+        values["type"] = event.type
+        values["key"] = entity.key
+        values["version"] = str(event.version)
+        values["recorded_seconds"] = f"{origin.microseconds}e-6"
+        values["stream_id"] = origin.stream_id
+        if entity.is_sequence:
+            return qualify(self.schema, _INSERT_NEXT), values
+        if entity.is_shared:
+            values["sharing_types"] = text_array(sharing_types)
+            return qualify(self.schema, _INSERT_SHARED), values
+        return qualify(self.schema, _INSERT_LATEST), values
 
     def insert_keyed(self, event_id: uuid.UUID, key: OrderingKey, lock_timeout_seconds: float) -> Insert:
         """Like `insert_one`, for `Order.KEY`. It is ready if the key has no backlog, and then locks the key."""
@@ -246,6 +289,19 @@ class ProcessedMessages(ConsumerQueries):
         array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
         values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
         return qualify(self.schema, statement), values
+
+    def would_remember(self, connection: Connection, event: Origin, applied: Origin) -> bool:
+        """Whether the ledger would still have the row of `event`, had it been processed before. Uses the primary key.
+
+        Retention keeps a row for at least a day. The row of an `applied` event shows that nobody emptied the ledger.
+        """
+        statement = """
+            SELECT 1 FROM {processed_messages}
+            WHERE consumer = %s AND event_id = %s::uuid AND outcome = 'applied'
+                AND to_timestamp(%s) > now() - interval '24 hours'
+        """
+        parameters = (self.consumer, applied.event_id, event.microseconds / 1e6)
+        return bool(self._run(connection, statement, parameters).fetchall())
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
         """Set an outcome other than ``applied`` on ledger rows that this transaction inserted."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
@@ -28,7 +28,6 @@ from consumer.ledger.statements import (
     milliseconds,
     with_lock_timeout,
 )
-from consumer.ledger.versions import Entity
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
 
@@ -204,7 +203,10 @@ class Retries(ConsumerQueries):
         return {row_id for (row_id,) in self._run(connection, statement, parameters) if row_id}
 
     def schedule(self, connection: Connection, retries: Sequence[ScheduledRetry]) -> None:
-        """Insert or update the message_failures rows of events whose ledger rows this transaction has written."""
+        """Insert or update the message_failures rows of events whose ledger rows this transaction has written.
+
+        An event that is parked again for the same reason keeps its deadline, unless that had passed.
+        """
         insert = """
             INSERT INTO {message_failures} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,
@@ -221,11 +223,11 @@ class Retries(ConsumerQueries):
         update = """
             UPDATE {message_failures} f SET
                 next_attempt_at = CASE
-                    WHEN %(reason)s = 'failed' OR reason <> %(reason)s
+                    WHEN %(reason)s = 'failed' OR reason <> %(reason)s OR %(expired)s
                     THEN clock_timestamp() + make_interval(secs => %(seconds)s) ELSE give_up_at END,
                 give_up_at = CASE
                     WHEN %(reason)s = 'failed' THEN NULL
-                    WHEN reason <> %(reason)s THEN clock_timestamp() + make_interval(secs => %(seconds)s)
+                    WHEN reason <> %(reason)s OR %(expired)s THEN clock_timestamp() + make_interval(secs => %(seconds)s)
                     ELSE give_up_at END,
                 reason = %(reason)s, lease = NULL, attempts = %(attempts)s, tries = %(tries)s, starts = %(starts)s,
                 event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
@@ -261,7 +263,7 @@ class Retries(ConsumerQueries):
                 "priority": priority(delivery),
             }
             if isinstance(delivery, LeasedRetry):
-                self._run(connection, update, values | {"id": delivery.id})
+                self._run(connection, update, values | {"id": delivery.id, "expired": delivery.expired})
             else:
                 self._run(connection, insert, values | {"fields": flatten_fields(delivery)})
 
@@ -317,38 +319,6 @@ class Retries(ConsumerQueries):
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, (seconds, [row.id for row in rows], lease))
-
-    def wake_successors(self, connection: Connection, reached: Mapping[Entity, int], limit: int) -> None:
-        """Make up to `limit` consecutive successors of each version due. Scans message_failures_gap.
-
-        Skipping locked rows is safe: the holder either waits for this transaction's version lock and then sees the new
-        version, or does not need it.
-        """
-        statement = """
-            WITH found AS MATERIALIZED (
-                SELECT found.id
-                FROM unnest(%s::text[], %s::text[], %s::bigint[]) AS reached (topic, key, version),
-                     LATERAL (
-                        SELECT id, version, row_number() OVER (ORDER BY version) AS n FROM (
-                            SELECT id, f.version FROM {message_failures} f
-                            WHERE consumer = %s AND reason = 'gap' AND f.topic = reached.topic AND f.key = reached.key
-                                AND f.version > reached.version
-                            ORDER BY f.version LIMIT %s
-                        ) AS after
-                     ) AS found
-                WHERE found.version = reached.version + found.n
-            )
-            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id IN (
-                SELECT id FROM {message_failures}
-                WHERE id IN (SELECT id FROM found) AND lease IS NULL AND next_attempt_at > now() FOR UPDATE SKIP LOCKED
-            )
-        """
-        ordered = sorted(reached)
-        self._run(
-            connection,
-            statement,
-            ([e.topic for e in ordered], [e.key for e in ordered], [reached[e] for e in ordered], self.consumer, limit),
-        )
 
     def wake_types(self, connection: Connection, types: Sequence[str] | None, limit: int) -> int:
         """Make up to `limit` events due that were parked for a handler. Scans message_failures_type.

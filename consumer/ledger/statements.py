@@ -190,3 +190,9 @@ def uuid_array(ids: Iterable[uuid.UUID]) -> str:
     psycopg sends a literal faster than a list, and UUIDs are faster to format without hyphens.
     """
     return "{" + ",".join(sorted([f"{event_id.int:032x}" for event_id in ids])) + "}"
+
+
+def text_array(values: Iterable[str]) -> str:
+    """Return an array literal, which psycopg sends faster than a list."""
+    escaped = [value.replace("\\", "\\\\").replace('"', '\\"') for value in values]
+    return "{" + ",".join([f'"{value}"' for value in escaped]) + "}"

@@ -4,27 +4,54 @@ Invariants:
 
 * A version is locked before the handler runs, and advanced in the same transaction as the effect.
 * Versions are locked in key order, so overlapping batches do not deadlock.
+* The columns that describe an event count only while ``event_version`` equals ``version``. Earlier releases and
+  operators change ``version`` alone.
+* With ``across_types``, an event advances both its key's `SHARED` row and its own type's row, and must be newer than
+  the rows of all the sharing types. Workers with and without the option can therefore run together.
 
-For a single event, `ProcessedMessages.insert_one` does both in the statement that inserts the ledger row.
+For a single event in order, `ProcessedMessages.insert_versioned` does this in the statement of the ledger insert.
 """
+
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
+import msgspec
+
+from consumer.ledger.origins import Origin
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
     ConsumerQueries,
     milliseconds,
+    text_array,
     with_lock_timeout,
 )
 
+#: The ``type`` of the rows that span event types: for `Order.NEXT`, and for `Order.LATEST` with ``across_types``.
+SEQUENCE: Final = ""
+SHARED: Final = "*"
 
-@dataclass(frozen=True, slots=True, order=True)
-class Entity:
-    """The scope of a version: topic, event type and key."""
+#: The columns that identify a row ``v`` and describe an event, and the assignments that store them after a conflict.
+#: An event that was recorded after a reuse brings the key up to date, and so ends its report.
+EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id"
+STORE_EVENT: Final = """
+    event_id = excluded.event_id, event_version = excluded.event_version, recorded_at = excluded.recorded_at,
+    stream_id = excluded.stream_id, updated_at = now(),
+    reused_at = CASE WHEN v.reused_at >= excluded.recorded_at THEN v.reused_at END"""
+#: The columns that `stored_versions` reads. They are text and integers, on which all drivers agree.
+STORED_COLUMNS: Final = """
+    topic, type, key, version, first_version, stream_id,
+    CASE WHEN event_version = version THEN event_id::text END,
+    (extract(epoch FROM CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
+
+
+class Entity(NamedTuple):
+    """The scope of a version. `type` is an event type, `SEQUENCE` or `SHARED`."""
 
     topic: str
     type: str
@@ -32,8 +59,29 @@ class Entity:
 
     @property
     def is_sequence(self) -> bool:
-        """Whether versions must be consecutive (`Order.NEXT`). Such versions span all types, so `type` is empty."""
-        return not self.type
+        """Whether versions must be consecutive (`Order.NEXT`)."""
+        return self.type == SEQUENCE
+
+    @property
+    def is_shared(self) -> bool:
+        return self.type == SHARED
+
+
+class StoredVersion(NamedTuple):
+    """An applied version, and the origin of the event that set it.
+
+    Attributes:
+        first_version: In a sequence, the version since which each is known to be applied or marked as skipped.
+    """
+
+    version: int
+    origin: Origin
+    first_version: int | None = None
+
+    def describe(self) -> str:
+        if not self.origin.event_id:
+            return f"version {self.version}"
+        return f"version {self.version}, from event {uuid.UUID(self.origin.event_id)}"
 
 
 class Versions(ConsumerQueries):
@@ -41,7 +89,7 @@ class Versions(ConsumerQueries):
 
     def lock(
         self, connection: Connection, entities: Iterable[Entity], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
-    ) -> dict[Entity, int | None]:
+    ) -> dict[Entity, StoredVersion | None]:
         """Lock the entities in order and return their applied versions.
 
         Missing rows are inserted so that they can be locked, including any that retention deletes concurrently.
@@ -54,33 +102,112 @@ class Versions(ConsumerQueries):
             ORDER BY n
             ON CONFLICT (consumer, topic, type, key) DO NOTHING RETURNING key
         """)
-        select = with_lock_timeout("""
-            SELECT topic, type, key, version FROM before, {entity_versions} v
+        select = with_lock_timeout(f"""
+            SELECT {STORED_COLUMNS} FROM before, {{entity_versions}} v
             WHERE consumer = %s
               AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
             ORDER BY topic COLLATE "C", type COLLATE "C", key COLLATE "C" FOR UPDATE OF v
         """)
         ordered = sorted(set(entities))
         parameters = (milliseconds(lock_timeout_seconds), self.consumer, *_columns(ordered))
-        found: dict[Entity, int | None] = {}
+        locked: dict[Entity, StoredVersion | None] = {}
         for _ in range(2):  # a reinserted row is too recent to be deleted again
             self._run(connection, insert, parameters)
-            rows = self._run(connection, select, parameters)
-            found = {Entity(topic, kind, key): version for topic, kind, key, version in rows if topic}
-            if len(found) == len(ordered):
+            locked = stored_versions(self._run(connection, select, parameters).fetchall())
+            if len(locked) == len(ordered):
                 break
-        return found
+        return locked
 
-    def advance(self, connection: Connection, versions: Mapping[Entity, int]) -> None:
-        """Write the highest versions applied, of entities that this transaction has locked."""
-        statement = """
-            UPDATE {entity_versions} v SET version = batch.version, updated_at = now()
-            FROM unnest(%s::text[], %s::text[], %s::text[], %s::bigint[]) AS batch (topic, type, key, version)
-            WHERE v.consumer = %s AND v.topic = batch.topic AND v.type = batch.type AND v.key = batch.key
+    def of_each_type(
+        self, connection: Connection, topic: str, keys: Sequence[str]
+    ) -> dict[Entity, StoredVersion | None]:
+        """Return the keys' versions per event type, without locks. Probes the primary key once per type and key."""
+        statement = f"""
+            WITH RECURSIVE types (name) AS (
+                SELECT '{SEQUENCE}'  -- precedes every event type
+                UNION ALL
+                SELECT (
+                    SELECT min(type) FROM {{entity_versions}}
+                    WHERE consumer = %(consumer)s AND topic = %(topic)s AND type > name)
+                FROM types WHERE name IS NOT NULL
+            )
+            SELECT {STORED_COLUMNS} FROM {{entity_versions}}
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = ANY (%(keys)s::text[])
+                AND type = ANY (ARRAY(SELECT name FROM types WHERE name NOT IN ('{SEQUENCE}', '{SHARED}')))
         """
-        ordered = sorted(versions)
-        self._run(connection, statement, (*_columns(ordered), [versions[e] for e in ordered], self.consumer))
+        parameters = {"consumer": self.consumer, "topic": topic, "keys": text_array(keys)}
+        return stored_versions(self._run(connection, statement, parameters).fetchall())
+
+    def advance(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
+        """Store the versions of entities that this transaction has locked. Uses the primary key."""
+        statement = f"""
+            INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
+            SELECT %s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
+                   type, version, first_version
+            FROM json_to_recordset(%s::json) AS batch (
+                topic text, type text, key text, version bigint, first_version bigint,
+                event_id uuid, microseconds bigint, stream_id text)
+            ON CONFLICT (consumer, topic, type, key) DO UPDATE
+            SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
+        """
+        rows = [
+            {
+                "topic": entity.topic,
+                "type": entity.type,
+                "key": entity.key,
+                "version": stored.version,
+                "first_version": stored.first_version,
+                "event_id": stored.origin.event_id,
+                "microseconds": stored.origin.microseconds,
+                "stream_id": stored.origin.stream_id,
+            }
+            for entity, stored in versions.items()
+        ]
+        self._run(connection, statement, (self.consumer, msgspec.json.encode(rows).decode()))
+
+    def mark_skipped(self, connection: Connection, entity: Entity, versions: range) -> None:
+        """Record that an operator has skipped versions of a locked sequence. Uses the primary key."""
+        statement = """
+            UPDATE {entity_versions}
+            SET skipped = coalesce(skipped, int8multirange()) + int8multirange(int8range(%s, %s))
+            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s
+        """
+        self._run(connection, statement, (versions.start, versions.stop, self.consumer, *entity))
+
+    def was_skipped(self, connection: Connection, entity: Entity, version: int) -> bool:
+        """Whether `mark_skipped` has covered a version. Uses the primary key."""
+        statement = """
+            SELECT 1 FROM {entity_versions}
+            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s AND skipped @> %s::bigint
+        """
+        return bool(self._run(connection, statement, (self.consumer, *entity, version)).fetchall())
+
+    def mark_reused(self, connection: Connection, entities: Sequence[Entity]) -> None:
+        """Make the status report entities that this transaction has locked. Uses the primary key."""
+        statement = """
+            UPDATE {entity_versions} SET reused_at = clock_timestamp()
+            WHERE consumer = %s AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
+        """
+        self._run(connection, statement, (self.consumer, *_columns(entities)))
 
 
-def _columns(entities: Sequence[Entity]) -> list[list[str]]:
-    return [[e.topic for e in entities], [e.type for e in entities], [e.key for e in entities]]
+def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersion | None]:
+    """Convert rows of `STORED_COLUMNS`. An entity without an applied version maps to None."""
+    versions: dict[Entity, StoredVersion | None] = {}
+    for topic, type, key, version, first_version, stream_id, event_id, microseconds in rows:
+        if topic is None:  # the empty result of `with_lock_timeout`
+            continue
+        if version is None:
+            stored = None
+        elif event_id is None:
+            stored = StoredVersion(version, Origin.unknown(microseconds))
+        else:
+            origin = Origin(microseconds, event_id.replace("-", ""), stream_id)
+            stored = StoredVersion(version, origin, first_version)
+        versions[Entity(topic, type, key)] = stored
+    return versions
+
+
+def _columns(entities: Sequence[Entity]) -> list[str]:
+    """Return the arrays of topics, types and keys."""
+    return [text_array(column) for column in zip(*entities, strict=True)]

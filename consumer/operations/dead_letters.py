@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 import psycopg
 
 from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.operator.sequences import SequenceActions
 from consumer.ledger.session import read_committed, read_only_snapshot
 from outbox.retry import Stop
 
@@ -139,6 +140,7 @@ def requeue(
     chosen: SelectedDeadLetters,
     *,
     past_gap: bool = False,
+    restart_sequence: bool = False,
     dry_run: bool = False,
     stopping: Stop | None = None,
 ) -> Iterator[Progress]:
@@ -147,6 +149,7 @@ def requeue(
     Args:
         connection: In autocommit mode.
         past_gap: Each key's first event (see `choose`) does not wait for missing versions.
+        restart_sequence: Each key continues from its lowest reused version. Requires `choose` by version.
         dry_run: Count without changing anything.
         stopping: Checked between pages.
 
@@ -174,13 +177,41 @@ def requeue(
             outcome = outcomes.get(event_id, "dead" if dry_run else None)
             if outcome != "dead":
                 results[wanted[event_id]] = _REASONS.get(outcome, SkipReason.DONE)
-        ready = [number for number, result in results.items() if result is None]
+        if restart_sequence:
+            results |= _restart_sequences(connection, operations, _not_skipped(results), dry_run=dry_run)
+            refused = [event_id for event_id in restored if results[wanted[event_id]]]
+            if refused:
+                operations.actions.delete_ledger_rows(connection, refused, "waiting")
+        ready = _not_skipped(results)
         if not dry_run:
             moved = operations.actions.requeue(connection, ready, first if past_gap else ())
             results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
         return results
 
     return run_pages(connection, operations, chosen, step, stopping)
+
+
+def _not_skipped(results: Results) -> list[int]:
+    return [number for number, result in results.items() if result is None]
+
+
+def _restart_sequences(
+    connection: Connection, operations: Operations, numbers: Sequence[int], *, dry_run: bool
+) -> Results:
+    """Set each key back to its lowest reused version. Return the dead letters for which that is not safe."""
+    sequences = SequenceActions(operations.consumer, operations.schema)
+    skipped: Results = {}
+    for letter in sequences.reused_letters(connection, numbers):
+        current = sequences.current(connection, letter.entity, lock=not dry_run)
+        if current is None or current.version < letter.version:  # already restarted
+            continue
+        if current.origin.is_after(letter.origin):  # it would overwrite the effect of that later event
+            skipped[letter.number] = SkipReason.DONE
+        elif sequences.has_waiting_events(connection, letter.entity):  # they could enter the new sequence
+            skipped[letter.number] = SkipReason.BLOCKED
+        elif not dry_run:
+            sequences.restart(connection, letter.entity, letter.version)
+    return skipped
 
 
 def discard(
@@ -214,7 +245,7 @@ def discard(
             busy -= set(operations.actions.outcomes(connection, ids, lock=True))
             results |= {number: SkipReason.BUSY for number, event_id, *_ in letters if event_id in busy}
             operations.actions.delete_ledger_rows(connection, ids - busy)
-        operations.actions.discard(connection, [number for number, result in results.items() if result is None])
+        operations.actions.discard(connection, _not_skipped(results))
         return results
 
     return run_pages(connection, operations, chosen, step, stopping)

@@ -14,6 +14,7 @@ from itertools import islice
 from consumer.ledger import Connection, Entity
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
+from consumer.ledger.versions import SEQUENCE, SHARED
 from outbox.store import Store
 from outbox.transport import topic_of
 
@@ -27,7 +28,7 @@ class LostVersion:
 
     Attributes:
         applied: The highest applied version among the events in the outbox.
-        suppressed: ID and outbox position of the events above it that were dropped as stale, by ascending version.
+        suppressed: ID and outbox position of the events above it that were stale or reused, by ascending version.
         lowest_suppressed: The version of the first of them.
     """
 
@@ -71,15 +72,19 @@ def find_lost_versions(
     events = store.events.versions_of(outbox, {(entity.topic, entity.key) for entity in found})
     while page := list(islice(events, _PAGE)):
         outcomes = actions.outcomes(ledger, [row[0] for row in page], lock=False)
+        reused = queries.reused(ledger, [event_id for event_id, outcome in outcomes.items() if outcome == "dead"])
         for event_id, position, topic, event_type, key, version in page:
-            each = found.get(Entity(topic, event_type, key)) or found.get(Entity(topic, "", key))
-            if each is None or each.applied is not None:
-                continue
-            if outcomes.get(event_id) == "applied":
-                each.applied = version
-            elif outcomes.get(event_id) == "stale":
-                each.suppressed.insert(0, (event_id, position))
-                each.lowest_suppressed = version
+            for scope in (event_type, SHARED, SEQUENCE):
+                each = found.get(Entity(topic, scope, key))
+                if each is None or each.applied is not None:
+                    continue
+                if scope == SEQUENCE and Entity(topic, event_type, key) in found:  # the type has its own version
+                    continue
+                if outcomes.get(event_id) == "applied":
+                    each.applied = version
+                elif outcomes.get(event_id) == "stale" or event_id in reused:
+                    each.suppressed.insert(0, (event_id, position))
+                    each.lowest_suppressed = version
     for each in found.values():
         if each.suppressed or (each.stored or 0) > (each.applied or 0):
             yield each
@@ -90,5 +95,5 @@ def repair_lost_version(queries: LostEvents, ledger: Connection, found: LostVers
     with ledger.transaction():
         if not queries.replace_version(ledger, found.entity, found.stored, found.correct):
             return False
-        queries.forget_stale(ledger, [event_id for event_id, _ in found.suppressed])
+        queries.forget_suppressed(ledger, [event_id for event_id, _ in found.suppressed])
     return True

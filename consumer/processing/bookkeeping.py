@@ -10,7 +10,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
-from consumer.ledger import Connection, Entity, InsertResult, Ledger
+from consumer.ledger import KEY_BLOCKED, Connection, InsertResult, Ledger
 from consumer.processing.on_dead import resolve_dead_letters
 from consumer.processing.outcomes import (
     APPLIED,
@@ -19,20 +19,20 @@ from consumer.processing.outcomes import (
     IGNORED,
     INVALID,
     PARKED,
+    READY,
     RETRY,
     SET_ASIDE,
     STALE,
     Item,
     Outcome,
     ProcessingLimits,
-    park_behind_key,
+    park,
     park_or_dead_letter,
     retry_or_dead_letter,
 )
 from consumer.processing.planning import Unit
+from consumer.processing.version_rules import VersionRules
 
-#: Parked versions of one key that are made due at a time.
-_WAKE_LIMIT = 256
 _MIN_LOCK_WAIT_SECONDS = 0.01
 
 
@@ -61,21 +61,23 @@ class Bookkeeper:
         self._consumer = consumer
         self._ledger = ledger
         self._limits = limits
+        self._versions = VersionRules(consumer, ledger, limits.gap_seconds)
         self.lock_wait = lock_wait
 
     def write(self, raw: Connection, unit: Unit, inserted: InsertResult | None) -> dict[Item, Outcome]:
         """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
 
         Args:
-            inserted: The result of `Ledger.processed.insert_one`, if it was sent with BEGIN.
+            inserted: The result of the unit's `first_statement`, if it was sent with BEGIN.
         """
         if unit[0].stage is SET_ASIDE:
             return self._park(raw, unit)
         if inserted is InsertResult.DUPLICATE:
             return {unit[0]: DUPLICATE}
         if inserted is InsertResult.READY:
-            if entity := unit[0].entity:
-                self._wake_successors(raw, {entity: unit[0].version})
+            entity = unit[0].entity
+            if entity and entity.is_sequence:
+                self._ledger.missing_versions.wake_successors(raw, entity, unit[0].version)
             return {unit[0]: APPLIED}
         owned = self._lock_leases(raw, unit)
         outcomes = dict.fromkeys(owned, DUPLICATE)
@@ -83,9 +85,9 @@ class Bookkeeper:
         fresh = unit if has_ledger_row else self._insert(raw, owned)
         outcomes.update((item, self._decide(item)) for item in fresh)
         if fresh and outcomes[fresh[0]] is APPLIED and self._is_blocked(raw, fresh[0]):
-            outcomes[fresh[0]] = park_behind_key(fresh[0])
-        elif unit[0].entity and unit[0].is_runnable and fresh:
-            outcomes |= self._advance_versions(raw, fresh)
+            outcomes[fresh[0]] = park(fresh[0], KEY_BLOCKED, seconds=None)
+        elif unit[0].entity and unit[0].stage is READY and fresh:
+            outcomes |= self._versions.admit(raw, fresh, self.lock_wait.seconds)
         outcomes |= resolve_dead_letters(self._consumer, outcomes)
         self._store(
             raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
@@ -159,34 +161,8 @@ class Bookkeeper:
             return APPLIED
         if self._consumer.ignores(item.event.type):
             return IGNORED
-        return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds)
-
-    def _advance_versions(self, raw: Connection, items: Sequence[Item]) -> dict[Item, Outcome]:
-        """Admit at most the newest item of each entity."""
-        entities = {item: entity for item in items if (entity := item.entity)}
-        stored = self._ledger.versions.lock(raw, entities.values(), self.lock_wait.seconds)
-        reached: dict[Entity, int] = {}
-        outcomes = {}
-        for item in sorted(items, key=lambda item: -item.version):
-            entity = entities[item]
-            current = reached.get(entity, stored[entity])
-            past_gap = item.leased_retry is not None and item.leased_retry.past_gap
-            if current is not None and item.version <= current:
-                outcomes[item] = STALE
-            elif entity.is_sequence and item.version > (current or 0) + 1 and not past_gap:
-                outcomes[item] = park_or_dead_letter(item, "gap", self._limits.gap_seconds)
-            else:
-                outcomes[item] = APPLIED
-                reached[entity] = item.version
-        if reached:
-            self._ledger.versions.advance(raw, reached)
-            self._wake_successors(raw, reached)
-        return outcomes
-
-    def _wake_successors(self, raw: Connection, reached: Mapping[Entity, int]) -> None:
-        sequences = {entity: version for entity, version in reached.items() if entity.is_sequence}
-        if sequences:
-            self._ledger.retries.wake_successors(raw, sequences, _WAKE_LIMIT)
+        error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"
+        return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds, error)
 
     def _store(self, raw: Connection, outcomes: Mapping[Item, Outcome]) -> None:
         def having(*wanted: Outcome) -> list[Item]:

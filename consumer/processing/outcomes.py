@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, Protocol
 
@@ -24,8 +24,10 @@ from consumer.ledger import (
 )
 from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
+from consumer.ledger.origins import Origin
 from consumer.ledger.processed import Insert
 from consumer.ledger.retries import POSTPONED
+from consumer.ledger.versions import SEQUENCE, SHARED, StoredVersion
 from consumer.processing.errors import class_name, is_transient, location
 from outbox.envelope import Envelope
 from outbox.errors import PayloadMismatch, UndecodableEntry
@@ -39,10 +41,6 @@ MAX_CALLBACK_STARTS: Final = 3
 _MIN_DELAY_SECONDS = 0.1
 _MAX_ERROR_CHARACTERS = 1000
 _VERSIONED = (Order.LATEST, Order.NEXT)
-_EXPIRED = {
-    "no_handler": "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)",
-    "gap": "timed out waiting for earlier versions (CONSUMER_GAP_SECONDS)",
-}
 #: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
 JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
     "dead": "failed",
@@ -172,6 +170,9 @@ class Item:
         reconnected: It has had its one immediate retry on a new connection.
         leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
         entry: The consumer's own record of the job, if it keeps one.
+        entity: The scope of its version, if it is ordered by version.
+        sharing_types: With ``across_types``, the registered types that share its version.
+        conflict: The stored version which shows that its entity's versions were reused.
     """
 
     delivery: Delivery
@@ -191,6 +192,9 @@ class Item:
     reconnected: bool = False
     on_dead: DeadCallback | None = None
     entry: Entry | None = None
+    entity: Entity | None = None
+    sharing_types: Sequence[str] = ()
+    conflict: StoredVersion | None = None
     leased_retry: LeasedRetry | None = field(init=False)
 
     def __post_init__(self) -> None:
@@ -203,6 +207,7 @@ class Item:
 
     def fail(self, error: BaseException, cause: Cause) -> None:
         self.failure = Failure(error, cause)
+        self.conflict = None
         if self.stage is not INVALID:
             self.stage = FAILED
 
@@ -260,13 +265,23 @@ class Item:
         return self.stage in (CALLED, FAILED) and self.is_direct
 
     @property
-    def entity(self) -> Entity | None:
-        """The scope of its version, if its handler is ordered by version."""
-        event = self.event
-        handler = self.handler
-        if event is None or handler is None or handler.order not in _VERSIONED or event.key is None:
-            return None
-        return Entity(event.topic, "" if handler.order is Order.NEXT else event.type, event.key)
+    def needs_no_ledger_row(self) -> bool:
+        """Whether it was ignored without counting as a step."""
+        return self.outcome is IGNORED and self.entity is None
+
+    @property
+    def version_scopes(self) -> list[Entity]:
+        """The rows of entity_versions that it advances, starting with `entity`."""
+        if self.entity is None or self.event is None:
+            return []
+        if self.entity.is_shared:
+            return [self.entity, Entity(self.entity.topic, self.event.type, self.entity.key)]
+        return [self.entity]
+
+    @property
+    def origin(self) -> Origin:
+        assert self.event is not None
+        return Origin.of(self.event, self.delivery.receipt)
 
     @property
     def version(self) -> int:
@@ -286,6 +301,15 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     handler = item.handler = consumer.handler(event.type)
     if event.key is not None and _keeps_key_order(item, event, consumer):
         item.ordering_key = event.topic, event.key
+    order = handler.order if handler else consumer.handler_table.order(event.type)
+    if order in _VERSIONED and event.key is not None:
+        scope = event.type
+        if order is Order.NEXT:
+            scope = SEQUENCE
+        elif handler and handler.across_types:
+            scope = SHARED
+            item.sharing_types = consumer.handler_table.sharing_types
+        item.entity = Entity(event.topic, scope, event.key)
     starts = item.leased_retry.starts if item.leased_retry else delivery.count
     crashes = starts - 1
     if item.leased_retry and (letter := item.pending_dead_letter):
@@ -298,17 +322,17 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     if crashes >= limits.max_deliveries:
         text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
         return _invalid(item, "process_died", text, crashes)
+    if order is not Order.ANY and event.key is None:
+        return _invalid(item, "no_key", f"a handler with {order} needs events with a key")
+    if order in _VERSIONED:
+        if event.version is None:
+            return _invalid(item, "no_version", f"a handler with {order} needs events with a version")
+        if order is Order.NEXT and event.version < 1:
+            return _invalid(item, "no_version", f"a handler with {order} needs versions starting at 1")
     if handler is None:
-        if consumer.ignores(event.type) and not item.leased_retry:
+        if consumer.ignores(event.type) and not item.leased_retry and not item.entity:
             item.outcome = IGNORED  # needs no transaction
         return item
-    if handler.order is not Order.ANY and event.key is None:
-        return _invalid(item, "no_key", f"a handler with {handler.order} needs events with a key")
-    if handler.order in _VERSIONED:
-        if event.version is None:
-            return _invalid(item, "no_version", f"a handler with {handler.order} needs events with a version")
-        if handler.order is Order.NEXT and event.version < 1:
-            return _invalid(item, "no_version", f"a handler with {handler.order} needs versions starting at 1")
     try:
         item.event = handler.typed(event)
     except PayloadMismatch as error:
@@ -386,21 +410,19 @@ def _postpone(item: Item, seconds: float) -> Outcome:
     return RETRY
 
 
-def park_or_dead_letter(item: Item, reason: str, seconds: float) -> Outcome:
-    """Park an event for up to `seconds`, or dead-letter it if that time has expired."""
+def park_or_dead_letter(item: Item, reason: str, seconds: float, error: str) -> Outcome:
+    """Park an event for up to `seconds`, or dead-letter it with `error` if that time has expired."""
     row = item.leased_retry
-    attempts, tries = _earlier_failures(item)
     if row and row.expired and row.reason == reason:
-        item.dead_letter = DeadLetter(item.delivery, item.event, reason, _EXPIRED[reason], attempts)
+        item.dead_letter = DeadLetter(item.delivery, item.event, reason, error, row.attempts)
         return DEAD
-    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries)
-    return PARKED
+    return park(item, reason, seconds)
 
 
-def park_behind_key(item: Item) -> Outcome:
-    """Park an event, without a deadline, until the earlier events of its key are finished."""
+def park(item: Item, reason: str, seconds: float | None) -> Outcome:
+    """Park an event for up to `seconds`, or without a deadline."""
     attempts, tries = _earlier_failures(item)
-    item.next_retry = ScheduledRetry(item.delivery, item.event, KEY_BLOCKED, None, attempts, tries)
+    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries)
     return PARKED
 
 

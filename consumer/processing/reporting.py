@@ -7,14 +7,17 @@ from collections.abc import Iterable, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
+from consumer.ledger.versions import StoredVersion
 from consumer.processing.advice import advice_for
 from consumer.processing.errors import brief, exceeded_transaction_limit
 from consumer.processing.outcomes import (
+    APPLIED,
     CRASH_REASONS,
     DEAD,
     DUPLICATE,
     PARKED,
     RETRY,
+    STALE,
     Cause,
     Failure,
     Item,
@@ -28,6 +31,8 @@ _log.addFilter(trim_traceback)
 
 #: Failures per event type and error class that are logged individually. The rest are summarized once per minute.
 _INDIVIDUAL_FAILURES = 3
+#: The same for reused versions, per event type.
+_INDIVIDUAL_REUSES = 20
 _REMINDER_SECONDS = 30.0
 _MAX_UNKNOWN_TYPES = 1000
 
@@ -40,6 +45,7 @@ class Reporter:
         self._limits = limits
         self._failures = RepeatLimiter(_INDIVIDUAL_FAILURES)
         self._dead_letters = RepeatLimiter(float("inf"))
+        self._reuses = RepeatLimiter(_INDIVIDUAL_REUSES)
         self._unknown_types: set[str] = set()
         self._advice_given: set[str] = set()
         self._locked_log = Throttle(_REMINDER_SECONDS)
@@ -55,8 +61,10 @@ class Reporter:
                 _log_event(logging.DEBUG, "retry_later", "the handler postponed %s", item)
             elif item.outcome is RETRY and item.next_retry and item.failure:
                 self._retry(item, item.next_retry, item.failure)
-            elif item.outcome is PARKED and item.event and item.handler is None:
+            elif item.outcome is PARKED and item.event and item.handler is None and item.entity is None:
                 self._no_handler(item.event.type)
+            elif item.conflict and item.outcome in (APPLIED, STALE):
+                self._version_reused(item, item.conflict)
             elif item.outcome is DUPLICATE and item.failure and _is_handlers_fault(item.failure):
                 text = "the handler of %s failed, but is not retried: another worker took the event, or it sent COMMIT"
                 _log_event(logging.WARNING, "failure_superseded", text, item, item.failure.error)
@@ -70,7 +78,22 @@ class Reporter:
                 "handler failed %d more times within a minute: %s, most recently %s", number, event_type, last,
                 extra={"action": "handler_failed", "more": number},
             )  # fmt: skip
+        for (event_type, _), number, last in self._reuses.take_summaries(immediately):
+            _log.warning(
+                "consumer %s found more reused versions of %s within a minute: %d, most recently of key %s",
+                self._consumer.name, event_type, number, last, extra={"action": "version_reused", "more": number},
+            )  # fmt: skip
         self._dead_letters.take_summaries()
+
+    def advise_on_versions(self) -> None:
+        """Warn if `Order.LATEST` handlers keep separate versions without saying so."""
+        if types := self._consumer.handler_table.types_with_unstated_scope():
+            _log.warning(
+                "consumer %s compares versions per event type, so a late update can undo a newer event of another "
+                "type, such as a deletion. In the Order.LATEST handlers of %s, set across_types=True to share one "
+                "version per key, or across_types=False if the types are independent",
+                self._consumer.name, ", ".join(map(repr, types)), extra={"action": "handler_advice"},
+            )  # fmt: skip
 
     def locked(self, items: Sequence[Item]) -> None:
         if self._locked_log.allows():
@@ -158,6 +181,27 @@ class Reporter:
             letter.reason, subject, source, letter.error, command,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
             exc_info=SafeError(failure.error).exception() if failure and is_first else None,
+        )  # fmt: skip
+
+    def _version_reused(self, item: Item, conflict: StoredVersion) -> None:
+        event = item.event
+        assert event is not None
+        if self._reuses.record((event.type, ""), repr(event.key)) > _INDIVIDUAL_REUSES:
+            return
+        if item.outcome is APPLIED:
+            result = "was applied, although it was recorded before"
+        elif item.version == conflict.version:
+            result = "was skipped, because the key already has"
+        else:
+            result = "was skipped, although it was recorded after"
+        _log.warning(
+            "consumer %s found a reused version of key %r: %s %s with version %d %s %s. A key's versions must keep "
+            "increasing, even after a deletion",
+            self._consumer.name, event.key, event.type, event.id, item.version, result, conflict.describe(),
+            extra={
+                "action": "version_reused", "event_id": str(event.id),
+                "topic": event.topic, "key": event.key, "version": item.version,
+            },
         )  # fmt: skip
 
     def _no_handler(self, event_type: str) -> None:

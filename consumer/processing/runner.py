@@ -26,7 +26,7 @@ from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.durability import Durability
 from consumer.processing.key_order import StoppedKeys, set_aside
 from consumer.processing.on_dead import bound_callback
-from consumer.processing.outcomes import APPLIED, CALLED, DEAD, DUPLICATE, IGNORED, LOCKED, READY, Item, Outcome
+from consumer.processing.outcomes import APPLIED, CALLED, DEAD, DUPLICATE, LOCKED, READY, Item, Outcome
 from consumer.processing.planning import Unit, plan
 from consumer.processing.recovery import Recovery
 from consumer.processing.reporting import Reporter
@@ -331,13 +331,13 @@ class UnitRunner:
         Durable commits are checked too, because a promoted standby may lack them. With `search_duplicates`, items that
         have not run are looked up as well, and settled if they are already in the ledger.
         """
-        skipped: list[Outcome | None] = [LOCKED, IGNORED]
+        skipped: list[Outcome | None] = [LOCKED]
         if not search_duplicates:
             skipped.append(None)
         checked = {
             item: item.event.id
             for item in items
-            if item.outcome not in skipped and item.event and not item.leased_retry
+            if item.outcome not in skipped and item.event and not item.leased_retry and not item.needs_no_ledger_row
         }
         if not checked:
             return

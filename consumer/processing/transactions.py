@@ -20,6 +20,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from consumer.handlers import Registered
+from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.processed import Insert
 from consumer.ledger.session import limit_statements
@@ -153,7 +154,11 @@ def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert |
         return ledger.processed.insert_from_backlog(item.event.id, key, row, lock_seconds)
     if key:
         return ledger.processed.insert_keyed(item.event.id, key, lock_seconds)
-    return ledger.processed.insert_one(item.event.id, item.entity, item.version, lock_seconds)
+    if item.entity is None:
+        return ledger.processed.insert_one(item.event.id, lock_seconds)
+    if CATCH_ALL in item.sharing_types:  # only the stored versions show which types it covers
+        return None
+    return ledger.processed.insert_versioned(item.event, item.entity, item.origin, item.sharing_types, lock_seconds)
 
 
 def statement_limit(handler: Registered | None) -> list[str]:

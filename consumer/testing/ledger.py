@@ -9,6 +9,8 @@ from typing import Any
 
 from consumer.handlers import Consumer
 from consumer.ledger import KEY_BLOCKED, DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
+from consumer.ledger.origins import Origin
+from consumer.ledger.versions import StoredVersion
 from outbox.transport import Delivery
 
 
@@ -29,6 +31,9 @@ class MemoryProcessedMessages:
         self.outcomes |= dict.fromkeys(ids, "applied")  # no other worker can have processed them
         return set(ids)
 
+    def would_remember(self, _: object, _event: Origin, _applied: Origin) -> bool:
+        return True  # nothing is purged
+
     def mark(self, _: object, ids: Iterable[uuid.UUID], outcome: str) -> None:
         self.outcomes |= dict.fromkeys(ids, outcome)
 
@@ -37,13 +42,23 @@ class MemoryVersions:
     """The last applied version of each entity."""
 
     def __init__(self) -> None:
-        self.applied: dict[Entity, int] = {}
+        self.applied: dict[Entity, StoredVersion] = {}
 
-    def lock(self, _: object, entities: Iterable[Entity], _lock_seconds: float) -> dict[Entity, int | None]:
+    def lock(self, _: object, entities: Iterable[Entity], _lock_seconds: float) -> dict[Entity, StoredVersion | None]:
         return {entity: self.applied.get(entity) for entity in entities}
 
-    def advance(self, _: object, reached: Mapping[Entity, int]) -> None:
+    def of_each_type(self, _: object, _topic: str, _keys: Sequence[str]) -> dict[Entity, StoredVersion]:
+        """Return nothing: a rehearsal's handlers keep their options, so no type is ahead of its shared version."""
+        return {}
+
+    def advance(self, _: object, reached: Mapping[Entity, StoredVersion]) -> None:
         self.applied |= reached
+
+    def was_skipped(self, _: object, _entity: Entity, _version: int) -> bool:
+        return False  # a rehearsal has no operator
+
+    def mark_reused(self, _: object, _entities: Sequence[Entity]) -> None:
+        """Do nothing: a rehearsal has no status, and the reuse is logged."""
 
 
 class MemoryRetries:
@@ -76,13 +91,11 @@ class MemoryRetries:
             del self.rows[row.id], self.scheduled[row.id]
             self.woken.discard(row.id)
 
-    def wake_successors(self, _: object, reached: Mapping[Entity, int], _limit: int) -> None:
-        parked = {
-            (retry.event.topic, retry.event.key, retry.event.version): row_id
-            for row_id, retry in self.scheduled.items() if retry.reason == "gap" and retry.event
-        }  # fmt: skip
-        for entity, version in reached.items():
-            while (row_id := parked.get((entity.topic, entity.key, version := version + 1))) is not None:
+    def wake_successors(self, _: object, entity: Entity, version: int) -> None:
+        successor = (entity.topic, entity.key, version + 1)
+        for row_id, retry in self.scheduled.items():
+            event = retry.event
+            if retry.reason == "gap" and event and (event.topic, event.key, event.version) == successor:
                 self.woken.add(row_id)
 
     def wake_types(self, consumer: Consumer) -> list[int]:
@@ -128,6 +141,10 @@ class MemoryLedger:
         self.key_backlog = MemoryKeyBacklog()
         self.retries = MemoryRetries()
         self.dead_letters = MemoryDeadLetters()
+
+    @property
+    def missing_versions(self) -> MemoryRetries:
+        return self.retries
 
     def unblocked(self) -> set[int]:
         """Return the row IDs of the events that are parked for their key and are now its first."""

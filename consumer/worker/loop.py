@@ -143,6 +143,7 @@ class Worker:
         self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
         self._listing = WorkerListing(context, progress.running_calls)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
+        processor.reporter.advise_on_versions()
         self._state.begin(self._name)
         self._gaps = gaps = GapTracker(context, subscription)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
@@ -172,6 +173,7 @@ class Worker:
         self._next_discovery = every(POLL_SECONDS, self._outboxes.discover, paced(2.5))
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
         every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
+        every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too

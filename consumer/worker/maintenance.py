@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 import psycopg
 import sqlalchemy
 
-from consumer.handlers.options import DAY_SECONDS
+from consumer.handlers.options import DAY_SECONDS, Order
 from consumer.ledger import Connection
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.processing.errors import brief
@@ -67,6 +67,17 @@ class Maintenance:
         for stream in self._subscription.replay_streams.values():
             with contextlib.suppress(TransportError):
                 self._transport.inspect(stream, keep_seconds=_REPLAY_KEEP_SECONDS)
+
+    def release_unsequenced(self) -> None:
+        """Release the events that wait for a missing version, if their type no longer uses `Order.NEXT`."""
+        if self._consumer.has_queues:
+            return
+        query = self._context.gateway.query
+        missing_versions = self._ledger.missing_versions
+        order = self._consumer.handler_table.order
+        if types := [type for type in query(missing_versions.types) if order(type) is not Order.NEXT]:
+            keyed_types = [type for type in types if order(type) is Order.KEY]
+            query(missing_versions.release, types, keyed_types)
 
     @contextlib.contextmanager
     def _new_connection(self) -> Iterator[Connection]:

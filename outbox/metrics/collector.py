@@ -114,7 +114,8 @@ class Metrics(Collector):
 
     def _record(self, measurement: Measurement) -> None:
         match measurement:
-            case Outcomes(consumer, counts, seconds):
+            case Outcomes(consumer, counts, seconds, reused_versions):
+                self._add("outbox_consumer_reused_versions_total", (consumer,), reused_versions)
                 for outcome in counts.keys() | _OUTCOMES:
                     self._add("outbox_consumer_deliveries_total", (consumer, outcome), counts.get(outcome, 0))
                 self._observe("outbox_consumer_batch_seconds", (consumer,), Durations.of([seconds]))

@@ -121,6 +121,14 @@ METRICS: Final = (
         "Entries that an external client deleted before they were processed.",
     ),
     Metric(
+        "outbox_consumer_reused_versions_total",
+        "counter",
+        ("consumer",),
+        "events",
+        "consumer",
+        "Events that showed a reused version, as when a key is deleted and created again.",
+    ),
+    Metric(
         "outbox_consumer_gaps",
         "gauge",
         ("consumer", "condition"),

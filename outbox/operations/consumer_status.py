@@ -32,6 +32,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     gaps = extension.gap_summaries(connection, schema) or {}
     pauses = extension.pauses(connection, schema) or {}
     schedules = extension.schedules(connection, schema) or {}
+    reused_versions = extension.reuse_summaries(connection, schema) or {}
     topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *pauses)}
     for name, topic, _ in extension.subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
@@ -41,6 +42,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
             topics[name],
             failures.get(name, []),
             gaps=gaps.get(name, []),
+            reused_versions=reused_versions.get(name, []),
             is_local=True,
             schedules=schedules.get(name, []) if topics[name] else [],  # `consumer forget` leaves their rows
         ).with_pause(pauses.get(name))

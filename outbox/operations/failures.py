@@ -10,7 +10,7 @@ from outbox.envelope import is_queue
 from outbox.operations.models import Thresholds
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration, plain
-from outbox.transport.reports import LOST, LOST_APPLIED, ConsumerStatus, FailureSummary
+from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED, ConsumerStatus, FailureSummary
 
 #: Error classes, and tasks, named per description.
 _MAX_NAMES: Final = 3
@@ -29,6 +29,7 @@ _REASONS: Final = {
     "rejected": "rejected by the handler",
     "restored": "missing from a restored database",
     "too_large": "too large to retry",
+    VERSION_REUSED: "reused version",
     LOST: "lost by the outbox",
     LOST_APPLIED: "applied, then lost by the outbox",
 }

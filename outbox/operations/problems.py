@@ -22,11 +22,20 @@ from outbox.operations.models import Thresholds as Thresholds
 from outbox.operations.schedules import schedule_problems
 from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.store.moves import NOT_ADOPTED
-from outbox.text.counts import format_count
+from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
-from outbox.transport.reports import LOST, LOST_APPLIED, SUMMARY_KEYS, ConsumerStatus, FailureSummary, GapSummary
+from outbox.transport.reports import (
+    LOST,
+    LOST_APPLIED,
+    MISSING_VERSION_CAUSES,
+    SUMMARY_KEYS,
+    SUMMARY_ROWS,
+    ConsumerStatus,
+    FailureSummary,
+    GapSummary,
+)
 
 #: Problem codes, most harmful first. ``CODE:warning`` ranks a code's warnings separately from its errors.
 BY_HARM: Final = (
@@ -38,7 +47,7 @@ BY_HARM: Final = (
     *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
     *("operator-pause", "stream-paused"),
     # Failures.
-    *("consumer-failing", "dead-letters", "schedule-blocked", "consumer-retrying"),
+    *("consumer-failing", "dead-letters", "version-reused", "schedule-blocked", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
     *("schedule-overdue:warning", "events-parked"),
@@ -93,7 +102,7 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
         if is_one_incident and are_retries_failing:
             what = f"consumer {name} also has {describe(dead, dead_noun)}"
-        yield report("dead-letters", what, show_dead).about(name, _topics(dead))
+        yield report("dead-letters", what, _gap_advice(dead) + show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
         do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
         yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
@@ -102,9 +111,11 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "events-parked",
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
-            f"of their key, which may be slow, retrying or dead-lettered. Run `consumer waiting {name}`.",
+            f"of their key, which may be slow, retrying or dead-lettered. {_gap_advice(parked)}"
+            f"Run `consumer waiting {name}`.",
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
+    yield from _reused_versions(consumer)
     yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():
@@ -113,6 +124,25 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
 
 def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
     return [topic_of(each.stream) for each in summaries]
+
+
+def _gap_advice(summaries: Iterable[FailureSummary]) -> str:
+    return f"{MISSING_VERSION_CAUSES}. " if any(each.cause == "gap" for each in summaries) else ""
+
+
+def _reused_versions(consumer: ConsumerStatus) -> Iterator[Finding]:
+    for reuse in consumer.reused_versions:
+        count = LowerBound(reuse.count) if reuse.count >= SUMMARY_ROWS else reuse.count
+        keys = ", ".join(map(repr, reuse.keys))
+        if count > len(reuse.keys):
+            keys += ", …"
+        yield warning(
+            "version-reused",
+            f"consumer {consumer.name} may have outdated state for {format_count(count, 'key')} of topic "
+            f"{reuse.topic}, whose versions were reused: {keys}",
+            "Make the producer keep increasing a key's version, even after a deletion. Then record each key's state "
+            "with a version above all its earlier ones, which ends this warning.",
+        ).about(consumer.name, [reuse.topic])
 
 
 def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:

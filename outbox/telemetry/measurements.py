@@ -131,11 +131,15 @@ class RoundFailed:
 
 @dataclass(frozen=True, slots=True)
 class Outcomes:
-    """A consumer finished a batch of deliveries; `counts` is keyed by `consumer.processing.outcomes.Outcome`."""
+    """A consumer finished a batch of deliveries; `counts` is keyed by `consumer.processing.outcomes.Outcome`.
+
+    `reused_versions` of them showed that a version of their key was used again.
+    """
 
     consumer: str
     counts: dict[str, int]
     seconds: float
+    reused_versions: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,13 @@ CURRENT_REPORT_SECONDS: Final = 60.0
 #: Dead-letter reasons of an event that the outbox's database lost after publishing it: before and after it was applied.
 LOST: Final = "lost"
 LOST_APPLIED: Final = "lost_applied"
+#: The dead-letter reason of an `Order.NEXT` event whose version another event has used.
+VERSION_REUSED: Final = "version_reused"
+#: Explains the reason ``gap``.
+MISSING_VERSION_CAUSES: Final = (
+    "Unless its event has failed, a missing version usually has a type that is neither handled nor ignored with "
+    "Order.NEXT, or the consumer joined late and needs Order.KEY"
+)
 #: Keys, and tasks, named in a `FailureSummary`.
 SUMMARY_KEYS: Final = 5
 
@@ -75,6 +82,20 @@ def with_lower_bounds(failures: Sequence[FailureSummary]) -> list[FailureSummary
         replace(each, count=LowerBound(each.count)) if rows[each.state == "dead"] >= SUMMARY_ROWS else each
         for each in failures
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class ReuseSummary:
+    """The keys of a topic whose state may be out of date, because a reused version left no dead letter.
+
+    Attributes:
+        count: At most `SUMMARY_ROWS` per consumer.
+        keys: The first `SUMMARY_KEYS` of them.
+    """
+
+    topic: str
+    count: int
+    keys: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +215,7 @@ class ConsumerStatus:
     workers: int | None = None
     is_local: bool = False
     schedules: list[ScheduleSummary] = field(default_factory=list)
+    reused_versions: list[ReuseSummary] = field(default_factory=list)
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
@@ -242,6 +264,7 @@ class ConsumerReports:
         absent_outboxes: Sequence[AbsentOutbox] = (),
         paused_by: str | None = None,
         pause_reason: str | None = None,
+        reused_versions: Sequence[ReuseSummary] = (),
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -255,6 +278,7 @@ class ConsumerReports:
                 "pause_reason": pause_reason,
                 "transactional": transactional,
                 "absent_outboxes": [asdict(each) for each in absent_outboxes],
+                "reused_versions": [asdict(each) for each in reused_versions],
             }
         )
         run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
@@ -347,6 +371,10 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         )
         for each in report.get("gaps", ())
     ]
+    reused_versions = [
+        ReuseSummary(str(each["topic"]), int(each["count"]), list(map(str, each["keys"])))
+        for each in report.get("reused_versions", ())
+    ]
     topics = list(map(str, report["topics"]))
     paused = str(report["paused"] or "") or None
     since, by, reason = (str(report.get(key) or "") or None for key in ("paused_at", "paused_by", "pause_reason"))
@@ -364,4 +392,5 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         absent_outboxes=absent,
         paused_by=by,
         pause_reason=reason,
+        reused_versions=reused_versions,
     )

@@ -78,8 +78,12 @@ def _misread_versions(change: Callable[[int], int | None]) -> None:
     _disable_chained_claims()
     lock = Versions.lock
 
-    def misread(*arguments: Any) -> dict[Entity, int | None]:
-        return {entity: version and change(version) for entity, version in lock(*arguments).items()}
+    def misread(*arguments: Any) -> dict[Entity, Any]:
+        versions = lock(*arguments)
+        for entity, stored in versions.items():
+            changed = change(stored.version) if stored else None
+            versions[entity] = None if changed is None else stored._replace(version=changed)
+        return versions
 
     _patch(Versions, "lock", misread)
 

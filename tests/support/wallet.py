@@ -102,7 +102,7 @@ def stored_outcomes(
 ) -> dict[uuid.UUID, str]:
     """Look up events with the barrier's statement."""
     statement, values = ledger.processed.barrier(ids, 2.0)
-    return {ids[position]: outcome for position, outcome in psycopg.RawCursor(connection).execute(statement, values)}
+    return {ids[position]: outcome for position, outcome in connection.execute(statement, values)}
 
 
 def again(processor: Processor, database: Database) -> list[Outcome | None]:

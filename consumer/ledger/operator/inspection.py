@@ -26,6 +26,7 @@ from outbox.transport.reports import (
     FailureSummary,
     GapSummary,
     Pause,
+    ReuseSummary,
     ScheduleSummary,
     with_lower_bounds,
 )
@@ -120,6 +121,31 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
     # A handler may have set a row factory. Not prepared: a plan cached while the tables were empty would scan them.
     with Cursor(connection, row_factory=tuple_row) as cursor:
         return with_lower_bounds([FailureSummary(*row) for row in cursor.execute(query, parameters, prepare=False)])
+
+
+def reuse_summaries(connection: Connection[Any], schema: str) -> dict[str, list[ReuseSummary]] | None:
+    """Return `summarize_reuse` for every consumer that has versions."""
+    if not is_readable(connection, schema, "entity_versions"):
+        return None
+    index = sql.Identifier(schema, "entity_versions_reused").as_string(connection)
+    [(is_migrated,)] = connection.execute("SELECT to_regclass(%s) IS NOT NULL", (index,))
+    if not is_migrated:
+        return None
+    names = _consumers(connection, schema, "entity_versions")
+    return {name: summarize_reuse(connection, schema, name) for name in names}
+
+
+def summarize_reuse(connection: Connection[Any], schema: str, consumer: str) -> list[ReuseSummary]:
+    """Summarize a consumer's keys with reused versions. Reads at most `SUMMARY_ROWS` of entity_versions_reused."""
+    query = sql.SQL("""
+        SELECT topic, count(DISTINCT key), (array_agg(DISTINCT key))[:%(keys)s] FROM (
+            SELECT topic, key FROM {} WHERE consumer = %(consumer)s AND reused_at IS NOT NULL
+            ORDER BY reused_at DESC LIMIT %(rows)s
+        ) AS reused GROUP BY topic ORDER BY topic
+    """).format(sql.Identifier(schema, "entity_versions"))
+    parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "keys": SUMMARY_KEYS}
+    with Cursor(connection, row_factory=tuple_row) as cursor:  # see `summarize_failures`
+        return [ReuseSummary(*row) for row in cursor.execute(query, parameters, prepare=False)]
 
 
 def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:

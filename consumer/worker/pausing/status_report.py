@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 
+from consumer.handlers import Order
 from consumer.ledger.operator.gap_reports import summarize_gap
-from consumer.ledger.operator.inspection import summarize_failures
+from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
@@ -45,6 +46,9 @@ class StatusReporter:
         ledger = self._gateway.ledger
         failures = self._gateway.query(summarize_failures, ledger.schema, consumer.name)
         gaps = [summary for gap in self._gateway.query(ledger.gaps.all) if (summary := summarize_gap(gap))]
+        reused_versions = []
+        if any(consumer.handler_table.order(type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
+            reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
         self._state = paused, failing, paused_at
         self._timer.reset(_REPORT_SECONDS)
         try:
@@ -59,6 +63,7 @@ class StatusReporter:
                 self._outboxes.absent(),
                 pause.by if pause else None,
                 pause.reason if pause else None,
+                reused_versions,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

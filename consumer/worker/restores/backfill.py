@@ -105,7 +105,9 @@ class Backfiller:
 
     def _expected(self, reply: BackfillReply) -> list[uuid.UUID]:
         """Return the listed events that leave a ledger row."""
-        return [event_id for event_id, event_type in reply.listed if not self._consumer.ignores(event_type)]
+        table = self._consumer.handler_table
+        unrecorded = table.ignored - table.steps
+        return [event_id for event_id, event_type in reply.listed if event_type not in unrecorded]
 
     def _store_count(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         sample = self._expected(reply)

@@ -40,8 +40,6 @@ _ERRORS = {
     LOST: f"{_CAUSE}; it was not applied",
     LOST_APPLIED: f"{_CAUSE}; it had been applied, and its effects remain",
 }
-#: Successors of a restored version that are made due at a time.
-_WAKE_LIMIT = 256
 
 
 class LostEventTracker:
@@ -167,8 +165,9 @@ class LostEventTracker:
         letters = []
         for event_id, item in sorted(items.items(), key=lambda each: -each[1].version):
             is_applied = outcomes.get(event_id) == "applied"
-            if is_applied and item.entity:
-                self._queries.revoke_version(connection, item.entity, item.version)
+            if is_applied:
+                for entity in item.version_scopes:
+                    self._queries.revoke_version(connection, entity, item.version)
             elif event_id in unapplied and item.ordering_key:
                 ledger.key_backlog.finish(connection, item.ordering_key, event_id, None)
             if is_applied or event_id in unapplied:
@@ -188,9 +187,12 @@ class LostEventTracker:
         with self._transaction() as connection:
             self._queries.revive(connection, items)
             for event_id, outcome in self._actions.outcomes(connection, items, lock=False).items():
-                if outcome == "applied" and (entity := items[event_id].entity):
-                    self._queries.restore_version(connection, entity, items[event_id].version)
-                    self._ledger.retries.wake_successors(connection, {entity: items[event_id].version}, _WAKE_LIMIT)
+                if outcome != "applied":
+                    continue
+                item = items[event_id]
+                for entity in item.version_scopes:
+                    self._queries.restore_version(connection, entity, item.version)
+                    self._ledger.missing_versions.wake_successors(connection, entity, item.version)
         for delivery in deliveries:
             self._listed_ms.pop(delivery.fields[b"id"], None)
 

@@ -125,7 +125,8 @@ class ProgressReporter:
                 counts[APPLIED],
                 extra={"action": "first_applied", "events": counts[APPLIED]},
             )
-        self._observe(Outcomes(self._consumer.name, {str(k): n for k, n in counts.items()}, seconds))
+        reused = len([item for item in items if item.conflict])
+        self._observe(Outcomes(self._consumer.name, {str(k): n for k, n in counts.items()}, seconds, reused))
         if self._observed and counts[APPLIED]:
             self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
         _log.debug(

@@ -11,11 +11,14 @@ from typing import Any
 import pytest
 
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, ScheduledRetry, Selection, statements
+from consumer.ledger.origins import Origin
+from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope, uuid7
 from outbox.transport import Delivery
 from tests.support.wallet import stored_outcomes
 
 TOPIC = "accounts"
+STORED = StoredVersion(5, Origin(1_700_000_000_123_457, uuid7().hex, "1-0"))
 KEY = Entity(TOPIC, "", "A")
 OURS, THEIRS = Ledger("ours"), Ledger("theirs")
 
@@ -52,7 +55,7 @@ def test_a_version_purged_before_it_is_locked_is_reinserted(
 
 def test_a_waiting_event_retains_only_its_own_consumers_versions(connect: Callable[[], Connection]) -> None:
     connection, later = connect(), datetime.now(UTC) + timedelta(days=1)
-    versions = {Entity(TOPIC, "credited", "A"): 1}
+    versions = {Entity(TOPIC, "credited", "A"): STORED}
     for ledger in (OURS, THEIRS):
         ledger.versions.lock(connection, versions)
         ledger.versions.advance(connection, versions)
@@ -85,7 +88,7 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
             connection, [ScheduledRetry(*first, "failed", 0), ScheduledRetry(*second, "failed", 60)]
         )
         ledger.retention.register(connection, 3600, {TOPIC: (None, 0)})
-    OURS.versions.advance(connection, {KEY: 5})
+    OURS.versions.advance(connection, {KEY: STORED})
     OURS.processed.mark(connection, [first[1].id], "dead")
     connection.execute(
         "DELETE FROM public.processed_messages WHERE consumer = 'ours' AND event_id = %s", [second[1].id]
@@ -101,7 +104,7 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
 
     assert stored_outcomes(THEIRS, connection, [*ids]) == dict.fromkeys(ids, "applied")
     assert stored_outcomes(OURS, connection, [*ids]) == {first[1].id: "dead"}
-    assert [ledger.versions.lock(connection, [KEY]) for ledger in (OURS, THEIRS)] == [{KEY: 5}, {KEY: None}]
+    assert [ledger.versions.lock(connection, [KEY]) for ledger in (OURS, THEIRS)] == [{KEY: STORED}, {KEY: None}]
     assert THEIRS.dead_letters.count_recent(connection, 60, 9).total() == 1
     assert THEIRS.retention.deregister(connection, 3600)[0] == 0
     with connection.transaction():
@@ -117,7 +120,7 @@ def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]
 @pytest.mark.parametrize(
     ("reason", "wake"),
     [
-        ("gap", lambda ledger, connection: ledger.retries.wake_successors(connection, {KEY: 1}, 9)),
+        ("gap", lambda ledger, connection: ledger.missing_versions.wake_successors(connection, KEY, 1)),
         ("no_handler", lambda ledger, connection: ledger.retries.wake_types(connection, ["credited"], 9)),
     ],
 )

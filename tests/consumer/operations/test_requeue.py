@@ -156,6 +156,17 @@ def test_past_gap_skips_a_discarded_version(shop: Shop) -> None:
     assert applied == [1, 3, 4]
 
 
+@pytest.mark.long
+def test_restart_sequence_applies_the_events_of_a_recreated_key(shop):
+    shop.broken = False
+    consumer = shop.consumer(order=Order.NEXT)
+    ids = [shop.write(1, version=version)[0] for version in (1, 2, 3, 1, 2)]
+    shop.work(shop.wait_for_dead_letters(2), consumer)
+    assert shop.requeue("--reason", "version_reused", "--restart-sequence") == 2
+    shop.work(shop.done(5), consumer)
+    assert [str(event.id) for event in shop.seen] == ids
+
+
 def failing_on(shop: Shop, broken: str) -> Consumer:
     """A consumer with Order.NEXT whose handler fails with one event only."""
     created = Consumer(NAME, topics=[TOPIC], retry=Retry(2, 0.01, 0.01))

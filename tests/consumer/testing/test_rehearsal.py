@@ -99,7 +99,7 @@ def rehearsed(parts: list[list[Event]]) -> Ended:
         {str(event_id): outcome for event_id, outcome in ledger.processed.outcomes.items()},
         Counter(letter.reason for result in results for letter in result.dead),
         Counter(wait.reason for wait in results[-1].waiting),
-        {(entity.type, entity.key): version for entity, version in ledger.versions.applied.items()},
+        {(entity.type, entity.key): stored.version for entity, stored in ledger.versions.applied.items()},
     )
 
 

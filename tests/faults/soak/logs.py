@@ -51,6 +51,7 @@ def false_warnings(log: str, faults: Iterable[str]) -> list[str]:
     names = "\n".join(faults)
     justified = {action for fault, each in JUSTIFIED.items() if re.search(fault, names) for action in each.split()}
     justified.add("start_danger")  # the servers are not configured for production, and faults change their settings
+    justified.add("version_reused")  # the writers repeat some versions on purpose
 
     def is_false(record: str) -> bool:
         level, action = (found and found[1] for found in (_LEVEL.match(record), _ACTION.search(record)))

@@ -150,7 +150,7 @@ def test_next_orders_versions_across_event_types(database: Database, engine: sql
     assert processor.process(deliveries(step(3), first=9)) == [APPLIED]
     assert processor.process(processor.gateway.lease(60, 10)[0]) == [APPLIED]
     assert [n for n in applied(database) if n > 1] == [2, 3, 4]
-    assert processor.process(deliveries(step(4), first=10)) == [STALE]
+    assert processor.process(deliveries(step(4), first=10)) == [DEAD]  # another event with a used version
     assert processor.process(deliveries(step(2), first=1, stream="others")) == [
         PARKED
     ]  # another topic, another sequence

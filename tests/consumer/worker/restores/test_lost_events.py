@@ -5,6 +5,7 @@ import uuid
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -44,6 +45,9 @@ def refuse(event, session):
 app = Consumer("ledger", topics=[TOPIC], retry=Retry(attempts=1000))
 for order in Order:
     app.on(order.name, order=order)(refuse)
+#: Takes the place of an order, whose name is the event type.
+ACROSS_TYPES = SimpleNamespace(name="ACROSS_TYPES")
+app.on(ACROSS_TYPES.name, order=Order.LATEST, across_types=True)(refuse)
 
 
 class Failover:
@@ -153,7 +157,7 @@ def test_unread_lost_event_is_dead_lettered(failover, order, concurrency):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
 def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     worker, first = begin(failover, order)
     lost = failover.publish(order, 2, 3)
@@ -514,7 +518,7 @@ def lose_trimmed_versions(failover, order):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("order", [Order.LATEST, Order.NEXT])
+@pytest.mark.parametrize("order", [Order.LATEST, ACROSS_TYPES, Order.NEXT])
 def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, order):
     worker, applied = lose_trimmed_versions(failover, order)
     suppressed = failover.publish(order, 2)
@@ -528,6 +532,7 @@ def test_reconcile_repairs_versions_whose_events_redis_no_longer_has(failover, o
     failover.run(worker)
     assert failover.effects() == applied + suppressed + following
     assert failover.reconcile().lost_versions == []
+    assert failover.letters() == []
 
 
 @pytest.mark.long

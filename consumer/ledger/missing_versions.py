@@ -1,0 +1,97 @@
+"""SQL for the `Order.NEXT` events that wait for a missing version, which have the reason ``gap``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.ledger.versions import Entity
+
+#: Parked versions of one key that are made due at a time.
+_WAKE_LIMIT = 256
+
+
+class MissingVersions(ConsumerQueries):
+    """The events of one consumer that wait for an earlier version."""
+
+    def wake_successors(self, connection: Connection, entity: Entity, version: int) -> None:
+        """Make the consecutive successors of an applied version due. Scans message_failures_gap.
+
+        Skipping locked rows is safe: the holder either waits for this transaction's version lock and then sees the new
+        version, or does not need it.
+        """
+        statement = """
+            WITH parked AS MATERIALIZED (
+                SELECT id, version, dense_rank() OVER (ORDER BY version) AS n FROM {message_failures}
+                WHERE consumer = %(consumer)s AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
+                    AND version > %(version)s
+                ORDER BY version LIMIT %(limit)s
+            )
+            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
+                SELECT id FROM {message_failures}
+                WHERE id = ANY (ARRAY(SELECT id FROM parked WHERE version - n = %(version)s))
+                    AND lease IS NULL AND next_attempt_at > now()
+                FOR UPDATE SKIP LOCKED))
+        """
+        self._run(connection, statement, self._parameters(entity, version) | {"limit": _WAKE_LIMIT})
+
+    def has_predecessor(self, connection: Connection, entity: Entity, awaited: int, version: int) -> bool:
+        """Whether an event below `version` is queued that has the awaited version, or may skip it.
+
+        Reads the key's lowest parked event (message_failures_gap) and its retries.
+        """
+        statement = """
+            SELECT 1 FROM ((
+                SELECT version, past_gap FROM {message_failures}
+                WHERE consumer = %(consumer)s AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
+                    AND version >= %(awaited)s
+                ORDER BY version LIMIT 1
+            ) UNION ALL (
+                SELECT version, past_gap FROM {message_failures}
+                WHERE consumer = %(consumer)s AND reason = 'failed' AND topic = %(topic)s AND key = %(key)s
+                    AND hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND dead_letter IS NULL
+            )) AS queued
+            WHERE version = %(awaited)s OR (past_gap AND version < %(version)s) LIMIT 1
+        """
+        parameters = self._parameters(entity, version) | {"awaited": awaited}
+        return bool(self._run(connection, statement, parameters).fetchall())
+
+    def types(self, connection: Connection) -> list[str]:
+        """Return the types of the events that wait or have timed out. Reads the consumer's dead letters."""
+        statement = """
+            SELECT type FROM {message_failures} WHERE consumer = %(consumer)s AND reason = 'gap'
+            UNION
+            SELECT type FROM {dead_letters} WHERE consumer = %(consumer)s AND reason = 'gap'
+        """
+        return [type for (type,) in self._run(connection, statement, {"consumer": self.consumer}) if type]
+
+    def release(self, connection: Connection, types: Sequence[str], keyed_types: Sequence[str]) -> None:
+        """Make the parked events due whose `types` no longer use `Order.NEXT`. Skips locked rows.
+
+        Args:
+            connection: In autocommit mode.
+            keyed_types: Those that now use `Order.KEY`. Their events, including the ones that have timed out, join
+                their key's backlog in version order, so that no later event overtakes them.
+        """
+        statement = """
+            WITH appended AS (
+                INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id)
+                SELECT consumer, topic, key, event_id FROM (
+                    SELECT consumer, reason, topic, type, key, version, event_id FROM {message_failures}
+                    UNION ALL
+                    SELECT consumer, reason, topic, type, key, version, event_id FROM {dead_letters}
+                ) AS unfinished
+                WHERE consumer = %(consumer)s AND reason = 'gap' AND type = ANY (%(keyed_types)s::text[])
+                ORDER BY version, event_id
+                ON CONFLICT (event_id, consumer) DO NOTHING
+            )
+            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
+                SELECT id FROM {message_failures}
+                WHERE consumer = %(consumer)s AND reason = 'gap' AND type = ANY (%(types)s::text[])
+                    AND lease IS NULL AND next_attempt_at > now()
+                FOR UPDATE SKIP LOCKED))
+        """
+        self._transact(connection, statement, types=list(types), keyed_types=list(keyed_types))
+
+    def _parameters(self, entity: Entity, version: int) -> dict[str, str | int]:
+        return {"consumer": self.consumer, "topic": entity.topic, "key": entity.key, "version": version}

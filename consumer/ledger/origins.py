@@ -1,0 +1,66 @@
+"""The order in which two events of a key were recorded.
+
+Neither available fact suffices alone. Producers' clocks differ slightly, and a stream has commit order only until an
+event is published again.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from outbox.envelope import Envelope
+
+#: Producers' clocks are assumed to differ by less than this.
+_MAX_SKEW_MICROSECONDS = 5_000_000
+_STREAM_ID = re.compile(r"(\d+)-(\d+)")
+
+
+class Origin(NamedTuple):
+    """When an event was recorded, and where it was published.
+
+    Attributes:
+        microseconds: Since the Unix epoch.
+        event_id: In hexadecimal; empty if unknown. UUIDv7 IDs increase within a process, and so break ties.
+        stream_id: The receipt of its delivery.
+    """
+
+    microseconds: int
+    event_id: str
+    stream_id: str
+
+    @classmethod
+    def of(cls, event: Envelope, stream_id: str) -> Origin:
+        """Prefer the time in a UUIDv7 ID, because the application may set `Envelope.time` to any value."""
+        event_id = event.id.hex
+        if event_id[12] == "7" and event_id[16] in "89ab":  # the version and variant; `UUID.version` is slower
+            microseconds = (event.id.int >> 80) * 1000
+        elif event.time:
+            microseconds = round(event.time.timestamp() * 1_000_000)
+        else:
+            published_ms, _ = _position(stream_id) or (0, 0)
+            microseconds = published_ms * 1000
+        return cls(microseconds, event_id, stream_id)
+
+    @classmethod
+    def unknown(cls, applied_microseconds: int) -> Origin:
+        """Return the latest possible origin of an event, given only when it was applied."""
+        return cls(applied_microseconds, "", f"{applied_microseconds // 1000}-0")
+
+    def is_after(self, other: Origin) -> bool:
+        """Whether this event was recorded later. If clock skew could explain that, the stream must confirm it."""
+        if self.event_id == other.event_id or self < other:
+            return False
+        if self.microseconds - other.microseconds > _MAX_SKEW_MICROSECONDS:
+            return True
+        position = _position(self.stream_id)
+        other_position = _position(other.stream_id)
+        if position is None or other_position is None:
+            return True
+        return position >= other_position
+
+
+def _position(stream_id: str) -> tuple[int, int] | None:
+    """Return the time in milliseconds and the sequence number of a Redis entry; None for another transport."""
+    match = _STREAM_ID.fullmatch(stream_id)
+    return (int(match[1]), int(match[2])) if match else None

@@ -1,0 +1,145 @@
+"""The rules of `Order.LATEST` and `Order.NEXT`.
+
+A single event that is plainly in order is admitted by its ledger insert, and never comes here.
+
+A version is *reused* if two events of an entity have it, or if their versions contradict the order in which they were
+recorded. Every event is compared with the one that set the stored version. So if an entity does not end with its last
+recorded event, one of these comparisons reports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from consumer.handlers import Consumer
+from consumer.ledger import Connection, DeadLetter, Entity, Ledger
+from consumer.ledger.origins import Origin
+from consumer.ledger.versions import SHARED, StoredVersion
+from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome, park, park_or_dead_letter
+from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
+
+
+class VersionRules:
+    """Decides the outcomes of versioned events whose ledger rows the open transaction has inserted."""
+
+    def __init__(self, consumer: Consumer, ledger: Ledger, gap_seconds: float) -> None:
+        self._consumer = consumer
+        self._ledger = ledger
+        self._gap_seconds = gap_seconds
+
+    def admit(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
+        """Lock the versions of one unit, and advance them for the items that are in order."""
+        scopes = [scope for item in items for scope in item.version_scopes]
+        stored = self._ledger.versions.lock(raw, scopes, lock_seconds)
+        entity = scopes[0]
+        if entity.is_sequence:
+            [item] = items  # `on_batch` does not support it
+            return {item: self._admit_next(raw, item, entity, stored[entity])}
+        if entity.is_shared:
+            self._include_sharing_types(raw, stored)
+        return self._admit_latest(raw, items, stored)
+
+    # --- Order.LATEST ---
+
+    def _admit_latest(
+        self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]
+    ) -> dict[Item, Outcome]:
+        """Admit at most the newest item of each entity."""
+        reached: dict[Entity, StoredVersion] = {}
+        reused = []
+        outcomes = {}
+        for item in sorted(items, key=lambda item: -item.version):
+            assert item.entity is not None
+            current = reached.get(item.entity) or stored[item.entity]
+            version = item.version
+            origin = item.origin
+            item.conflict = None
+            if current and _contradicts(version, origin, current):
+                item.conflict = current
+                reused.append(item.entity)
+            if current is None or current.version < version:
+                outcomes[item] = APPLIED
+                reached |= dict.fromkeys(item.version_scopes, StoredVersion(version, origin))
+            else:
+                outcomes[item] = STALE
+        if reached:
+            self._ledger.versions.advance(raw, reached)
+        if reused:
+            self._ledger.versions.mark_reused(raw, reused)
+        return outcomes
+
+    def _include_sharing_types(self, raw: Connection, stored: dict[Entity, StoredVersion | None]) -> None:
+        """Raise each shared version to the highest that a worker without ``across_types`` has stored for its types."""
+        for topic in {entity.topic for entity in stored}:
+            keys = [entity.key for entity in stored if entity.is_shared and entity.topic == topic]
+            for entity, of_type in self._ledger.versions.of_each_type(raw, topic, keys).items():
+                handler = self._consumer.handler(entity.type)
+                if not (of_type and handler and handler.across_types):
+                    continue
+                shared = Entity(topic, SHARED, entity.key)
+                highest = stored[shared]
+                if highest is None or highest.version < of_type.version:
+                    stored[shared] = of_type
+
+    # --- Order.NEXT ---
+
+    def _admit_next(self, raw: Connection, item: Item, entity: Entity, current: StoredVersion | None) -> Outcome:
+        item.conflict = None
+        if current and item.version <= current.version:
+            return self._refuse_passed(raw, item, entity, current)
+        awaited = current.version + 1 if current else 1
+        if item.version > awaited:
+            if not (item.leased_retry and item.leased_retry.past_gap):
+                return self._wait(raw, item, entity, awaited)
+            self._ledger.versions.mark_skipped(raw, entity, range(awaited, item.version))
+        first_version = item.version
+        if current and current.first_version:
+            first_version = current.first_version
+        self._ledger.versions.advance(raw, {entity: StoredVersion(item.version, item.origin, first_version)})
+        self._ledger.missing_versions.wake_successors(raw, entity, item.version)
+        return APPLIED if item.handler else IGNORED
+
+    def _refuse_passed(self, raw: Connection, item: Item, entity: Entity, current: StoredVersion) -> Outcome:
+        """Dead-letter an event whose version the sequence has passed, unless it was skipped or may be a replay."""
+        contradicts = _contradicts(item.version, item.origin, current)
+        if self._ledger.versions.was_skipped(raw, entity, item.version):
+            if contradicts:
+                item.conflict = current
+                self._ledger.versions.mark_reused(raw, [entity])
+            return STALE
+        if not (contradicts or self._was_used_by_another(raw, item, current)):
+            return STALE
+        error = (
+            f"version {item.version} is already used: the key is at {current.describe()}. If the key was deleted and "
+            "created again, requeue this event with --restart-sequence"
+        )
+        item.conflict = current
+        item.dead_letter = DeadLetter(item.delivery, item.event, VERSION_REUSED, error, attempts=0)
+        return DEAD
+
+    def _was_used_by_another(self, raw: Connection, item: Item, current: StoredVersion) -> bool:
+        """Whether the item's version is known to have been applied, and the item is known not to be a replay."""
+        if current.first_version is None or not current.first_version <= item.version < current.version:
+            return False
+        if item.leased_retry:  # it has waited since its first delivery
+            return True
+        return self._ledger.processed.would_remember(raw, item.origin, current.origin)
+
+    def _wait(self, raw: Connection, item: Item, entity: Entity, awaited: int) -> Outcome:
+        """Park an early event. It does not time out while the event that continues its sequence is queued."""
+        is_overdue = item.leased_retry is not None and item.leased_retry.expired
+        if is_overdue and self._ledger.missing_versions.has_predecessor(raw, entity, awaited, item.version):
+            return park(item, "gap", self._gap_seconds)
+        error = f"timed out waiting for version {awaited} (CONSUMER_GAP_SECONDS). {MISSING_VERSION_CAUSES}"
+        return park_or_dead_letter(item, "gap", self._gap_seconds, error)
+
+
+def _contradicts(version: int, origin: Origin, current: StoredVersion) -> bool:
+    """Whether an event and the one that set `current` cannot belong to one history of increasing versions."""
+    if not current.origin.event_id:  # only an upper bound of its origin is known
+        return version <= current.version and origin.is_after(current.origin)
+    if version < current.version:
+        return origin.is_after(current.origin)
+    if version > current.version:
+        return current.origin.is_after(origin)
+    return origin.event_id != current.origin.event_id
