@@ -11,7 +11,16 @@ from tests.support.paths import ROOT
 
 #: Reasons that appear as literals in the source.
 LITERAL_REASON = re.compile(r'(?:_invalid|_dead_letter)\(item, "(\w+)"|\breason = "(\w+)"')
-COMPOSED = {"no_key", "no_version", "restored", "lost", "lost_applied", GIVEN_UP, *CRASH_REASONS.values()}
+COMPOSED = {
+    "no_key",
+    "no_version",
+    "restored",
+    "lost",
+    "lost_applied",
+    "version_reused",
+    GIVEN_UP,
+    *CRASH_REASONS.values(),
+}
 
 
 def test_every_reason_is_explained() -> None:

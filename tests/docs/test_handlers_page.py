@@ -183,17 +183,20 @@ def test_batch_handler_applies_every_event(other_forms: Shop) -> None:
 def test_ordered_handlers_skip_stale_and_park_early_versions(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("how-to/order.md", "accounts")
     batch = [
-        shop.event("customer.moved", {"city": "Riyadh"}, version=7),
-        shop.event("customer.moved", {"city": "Dammam"}, version=6),
-        shop.event("customer.closed", {}, key="c1", version=2),
-        shop.event("customer.closed", {}, key="c2", version=None),
+        shop.event("customer.updated", {"city": "Riyadh"}, version=7),
+        shop.event("customer.updated", {"city": "Dammam"}, version=6),
+        shop.event("account.closed", {}, key="c1", version=2),
+        shop.event("account.closed", {}, key="c2", version=None),
     ]
     assert shop.processor.process(batch) == [APPLIED, STALE, PARKED, DEAD]
-    assert shop.processor.process([shop.event("customer.opened", {}, key="c1", version=1)]) == [APPLIED]
+    assert shop.processor.process([shop.event("account.opened", {}, key="c1", version=1)]) == [APPLIED]
     due, _ = shop.processor.gateway.lease(60, 10)
     assert shop.processor.process(due) == [APPLIED]
     assert shop.all("SELECT * FROM customers") == [("w1", "Riyadh")]
-    assert shop.all("SELECT what FROM history") == [("customer.opened",), ("customer.closed",)]
+    assert shop.all("SELECT what FROM history") == [("account.opened",), ("account.closed",)]
+    late = shop.event("customer.updated", {"city": "Jeddah"}, version=8)
+    assert shop.processor.process([shop.event("customer.deleted", {}, version=9), late]) == [APPLIED, STALE]
+    assert shop.all("SELECT * FROM customers") == []
 
 
 def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:
