@@ -74,7 +74,12 @@ services:
 
   migrate:
     <<: *app
-    command: ["sh", "-c", "outbox migrate && consumer migrate"]
+    command:
+      - sh
+      - -c
+      - >-
+        python -m examples.wallet.payments.migrate && outbox migrate &&
+        python -m examples.wallet.wallets.migrate && consumer migrate
     depends_on:
       postgres:
         condition: service_healthy
@@ -89,7 +94,7 @@ services:
 
   consumer:
     <<: *worker
-    command: ["consumer", "run", "examples.wallet.handlers:wallet"]
+    command: ["consumer", "run", "examples.wallet.wallets.handlers:wallet"]
     environment:
       <<: *environment
       CONSUMER_HTTP_HOST: 0.0.0.0

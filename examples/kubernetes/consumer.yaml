@@ -24,7 +24,7 @@ spec:
       containers:
         - name: outbox-consumer
           image: outbox-consumer
-          command: [consumer, run, "examples.wallet.handlers:wallet"] # replace with your consumer
+          command: [consumer, run, "examples.wallet.wallets.handlers:wallet"] # replace with your consumer
           env:
             - {name: DATABASE_URL_FILE, value: /run/secrets/outbox/database-url}
             - {name: REDIS_URL_FILE, value: /run/secrets/outbox/redis-url}

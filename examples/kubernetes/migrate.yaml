@@ -17,7 +17,8 @@ spec:
       containers:
         - name: migrate
           image: outbox-consumer
-          command: [sh, -c, outbox migrate && consumer migrate]
+          # Replace the first command with your own migrations. On a new database, workers start once the last one ends.
+          command: [sh, -c, python -m examples.wallet.wallets.migrate && outbox migrate && consumer migrate]
           env:
             - {name: DATABASE_URL_FILE, value: /run/secrets/outbox/database-url}
           resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 256Mi}}

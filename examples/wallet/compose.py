@@ -11,17 +11,18 @@ import sys
 import time
 
 import psycopg
-from sqlalchemy import Engine, func, select, text
+from sqlalchemy import Engine, create_engine, func, select, text
 from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
-import outbox
-from examples.wallet.models import Address, Customer, Payment, Wallet, create_tables
+from examples.wallet import late_moves
+from examples.wallet.payments.models import Payment
+from examples.wallet.payments.service import receive_payment
 from examples.wallet.report import Report, riyal
 from examples.wallet.sandbox import DemoError
-from examples.wallet.service import announce_move, move_customer, receive_payment
-from outbox import Event, OutboxError
-from outbox import schema as schemas
+from examples.wallet.settings import database_url
+from examples.wallet.wallets.models import Address, Wallet
+from outbox import Event, OutboxError, record
 from outbox.operations import status
 from outbox.settings import RelaySettings
 
@@ -32,35 +33,28 @@ _OUTCOMES = text("SELECT outcome FROM processed_messages WHERE consumer = 'walle
 
 
 def record_events(report: Report, engine: Engine, key: str) -> list[Event]:
-    """Record the events of the wallet and the customer named `key`. Return the distinct committed events."""
+    """Record the events of a wallet and two customers, named after `key`. Return the distinct committed events."""
     events: list[Event] = []
-
-    def record(session: Session, event: Event) -> None:
-        outbox.record(session, event)
-        events.append(event)
+    sessions = sessionmaker(engine)
 
     report.step(f"five payments of {riyal(PAYMENT_HALALA)} to wallet {key}: row and event in one transaction")
     for _ in range(5):
-        with Session(engine) as session, session.begin():
-            receive_payment(session, key, PAYMENT_HALALA, record)
+        with sessions.begin() as session:
+            event = receive_payment(session, key, PAYMENT_HALALA)
+        events.append(event)
 
     report.step("the second payment's event is recorded again, as by a producer that retries")
-    with Session(engine) as session, session.begin():
-        outbox.record(session, events[1])
+    with sessions.begin() as session:
+        record(session, events[1])
 
     report.step("a sixth payment is rolled back")
-    with Session(engine) as session:
+    with sessions() as session:
         receive_payment(session, key, PAYMENT_HALALA)
         session.flush()
         session.rollback()
 
-    report.step("a customer moves to Riyadh (version 4); the move to Dammam (version 3) is announced late")
-    with Session(engine) as session, session.begin():
-        session.add(Customer(id=key, city="Dammam", version=3))
-    with Session(engine) as session, session.begin():
-        move_customer(session, key, "Riyadh", record)
-    with Session(engine) as session, session.begin():
-        announce_move(session, key, "Dammam", 3, record)
+    events += late_moves.record_after_newer_move(report, sessions, key)
+    events += late_moves.record_after_deletion(report, sessions, f"{key}-deleted")
     return events
 
 
@@ -107,20 +101,21 @@ def check_results(report: Report, engine: Engine, key: str, events: list[Event])
         payments = session.scalar(select(func.count()).where(Payment.wallet_id == key))
         balance = session.scalar(select(Wallet.balance_halala).where(Wallet.id == key))
         city = session.scalar(select(Address.city).where(Address.customer_id == key))
+        addresses = session.scalar(select(func.count()).where(Address.customer_id == f"{key}-deleted"))
     outcomes = ledger_outcomes(engine, events)
     report.check("payments (business rows)", expected=5, actual=payments)
     report.check("balance", expected="250.00", actual=riyal(balance or 0))
     report.check("city", expected="Riyadh", actual=city)
-    report.check("events applied", expected=6, actual=outcomes.count("applied"))
-    report.check("events stale", expected=1, actual=outcomes.count("stale"))
+    report.check("addresses of the deleted customer", expected=0, actual=addresses)
+    report.check("events applied", expected=9, actual=outcomes.count("applied"))
+    report.check("events stale", expected=2, actual=outcomes.count("stale"))
 
 
 def run(report: Report, settings: RelaySettings) -> None:
     """Record the events, wait for their delivery and check the results."""
     key = f"demo-{secrets.token_hex(4)}"  # the rows of earlier runs remain
-    engine = schemas.engine(settings.database_url.get_secret_value(), "wallet demo")
+    engine = create_engine(database_url())  # in Compose, both services use this database
     try:
-        create_tables(engine)
         report.heading("end to end: service, outbox, relay container, Valkey, consumer container")
         events = record_events(report, engine, key)
         report.step("waiting for the relay and the consumer ...")

@@ -8,28 +8,26 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import NoReturn
 
 import psycopg
 import redis
-from sqlalchemy import Engine
-from sqlalchemy.orm import Session
+from sqlalchemy.exc import SQLAlchemyError
+from sqlalchemy.orm import sessionmaker
 
-from examples.wallet import naive
-from examples.wallet.models import Customer, create_tables
+from examples.wallet import late_moves, naive
+from examples.wallet.payments.service import receive_payment
 from examples.wallet.report import Report, riyal
 from examples.wallet.sandbox import DemoError, Sandbox, open_sandbox
-from examples.wallet.service import announce_move, move_customer, receive_payment
-from outbox import Writer
-from outbox import schema as schemas
 from outbox.embedded import EmbeddedServer, EmbeddedServerError, PostgresServer, ValkeyServer
 from outbox.errors import OutboxError, SettingsError
 
 PAYMENT_HALALA = 5000
 BALANCE = "SELECT balance_halala FROM wallet WHERE id = 'w1'"
+CONSUMER = "examples.wallet.wallets.handlers:wallet"
 
 Scenario = Callable[[Report, Sandbox], None]
 
@@ -39,7 +37,7 @@ def simple(report: Report, sandbox: Sandbox) -> None:
     report.heading("1. simple: no deduplication (do NOT do this)")
     report.step("5 payments, the 2nd sent twice, the 3rd redelivered to c2: 7 x 50.00")
     five_payments(report, sandbox, "simple", "examples.wallet.naive", "simple")
-    report.check("balance: 100.00 too high", expected="350.00", actual=riyal(sandbox.value(BALANCE)))
+    report.check("balance: 100.00 too high", expected="350.00", actual=riyal(sandbox.wallets.value(BALANCE)))
 
 
 def dedup_valkey(report: Report, sandbox: Sandbox) -> None:
@@ -47,7 +45,7 @@ def dedup_valkey(report: Report, sandbox: Sandbox) -> None:
     report.heading("2. dedup-valkey: marks the event in Valkey first (do NOT do this)")
     report.step("c1 crashes after SET NX and before its transaction; c2 sees the mark and skips")
     five_payments(report, sandbox, "dedup-valkey", "examples.wallet.naive", "dedup-valkey")
-    report.check("balance: a payment is lost", expected="200.00", actual=riyal(sandbox.value(BALANCE)))
+    report.check("balance: a payment is lost", expected="200.00", actual=riyal(sandbox.wallets.value(BALANCE)))
 
 
 def dedup_table(
@@ -62,17 +60,15 @@ def dedup_table(
     report.step("c1 crashes after COMMIT and before XACK; c2 finds the event in the ledger")
     group = "wallet" if consumer == "ledger" else consumer
     five_payments(report, sandbox, group, module, consumer)
-    report.check("balance", expected="250.00", actual=riyal(sandbox.value(BALANCE)))
-    rows = sandbox.value("SELECT count(*) FROM processed_messages")
+    report.check("balance", expected="250.00", actual=riyal(sandbox.wallets.value(BALANCE)))
+    rows = sandbox.wallets.value("SELECT count(*) FROM processed_messages")
     report.check("rows in processed_messages", expected=5, actual=rows)
     report.check("pending deliveries", expected=0, actual=sandbox.pending("payments", group))
 
 
 def five_payments(report: Report, sandbox: Sandbox, group: str, module: str, consumer: str) -> None:
     """Send five payments, one of them twice. c1 crashes on the third, and c2 takes over."""
-    with schema_engine(sandbox) as engine:
-        create_tables(engine)
-    sandbox.execute("INSERT INTO wallet VALUES ('w1', 0)")
+    sandbox.wallets.execute("INSERT INTO wallet VALUES ('w1', 0)")
     producer = sandbox.start("the producer", "examples.wallet.processes", "producer")
     if producer.wait() != 0:
         raise DemoError(f"the producer failed\n{producer.log_tail()}")
@@ -96,7 +92,7 @@ def natural(report: Report, sandbox: Sandbox) -> None:
     """Handle one order twice, with an idempotent and a non-idempotent statement."""
     report.heading("4. natural: only some statements are idempotent")
     report.step("an order is shipped by c1, which crashes before XACK, and again by c2")
-    sandbox.execute(naive.ORDERS)
+    sandbox.wallets.execute(naive.ORDERS)
     order = json.dumps({"order": "o1", "item": "book"})
     sandbox.valkey.xadd(sandbox.key("payments"), {"id": "o1", "type": "order.paid", "data": order})
     printed = crash_and_take_over(report, sandbox, "natural", "examples.wallet.naive", "natural")
@@ -109,68 +105,50 @@ def natural(report: Report, sandbox: Sandbox) -> None:
     report.check("left in stock, 2nd time", expected=8, actual=second["stock"])
 
 
-class PaymentCancelled(Exception):
-    """Raised to roll back a payment's transaction."""
-
-
 def end_to_end(report: Report, sandbox: Sandbox) -> None:
-    """Send events from the service to the consumer, with a rollback, a relay crash and a late event."""
-    report.heading("5. end to end: service, outbox, relay, Valkey, consumer")
-    record = Writer(schema=sandbox.name).record  # for the public schema, use outbox.record
-    with schema_engine(sandbox) as engine:
-        create_tables(engine)
+    """Send events from one service to the other, with a rollback, a relay crash and late events."""
+    report.heading("5. end to end: a payment service and a wallet service, each with its own database")
+    payments = sandbox.payments
+    sessions = sessionmaker(payments.engine())
 
-        report.step("five payments: business row and event in one transaction; a sixth is rolled back")
-        for _ in range(5):
-            with Session(engine) as session, session.begin():
-                receive_payment(session, "w1", PAYMENT_HALALA, record)
-        try:
-            with Session(engine) as session, session.begin():
-                receive_payment(session, "w1", PAYMENT_HALALA, record)
-                raise PaymentCancelled
-        except PaymentCancelled:
-            pass
-        report.check("payments (business rows)", expected=5, actual=sandbox.value("SELECT count(*) FROM payment"))
-        report.check("events in the outbox", expected=5, actual=sandbox.value("SELECT count(*) FROM outbox"))
+    report.step("five payments: business row and event in one transaction; a sixth is rolled back")
+    for _ in range(5):
+        with sessions.begin() as session:
+            receive_payment(session, "w1", PAYMENT_HALALA)
+    with sessions() as session:
+        receive_payment(session, "w1", PAYMENT_HALALA)
+        session.flush()
+        session.rollback()
+    report.check("payments (business rows)", expected=5, actual=payments.value("SELECT count(*) FROM payment"))
+    report.check("events in the outbox", expected=5, actual=payments.value("SELECT count(*) FROM outbox"))
 
-        report.step("a relay publishes them and is killed before it processes the reply")
-        relay = sandbox.start("the first relay", "examples.wallet.processes", "crashing-relay")
-        report.check("signal that killed the relay", expected=int(signal.SIGKILL), actual=-relay.wait())
-        report.check("entries in the stream", expected=5, actual=sandbox.length("payments"))
+    report.step("a relay publishes them and is killed before it processes the reply")
+    relay = sandbox.start("the first relay", "examples.wallet.processes", "crashing-relay", DATABASE_URL=payments.url)
+    report.check("signal that killed the relay", expected=int(signal.SIGKILL), actual=-relay.wait())
+    report.check("entries in the stream", expected=5, actual=sandbox.length("payments"))
 
-        report.step("start a worker, whose relay takes over: consumer run examples.wallet.handlers:wallet --relay")
-        worker = sandbox.start("the worker", "consumer", "run", "examples.wallet.handlers:wallet", "--relay")
-        report.step("a customer moves (version 4)")
-        with Session(engine) as session, session.begin():
-            session.add(Customer(id="k1", city="Dammam", version=3))
-        with Session(engine) as session, session.begin():
-            move_customer(session, "k1", "Riyadh", record)
-        sandbox.wait_for("version 4 to be published", lambda: sandbox.length("customers") == 1, worker)
-        report.step("the previous move (version 3, to Dammam) is announced late")
-        with Session(engine) as session, session.begin():
-            announce_move(session, "k1", "Dammam", 3, record)
-        sandbox.wait_for("version 3 to be published", lambda: sandbox.length("customers") == 2, worker)
-        report.check("payments in the stream, each once", expected=5, actual=sandbox.length("payments"))
+    report.step("the payment service starts another relay: outbox relay")
+    relay = sandbox.start("the second relay", "outbox", "relay", DATABASE_URL=payments.url)
+    report.step(f"the wallet service starts a worker: consumer run {CONSUMER}")
+    worker = sandbox.start("the worker", "consumer", "run", CONSUMER)
+
+    events = late_moves.record_after_newer_move(report, sessions, "k1")
+    events += late_moves.record_after_deletion(report, sessions, "k2")
+    sandbox.wait_for("the events to be published", lambda: sandbox.length("customers") == len(events), relay)
+    report.check("payments in the stream, each once", expected=5, actual=sandbox.length("payments"))
 
     for topic in ("payments", "customers"):
         sandbox.wait_for(f"the consumer to drain {topic}", partial(sandbox.is_drained, topic, "wallet"), worker)
-    report.check("balance", expected="250.00", actual=riyal(sandbox.value(BALANCE)))
-    report.check("city", expected="Riyadh", actual=sandbox.value("SELECT city FROM address WHERE customer_id = 'k1'"))
-    for outcome, expected in (("applied", 6), ("stale", 1)):
-        rows = sandbox.value("SELECT count(*) FROM processed_messages WHERE outcome = %s", outcome)
+    report.check("balance", expected="250.00", actual=riyal(sandbox.wallets.value(BALANCE)))
+    city = sandbox.wallets.value("SELECT city FROM address WHERE customer_id = 'k1'")
+    report.check("city", expected="Riyadh", actual=city)
+    addresses = sandbox.wallets.value("SELECT count(*) FROM address WHERE customer_id = 'k2'")
+    report.check("addresses of the deleted customer", expected=0, actual=addresses)
+    for outcome, expected in (("applied", 9), ("stale", 2)):
+        rows = sandbox.wallets.value("SELECT count(*) FROM processed_messages WHERE outcome = %s", outcome)
         report.check(f"events {outcome}", expected=expected, actual=rows)
     pending = sum(sandbox.pending(topic, "wallet") for topic in ("payments", "customers"))
     report.check("pending deliveries", expected=0, actual=pending)
-
-
-@contextmanager
-def schema_engine(sandbox: Sandbox) -> Iterator[Engine]:
-    """Yield a SQLAlchemy engine that uses the sandbox's schema."""
-    engine = schemas.engine(sandbox.database_url, "wallet demo")
-    try:
-        yield engine
-    finally:
-        engine.dispose()
 
 
 SCENARIOS: tuple[Scenario, ...] = (simple, dedup_valkey, dedup_table, natural, end_to_end)
@@ -178,7 +156,8 @@ SCENARIOS: tuple[Scenario, ...] = (simple, dedup_valkey, dedup_table, natural, e
 
 def run(database_url: str, redis_url: str, scenarios: Sequence[Scenario] = SCENARIOS) -> int:
     """Run each scenario in its own sandbox and return the exit status."""
-    started, report = time.monotonic(), Report()
+    started = time.monotonic()
+    report = Report()
     for scenario in scenarios:
         with open_sandbox(database_url, redis_url) as sandbox:
             scenario(report, sandbox)
@@ -196,7 +175,7 @@ def main(arguments: Sequence[str] | None = None, scenarios: Sequence[Scenario] =
         "--url-from-environment",
         action="store_true",
         help="use the servers at DATABASE_URL and REDIS_URL instead of starting embedded ones; "
-        "the demo creates and removes its own schemas and keys",
+        "the demo creates and removes its own databases and keys, so its role needs CREATEDB",
     )
     options = parser.parse_args(arguments)
     signal.signal(signal.SIGTERM, _exit_on_sigterm)
@@ -215,7 +194,7 @@ def main(arguments: Sequence[str] | None = None, scenarios: Sequence[Scenario] =
     except KeyboardInterrupt:
         print("\nInterrupted. Temporary processes and data were removed.", file=sys.stderr)
         return 130
-    except (DemoError, OutboxError, EmbeddedServerError, psycopg.Error, redis.RedisError) as error:
+    except (DemoError, OutboxError, EmbeddedServerError, SQLAlchemyError, psycopg.Error, redis.RedisError) as error:
         print(f"\nThe demo could not run: {error}", file=sys.stderr)
         return 2
 

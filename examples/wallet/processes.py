@@ -19,8 +19,8 @@ import redis
 
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from examples.wallet.handlers import wallet
 from examples.wallet.naive import KILLED
+from examples.wallet.wallets.handlers import wallet
 from outbox.commands import stop_on_signals
 from outbox.errors import TransportError
 from outbox.relay import Relay

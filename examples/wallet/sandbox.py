@@ -1,4 +1,4 @@
-"""A temporary schema, key prefix and child processes for one scenario.
+"""Temporary databases, a key prefix and child processes for one scenario.
 
 Names are random, so demos can share servers with each other and with other applications.
 """
@@ -16,13 +16,17 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
+from urllib.parse import quote, urlencode
 
 import psycopg
 import redis
 from psycopg import sql
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, make_url
 
-from outbox import schema as schemas
+from examples.wallet.payments import models as payment_models
+from examples.wallet.wallets import models as wallet_models
+from outbox.schema import Branch, upgrade
 from outbox.settings import database_address, redis_address
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -73,11 +77,35 @@ def _text(file: IO[bytes]) -> str:
 
 
 @dataclass
+class Database:
+    """The database of one service."""
+
+    url: str
+
+    def engine(self) -> Engine:
+        """Create an engine that keeps no connections, and so needs no cleanup."""
+        url = make_url(self.url).set(drivername="postgresql+psycopg")
+        return create_engine(url, poolclass=NullPool)
+
+    def value(self, query: str, *parameters: object) -> Any:
+        """Return the first column of the query's first row, or None if there are no rows."""
+        with psycopg.connect(self.url) as connection:
+            row = connection.execute(query.encode(), parameters).fetchone()
+        return row[0] if row else None
+
+    def execute(self, statements: str) -> None:
+        """Run statements in one transaction."""
+        with psycopg.connect(self.url) as connection:
+            connection.execute(statements.encode())
+
+
+@dataclass
 class Sandbox:
     """The resources of one scenario. Create it with `open_sandbox`."""
 
     name: str
-    database_url: str  # sets search_path to the sandbox's schema
+    payments: Database  # the producer's tables and the outbox
+    wallets: Database  # the consumer's tables and the ledger
     redis_url: str
     valkey: Any  # redis.Redis, whose annotations mix sync and async return types
     _processes: list[Process] = field(default_factory=list)
@@ -88,14 +116,16 @@ class Sandbox:
         return f"{self.name}:"
 
     def environment(self, settings: dict[str, str]) -> dict[str, str]:
-        """Return the environment for a child process, without inherited OUTBOX_* and CONSUMER_* settings."""
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("OUTBOX_", "CONSUMER_"))}
+        """Return the environment for a child process, without inherited settings.
+
+        Unless `settings` has a DATABASE_URL, the process uses the wallet service's database.
+        """
+        prefixes = ("OUTBOX_", "CONSUMER_", "DATABASE_URL", "REDIS_URL")
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(prefixes)}
         return inherited | {
-            "DATABASE_URL": self.database_url,
+            "DATABASE_URL": self.wallets.url,
             "REDIS_URL": self.redis_url,
             "OUTBOX_KEY_PREFIX": self.prefix,
-            "OUTBOX_SCHEMA": self.name,
-            "CONSUMER_SCHEMA": self.name,
             "CONSUMER_CLAIM_SECONDS": "1",
             "CONSUMER_CHECK_SECONDS": "0.1",
             "CONSUMER_BLOCK_SECONDS": "0.1",
@@ -158,37 +188,44 @@ class Sandbox:
         found = groups.get(group)
         return found is not None and found["last-delivered-id"] == last and found["pending"] == 0
 
-    def value(self, query: str, *parameters: object) -> Any:
-        """Return the first column of the query's first row, or None if there are no rows."""
-        with psycopg.connect(self.database_url) as connection:
-            row = connection.execute(query.encode(), parameters).fetchone()
-        return row[0] if row else None
 
-    def execute(self, statements: str) -> None:
-        """Run statements in one transaction."""
-        with psycopg.connect(self.database_url) as connection:
-            connection.execute(statements.encode())
+@contextmanager
+def _open_database(server_url: str, name: str, branch: Branch, tables: MetaData) -> Iterator[Database]:
+    """Yield a new database with a service's tables and one migration branch. Drop it on exit."""
+    address = database_address(server_url)
+    parameters = conninfo_to_dict(address)
+    parameters.pop("dbname", None)
+    query = urlencode(parameters, quote_via=quote)
+    database = Database(f"postgresql:///{name}?{query}")  # a form that both libpq and SQLAlchemy accept
+    try:
+        with psycopg.connect(address, autocommit=True) as connection:
+            connection.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+        tables.create_all(database.engine())
+        upgrade(database.url, branch)
+        yield database
+    finally:
+        with psycopg.connect(address, autocommit=True) as connection:
+            connection.execute(sql.SQL("DROP DATABASE IF EXISTS {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
 @contextmanager
 def open_sandbox(database_url: str, redis_url: str) -> Iterator[Sandbox]:
-    """Yield a sandbox with a migrated schema. On exit, stop its processes and delete its schema and keys."""
+    """Yield a sandbox with a database for each service. On exit, stop its processes and delete its data."""
     name = f"wallet_demo_{secrets.token_hex(4)}"
-    address = database_address(database_url)
-    options = f"{conninfo_to_dict(address).get('options') or ''} -c search_path={name}".strip()
-    with redis.Redis.from_url(redis_address(redis_url), decode_responses=True) as valkey:
-        sandbox = Sandbox(name, make_conninfo(address, options=options), redis_address(redis_url), valkey)
+    redis_url = redis_address(redis_url)
+    with (
+        _open_database(database_url, f"{name}_payments", "outbox", payment_models.Base.metadata) as payments,
+        _open_database(database_url, f"{name}_wallets", "consumer", wallet_models.Base.metadata) as wallets,
+        redis.Redis.from_url(redis_url, decode_responses=True) as valkey,
+    ):
+        sandbox = Sandbox(name=name, payments=payments, wallets=wallets, redis_url=redis_url, valkey=valkey)
         try:
-            for branch in ("outbox", "consumer"):
-                schemas.upgrade(address, branch, schema=name)
             yield sandbox
         finally:
             for process in reversed(sandbox._processes):
                 process.stop()
                 process.out.close()
                 process.log.close()
-            with psycopg.connect(address, autocommit=True) as connection:
-                connection.execute(sql.SQL("DROP SCHEMA IF EXISTS {} CASCADE").format(sql.Identifier(name)))
             valkey.connection_pool.disconnect()  # Ctrl-C may have left an unread reply on a connection
             for key in valkey.scan_iter(match=f"{sandbox.prefix}*", count=1000):
                 valkey.unlink(key)

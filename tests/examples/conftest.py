@@ -23,9 +23,10 @@ def restore_process_state() -> Iterator[None]:
 
 @pytest.fixture
 def wallet(database_url: str, redis_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Consumer]:
-    """The wallet demo's consumer. Its module creates an engine, so each test runs it anew."""
+    """The wallet demo's consumer, with its tables. Its module creates an engine, so each test runs it anew."""
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("REDIS_URL", redis_url)
-    module = runpy.run_module("examples.wallet.handlers")
+    runpy.run_module("examples.wallet.wallets.migrate", run_name="__main__")
+    module = runpy.run_module("examples.wallet.wallets.handlers")
     yield module["wallet"]
     module["engine"].dispose()

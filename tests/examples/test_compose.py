@@ -190,8 +190,8 @@ def test_the_containers_deliver_the_events_of_the_demo(project: Project) -> None
     project.compose("--profile", "demo", "run", "-T", "--rm", "demo", timeout=400)
 
     project.wait_healthy("relay", "consumer", "dashboard")
-    assert counter(project, "relay", "outbox_relay_published_events_total", 'kind="new"') >= 8
-    assert counter(project, "consumer", "outbox_consumer_deliveries_total", 'outcome="applied"') >= 6
+    assert counter(project, "relay", "outbox_relay_published_events_total", 'kind="new"') >= 12
+    assert counter(project, "consumer", "outbox_consumer_deliveries_total", 'outcome="applied"') >= 9
     findings = project.execute("relay", "outbox", "status", "--check").splitlines()
     assert [line.split()[0] for line in findings] == ["ok"], findings
     with httpx.Client(follow_redirects=True, trust_env=False, timeout=30) as browser:

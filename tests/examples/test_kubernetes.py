@@ -15,6 +15,7 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 import kubernetes_validate
+import psycopg
 import pytest
 import yaml
 
@@ -113,6 +114,20 @@ def test_guide_references_existing_workloads_and_files() -> None:
         assert f"{kind.title()} {name}" in WORKLOADS
     for file in re.findall(r"`([\w-]+\.yaml)`", text):
         assert (FOLDER / file).exists()
+
+
+@pytest.mark.long
+def test_migration_job_creates_the_tables_of_the_handlers(empty_database_url: str, tmp_path: Path) -> None:
+    _, container, _ = pod("Job outbox-migrate")
+    secret = tmp_path / "database-url"
+    secret.write_text(f"{empty_database_url}\n")
+    path = f"{Path(sys.executable).parent}:{os.defpath}"
+
+    subprocess.run(container["command"], cwd=ROOT, env={"PATH": path, "DATABASE_URL_FILE": str(secret)}, check=True)
+
+    with psycopg.connect(empty_database_url) as connection:
+        tables = {name for (name,) in connection.execute("SELECT tablename FROM pg_tables")}
+    assert {"wallet", "address", "outbox", "processed_messages"} <= tables
 
 
 @pytest.mark.long

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import count
@@ -25,6 +26,7 @@ def _environment(database_url: str, redis_url: str, prefix: str, monkeypatch: py
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("REDIS_URL", redis_url)
     monkeypatch.setenv("OUTBOX_KEY_PREFIX", prefix)
+    runpy.run_module("examples.wallet.payments.migrate", run_name="__main__")
 
 
 @pytest.fixture

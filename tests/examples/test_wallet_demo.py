@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import io
-import json
 import os
 import re
 import secrets
 import signal
 import subprocess
 import sys
-import uuid
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,8 +17,6 @@ import psycopg
 import pytest
 import redis
 
-from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
 from examples.wallet import demo, sandbox
 from examples.wallet.report import Report, riyal
 from tests.support import forkserver
@@ -62,8 +58,9 @@ def test_demo_produces_expected_values(capfd: pytest.CaptureFixture[str]) -> Non
         "signal that killed the relay": "9",
         "payments in the stream, each once": "5",
         "city": "Riyadh",
-        "events applied": "6",
-        "events stale": "1",
+        "addresses of the deleted customer": "0",
+        "events applied": "9",
+        "events stale": "2",
     }.items():
         assert actual[label] == value, label
     assert errors == ""
@@ -82,8 +79,8 @@ def test_demo_cleans_up_external_servers(
     with redis.Redis.from_url(redis_url) as client, psycopg.connect(database_url) as connection:
         assert demo.main(["--url-from-environment"], [demo.end_to_end]) == 0, capsys.readouterr()
         assert client.keys(f"wallet_demo_{suffix}*") == []
-        schemas = connection.execute("SELECT nspname FROM pg_namespace WHERE nspname LIKE 'wallet_demo_%'").fetchall()
-        assert schemas == []
+        databases = "SELECT datname FROM pg_database WHERE starts_with(datname, %s)"
+        assert connection.execute(databases, [f"wallet_demo_{suffix}"]).fetchall() == []
         assert connection.execute("SELECT to_regclass('wallet')").fetchone() == (None,)
 
 
@@ -141,22 +138,12 @@ def test_interrupted_demo_leaves_no_processes(number: signal.Signals, status: in
 
 
 @pytest.mark.long
-def test_consumer_creates_its_tables(wallet, database_url: str, redis_url: str, prefix: str) -> None:
-    """In compose.yaml, the consumer starts before the demo's tables exist."""
-    with redis.Redis.from_url(redis_url) as client:
-        entry = {"id": str(uuid.uuid4()), "type": "payment.received", "subject": "w9"}
-        client.xadd(f"{prefix}{{payments}}", entry | {"data": json.dumps({"amount_halala": 5000})})
-    for name in ("one", "two"):
-        settings = ConsumerSettings(
-            database_url=database_url, redis_url=redis_url, key_prefix=prefix, block_seconds=0.05, process_name=name
-        )
-        worker = Worker(wallet, settings)
-        try:
-            assert {str(k): n for k, n in worker.run_once().items()} == ({"applied": 1} if name == "one" else {})
-        finally:
-            worker.close()
-    with psycopg.connect(database_url) as connection:
-        assert connection.execute("SELECT id, balance_halala FROM wallet").fetchall() == [("w9", 5000)]
+def test_each_service_has_only_its_own_tables(postgres_url: str, redis_url: str) -> None:
+    names = ["address", "customer", "outbox", "payment", "processed_messages", "wallet"]
+    tables = "SELECT array_agg(tablename::text ORDER BY tablename) FROM pg_tables WHERE tablename = ANY(%s)"
+    with sandbox.open_sandbox(postgres_url, redis_url) as services:
+        assert services.payments.value(tables, names) == ["customer", "outbox", "payment"]
+        assert services.wallets.value(tables, names) == ["address", "processed_messages", "wallet"]
 
 
 def test_report_counts_mismatches() -> None:

@@ -1,23 +1,18 @@
-"""The consumer: ``consumer run examples.wallet.handlers:wallet --relay``.
+"""The consumer and its handlers.
 
 The handlers are ordinary SQLAlchemy code. With `database`, their sessions commit together with the event's ledger row.
 Duplicates are skipped before a handler is called, so handlers need not be idempotent.
 """
 
-from __future__ import annotations
-
-from functools import cache
-
+from sqlalchemy import create_engine, delete
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import sessionmaker
 
-from consumer import Consumer, Envelope, Order, separate_transaction
-from consumer.settings import ConsumerSettings
-from examples.wallet.models import Address, Wallet, create_tables
-from outbox import schema
+from consumer import Consumer, Envelope, Order
+from examples.wallet.settings import database_url
+from examples.wallet.wallets.models import Address, Wallet
 
-# Like `create_engine`, but for every address that the worker accepts, including one in DATABASE_URL_FILE.
-engine = schema.engine(ConsumerSettings().database_url.get_secret_value(), "wallet")
+engine = create_engine(database_url())
 SessionLocal = sessionmaker(engine)
 
 wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLocal)
@@ -26,7 +21,6 @@ wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLo
 @wallet.on("payment.received", order=Order.ANY)  # a delta: apply each event once, in any order
 def credit(event: Envelope) -> None:
     """Credit the wallet, creating it on its first payment."""
-    ensure_tables()
     amount = event.payload["amount_halala"]
     statement = insert(Wallet).values(id=event.key, balance_halala=amount)
     statement = statement.on_conflict_do_update(
@@ -36,10 +30,9 @@ def credit(event: Envelope) -> None:
         session.execute(statement)
 
 
-@wallet.on("customer.moved", order=Order.LATEST)  # a snapshot: skip it unless its version is newer
+@wallet.on("customer.moved", order=Order.LATEST, across_types=True)  # a snapshot: skip it unless its version is newer
 def move(event: Envelope) -> None:
     """Store the customer's latest city."""
-    ensure_tables()
     city = event.payload["city"]
     statement = insert(Address).values(customer_id=event.key, city=city)
     statement = statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city})
@@ -47,8 +40,8 @@ def move(event: Envelope) -> None:
         session.execute(statement)
 
 
-@cache
-def ensure_tables() -> None:
-    """Create the demo's tables on first use. A real application would use migrations."""
-    with separate_transaction():  # the tables must survive a rollback of the handler
-        create_tables(engine)
+@wallet.on("customer.deleted", order=Order.LATEST, across_types=True)
+def delete_address(event: Envelope) -> None:
+    """Delete the customer's address. With `across_types`, an older move that arrives later cannot bring it back."""
+    with SessionLocal.begin() as session:
+        session.execute(delete(Address).where(Address.customer_id == event.key))

@@ -1,0 +1,56 @@
+"""Business operations. Each writes in the caller's transaction, so a row and its event commit atomically."""
+
+from sqlalchemy.orm import Session
+
+from examples.wallet.payments.models import Customer, Payment
+from outbox import Event, record
+
+
+def receive_payment(session: Session, wallet_id: str, amount_halala: int) -> Event:
+    """Insert a payment and record its event. Both have the same ID, which is stable across redeliveries."""
+    event = Event(topic="payments", type="payment.received", key=wallet_id, payload={"amount_halala": amount_halala})
+    session.add(Payment(id=event.id, wallet_id=wallet_id, amount_halala=amount_halala))
+    record(session, event)
+    return event
+
+
+def register_customer(session: Session, customer_id: str, city: str) -> Event:
+    """Insert a customer and announce the first address.
+
+    Never reuse a deleted customer's ID: consumers remember its last version, and would skip the new events.
+    """
+    customer = Customer(id=customer_id, city=city, version=1)
+    session.add(customer)
+    event = moved_event(customer)
+    record(session, event)
+    return event
+
+
+def move_customer(session: Session, customer_id: str, city: str) -> Event:
+    """Change a customer's city. The row lock gives concurrent changes distinct versions."""
+    customer = session.get_one(Customer, customer_id, with_for_update=True)
+    customer.city = city
+    customer.version += 1
+    event = moved_event(customer)
+    record(session, event)
+    return event
+
+
+def delete_customer(session: Session, customer_id: str) -> Event:
+    """Delete a customer. The deletion takes the next version, so it supersedes every address change."""
+    customer = session.get_one(Customer, customer_id, with_for_update=True)
+    session.delete(customer)
+    event = Event(topic="customers", type="customer.deleted", key=customer.id, version=customer.version + 1, payload={})
+    record(session, event)
+    return event
+
+
+def moved_event(customer: Customer) -> Event:
+    """Build the event that announces the customer's current address."""
+    return Event(
+        topic="customers",
+        type="customer.moved",
+        key=customer.id,
+        version=customer.version,
+        payload={"city": customer.city},
+    )
