@@ -7,8 +7,9 @@ import signal
 import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from itertools import count
+from itertools import count, permutations, product
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -16,6 +17,7 @@ from consumer.ledger.schedules import Schedules, tick_id
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
 from tests.faults.scheduled import after
+from tests.faults.versioned import LATEST_TYPES, NEXT_TYPE, TOPIC
 from tests.support.relay_harness import ROOT, RelayHarness
 from tests.support.waiting import eventually
 
@@ -53,7 +55,7 @@ class Deployment:
     def __init__(self, harness: RelayHarness, logs: Path) -> None:
         self.harness, self._logs, self._numbers = harness, logs, count()
 
-    def _spawn(self, version: Path, command: str) -> tuple[subprocess.Popen[bytes], Path]:
+    def _spawn(self, version: Path, command: str, **environment: str) -> tuple[subprocess.Popen[bytes], Path]:
         log = self._logs / f"{next(self._numbers)}{'' if version == ROOT else '-release'}"
         process = self.harness.start(
             *command.split(),
@@ -64,14 +66,19 @@ class Deployment:
             CONSUMER_REDIS_TIMEOUT_SECONDS="60",
             CONSUMER_BLOCK_SECONDS="0.2",
             CONSUMER_CHECK_SECONDS="0.2",
+            **environment,
         )
         return process, log
 
-    def start(self, version: Path, *commands: str) -> list[subprocess.Popen[bytes]]:
+    def start(self, version: Path, *commands: str, **environment: str) -> list[subprocess.Popen[bytes]]:
         """Run each command in its own process, and wait until all have started."""
-        logs = dict(self._spawn(version, command) for command in commands)
+        logs = dict(self._spawn(version, command, **environment) for command in commands)
         eventually(lambda: all(re.search(r"action=\w+_started", log.read_text()) for log in logs.values()))
         return list(logs)
+
+    def run(self, version: Path, command: str) -> None:
+        process, log = self._spawn(version, command)
+        assert process.wait(60) == 0, log.read_text()
 
     def migrate(self, version: Path) -> None:
         for process, _ in [self._spawn(version, f"{package} migrate") for package in ("outbox", "consumer")]:
@@ -166,3 +173,106 @@ def test_tick_that_a_release_picks_up_runs_once_on_a_new_worker(deployment: Depl
     deployment.stop(old + new)
     effects = harness.db.execute("SELECT event_id FROM public.effects").fetchall()
     assert effects == [(tick_id("ledger", "interest", tick),)]
+
+
+#: 0.4.0 has the even turns, of which the first precedes the migration. The current code has the odd ones.
+TURNS = range(4)
+
+
+class Change(NamedTuple):
+    """An event, and the turn in which its handler can first succeed."""
+
+    key: str
+    version: int
+    type: str
+    turn: int
+
+
+def every_history():
+    """Return one key's changes for each way to spread three versions over the types and the turns."""
+    histories = []
+    for types in [*product(LATEST_TYPES, repeat=3), (NEXT_TYPE,) * 3]:
+        for turns in permutations(TURNS, 3):
+            key = f"k{len(histories)}"
+            histories.append([Change(key, index + 1, types[index], turns[index]) for index in range(3)])
+    return histories
+
+
+def record_turn(harness, histories, turn):
+    """Record each change as late as possible, but in version order. Return the event IDs by change."""
+    event_ids = {}
+    for history in histories:
+        for index, change in enumerate(history):
+            if turn == min(later.turn for later in history[index:]):
+                [event_ids[change]] = harness.write(
+                    type=change.type, key=change.key, version=change.version, payload={"turn": change.turn}
+                )
+    return event_ids
+
+
+def finished_by(histories, turn):
+    """Yield the changes that have a final outcome at the end of the turn."""
+    for history in histories:
+        for change in history:
+            if change.turn <= turn:
+                yield change
+            elif change.type == NEXT_TYPE:
+                break
+
+
+def wait_until_finished(harness, event_ids):
+    query = "SELECT count(*) FROM public.processed_messages WHERE outcome <> 'waiting' AND event_id::text = ANY(%s)"
+    eventually(lambda: harness.one(query, event_ids) == len(event_ids), message="events finish", poll_seconds=0.1)
+
+
+def assert_versions_kept_their_effect(history, applied_versions):
+    if history[0].type == NEXT_TYPE:
+        assert applied_versions == [1, 2, 3], history
+        return
+    applied = [history[version - 1] for version in applied_versions]
+    for change in history:
+        newer_types = {each.type for each in applied if each.version > change.version and each.turn < change.turn}
+        is_across_types = change.turn % 2 == 1
+        if not newer_types:
+            assert applied.count(change) == 1, history
+        elif is_across_types or change.type in newer_types:
+            assert change not in applied, history
+
+
+@pytest.mark.parametrize("method", ["on", "on_batch"])
+@pytest.mark.parametrize("commit", ["e5d76dee"])
+def test_versions_keep_their_effect_while_a_release_and_new_workers_take_turns(deployment, release, method):
+    harness = deployment.harness
+    command = "consumer run tests.faults.versioned:ledger"
+    histories = every_history()
+    event_ids = {}
+    deployment.migrate(release)
+    deployment.start(release, "outbox relay")
+
+    for turn in TURNS:
+        if turn == 1:
+            deployment.migrate(ROOT)
+        if selection := [f"--id {event_id}" for change, event_id in event_ids.items() if change.turn == turn]:
+            deployment.run(ROOT, f"consumer retry ledger --reason failed --yes {' '.join(selection)}")
+        event_ids |= record_turn(harness, histories, turn)
+        if turn % 2 == 0:
+            worker = deployment.start(release, command, TURN=str(turn))
+        else:
+            worker = deployment.start(ROOT, command, TURN=str(turn), ACROSS_TYPES=method)
+        wait_until_finished(harness, [event_ids[change] for change in finished_by(histories, turn)])
+        deployment.stop(worker)
+
+    # Without the ledger, only the stored versions distinguish a replay from a reuse.
+    harness.db.execute("DELETE FROM public.processed_messages")
+    deployment.run(ROOT, f"outbox replay --topic {TOPIC} --yes")
+    worker = deployment.start(ROOT, command, TURN=str(TURNS[-1]), ACROSS_TYPES=method)
+    wait_until_finished(harness, list(event_ids.values()))
+    deployment.stop(worker)
+
+    effects = harness.db.execute("SELECT key, array_agg(version ORDER BY number) FROM public.effects GROUP BY key")
+    applied_versions = dict(effects.fetchall())
+    for history in histories:
+        assert_versions_kept_their_effect(history, applied_versions[history[0].key])
+    assert harness.dead() == 0
+    assert harness.one("SELECT count(reused_at) FROM public.entity_versions") == 0
+    assert re.findall(r".*version_reused.*", deployment.output()) == []

@@ -1,0 +1,42 @@
+"""A consumer of versioned events, for deployments in which 0.4.0 and the current code take turns.
+
+An event's handler fails until the turn in its payload. ``TURN`` is the current turn. ``ACROSS_TYPES`` names the
+method that registers handlers with that option, and is unset for 0.4.0.
+"""
+
+import os
+
+from sqlalchemy import text
+
+from consumer import Consumer, Order, Retry
+
+TOPIC = "accounts"
+LATEST_TYPES = ("updated", "deleted")
+NEXT_TYPE = "moved"
+
+ledger = Consumer("ledger", topics=[TOPIC], start="earliest", retry=Retry(first_seconds=3600, longest_seconds=3600))
+
+
+@ledger.on(NEXT_TYPE, order=Order.NEXT)
+def record_effect(event, session):
+    if event.payload["turn"] > int(os.environ["TURN"]):
+        raise RuntimeError("not yet")
+    session.execute(
+        text("INSERT INTO public.effects (event_id, type, key, version) VALUES (:id, :type, :key, :version)"),
+        {"id": event.id, "type": event.type, "key": event.key, "version": event.version},
+    )
+
+
+def record_effects(events, session):
+    for event in events:
+        record_effect(event, session)
+
+
+for event_type in LATEST_TYPES:
+    match os.environ.get("ACROSS_TYPES"):
+        case "on":
+            ledger.on(event_type, order=Order.LATEST, across_types=True)(record_effect)
+        case "on_batch":
+            ledger.on_batch(event_type, order=Order.LATEST, across_types=True)(record_effects)
+        case _:
+            ledger.on(event_type, order=Order.LATEST)(record_effect)
