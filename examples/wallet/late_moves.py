@@ -8,8 +8,13 @@ from __future__ import annotations
 
 from sqlalchemy.orm import Session, sessionmaker
 
-from examples.wallet.payments.models import Customer
-from examples.wallet.payments.service import delete_customer, move_customer, moved_event, register_customer
+from examples.wallet.payments.service import (
+    delete_customer,
+    lock_customer,
+    move_customer,
+    moved_event,
+    register_customer,
+)
 from examples.wallet.report import Report
 from outbox import Event, record
 
@@ -43,7 +48,7 @@ def record_after_deletion(report: Report, sessions: sessionmaker[Session], custo
 
 
 def _move_without_recording(session: Session, customer_id: str, city: str) -> Event:
-    customer = session.get_one(Customer, customer_id, with_for_update=True)
+    customer = lock_customer(session, customer_id)
     customer.city = city
     customer.version += 1
     return moved_event(customer)

@@ -27,8 +27,8 @@ def register_customer(session: Session, customer_id: str, city: str) -> Event:
 
 
 def move_customer(session: Session, customer_id: str, city: str) -> Event:
-    """Change a customer's city. The row lock gives concurrent changes distinct versions."""
-    customer = session.get_one(Customer, customer_id, with_for_update=True)
+    """Change a customer's city."""
+    customer = lock_customer(session, customer_id)
     customer.city = city
     customer.version += 1
     event = moved_event(customer)
@@ -38,11 +38,16 @@ def move_customer(session: Session, customer_id: str, city: str) -> Event:
 
 def delete_customer(session: Session, customer_id: str) -> Event:
     """Delete a customer. The deletion takes the next version, so it supersedes every address change."""
-    customer = session.get_one(Customer, customer_id, with_for_update=True)
+    customer = lock_customer(session, customer_id)
     session.delete(customer)
     event = Event(topic="customers", type="customer.deleted", key=customer.id, version=customer.version + 1, payload={})
     record(session, event)
     return event
+
+
+def lock_customer(session: Session, customer_id: str) -> Customer:
+    """Lock and reload a customer, so that concurrent changes get distinct versions."""
+    return session.get_one(Customer, customer_id, with_for_update=True, populate_existing=True)
 
 
 def moved_event(customer: Customer) -> Event:
