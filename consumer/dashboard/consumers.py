@@ -24,8 +24,10 @@ from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMes
 from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
+from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
+from outbox.operations.problems import reuse_problems
 from outbox.operations.rates import StatusSnapshot
 from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
@@ -89,6 +91,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             status=status,
             state=state,
             queues=_queues(status.value, name),
+            reuses=_reuses(status.value, name),
             rate=_rate(status.value, name),
             details=details,
             counts=counts,
@@ -132,6 +135,12 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
 def _queues(snapshot: StatusSnapshot | None, name: str) -> list[str]:
     consumers = snapshot.found.status.consumers if snapshot else ()
     return [queue_of(topic) for each in consumers if each.name == name for topic in each.topics if is_queue(topic)]
+
+
+def _reuses(snapshot: StatusSnapshot | None, name: str) -> list[Finding]:
+    """Return the warnings about reused versions, which leave neither a waiting event nor a dead letter to show."""
+    consumers = snapshot.found.status.consumers if snapshot else ()
+    return [problem for each in consumers if each.name == name for problem in reuse_problems(each)]
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:

@@ -32,6 +32,7 @@ from outbox.transport.reports import (
     MISSING_VERSION_CAUSES,
     SUMMARY_KEYS,
     SUMMARY_ROWS,
+    VERSION_REUSED,
     ConsumerStatus,
     FailureSummary,
     GapSummary,
@@ -102,7 +103,7 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
         if is_one_incident and are_retries_failing:
             what = f"consumer {name} also has {describe(dead, dead_noun)}"
-        yield report("dead-letters", what, _gap_advice(dead) + show_dead).about(name, _topics(dead))
+        yield report("dead-letters", what, _version_advice(dead) + show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
         do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
         yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
@@ -111,11 +112,11 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "events-parked",
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
-            f"of their key, which may be slow, retrying or dead-lettered. {_gap_advice(parked)}"
+            f"of their key, which may be slow, retrying or dead-lettered. {_version_advice(parked)}"
             f"Run `consumer waiting {name}`.",
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
-    yield from _reused_versions(consumer)
+    yield from reuse_problems(consumer)
     yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():
@@ -126,11 +127,18 @@ def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
     return [topic_of(each.stream) for each in summaries]
 
 
-def _gap_advice(summaries: Iterable[FailureSummary]) -> str:
-    return f"{MISSING_VERSION_CAUSES}. " if any(each.cause == "gap" for each in summaries) else ""
+def _version_advice(summaries: Iterable[FailureSummary]) -> str:
+    reasons = {each.cause for each in summaries}
+    advice = ""
+    if "gap" in reasons:
+        advice += f"{MISSING_VERSION_CAUSES}. "
+    if VERSION_REUSED in reasons:
+        advice += "If a key was deleted and created again, requeue its events with --restart-sequence. "
+    return advice
 
 
-def _reused_versions(consumer: ConsumerStatus) -> Iterator[Finding]:
+def reuse_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
+    """Report the keys whose versions were reused without leaving a dead letter."""
     for reuse in consumer.reused_versions:
         count = LowerBound(reuse.count) if reuse.count >= SUMMARY_ROWS else reuse.count
         keys = ", ".join(map(repr, reuse.keys))

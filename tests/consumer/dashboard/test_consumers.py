@@ -143,3 +143,14 @@ def test_pause_refreshes_the_cached_status(database_url, dead_letters, monkeypat
     assert snapshots.call_count == 1
     browser.post("/consumers/pause", data=form, follow_redirects=True)
     assert snapshots.call_count == 2
+
+
+@pytest.mark.long
+def test_page_names_the_keys_with_reused_versions(database_url, outbox_run):
+    catalog = Consumer("catalog", topics=["products"])
+    catalog.on("saved", order=Order.LATEST)(lambda event: None)
+    with psycopg.connect(database_url) as connection:
+        for _ in range(2):
+            record(connection, Event(topic="products", type="saved", key="<b>lamp", version=1, payload={}))
+    outbox_run(catalog)
+    assert "&lt;b&gt;lamp" in log_in(client(database_url, sources=None)).get("/consumers/catalog/").text
