@@ -86,7 +86,7 @@ def metadata(schema: str = "public") -> MetaData:
             "first_version", BigInteger, doc="for `Order.NEXT`, the version since which all were applied or `skipped`"
         ),
         Column("skipped", INT8MULTIRANGE, doc="for `Order.NEXT`, the versions that an operator skipped"),
-        Column("reused_at", time, doc="when a reused version left no dead letter; a later event clears it"),
+        Column("reused_at", time, doc="when a reuse that left no dead letter was recorded; a later event clears it"),
         PrimaryKeyConstraint("consumer", "topic", "type", "key"),
         Index("entity_versions_reused", "consumer", "reused_at", postgresql_where="reused_at IS NOT NULL"),
         info={"doc": "The highest applied version of each key, for ordered handlers."},

@@ -1,5 +1,7 @@
 """SQL for the `Order.NEXT` events that wait for a missing version, which have the reason ``gap``."""
 
+# ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -9,6 +11,18 @@ from consumer.ledger.versions import Entity
 
 #: Parked versions of one key that are made due at a time.
 _WAKE_LIMIT = 256
+#: The waiting events and dead letters that could still be applied, of each key that lacks a version.
+_OF_STALLED_KEYS = """
+    WITH unfinished AS NOT MATERIALIZED (
+        SELECT reason, topic, type, key, version, event_id FROM {message_failures}
+        WHERE consumer = %(consumer)s
+        UNION ALL
+        SELECT reason, topic, type, key, version, event_id FROM {dead_letters}
+        WHERE consumer = %(consumer)s AND reason NOT IN ('lost', 'lost_applied', 'version_reused')
+    )
+    SELECT * FROM unfinished
+    WHERE version IS NOT NULL AND (topic, key) IN (SELECT topic, key FROM unfinished WHERE reason = 'gap')
+"""
 
 
 class MissingVersions(ConsumerQueries):
@@ -29,7 +43,7 @@ class MissingVersions(ConsumerQueries):
             )
             UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
                 SELECT id FROM {message_failures}
-                WHERE id = ANY (ARRAY(SELECT id FROM parked WHERE version - n = %(version)s))
+                WHERE id = ANY (ARRAY(SELECT id FROM parked WHERE version - n = %(version)s))  -- consecutive
                     AND lease IS NULL AND next_attempt_at > now()
                 FOR UPDATE SKIP LOCKED))
         """
@@ -57,12 +71,8 @@ class MissingVersions(ConsumerQueries):
         return bool(self._run(connection, statement, parameters).fetchall())
 
     def types(self, connection: Connection) -> list[str]:
-        """Return the types of the events that wait or have timed out. Reads the consumer's dead letters."""
-        statement = """
-            SELECT type FROM {message_failures} WHERE consumer = %(consumer)s AND reason = 'gap'
-            UNION
-            SELECT type FROM {dead_letters} WHERE consumer = %(consumer)s AND reason = 'gap'
-        """
+        """Return the types of the unfinished events whose keys lack a version. Reads the consumer's dead letters."""
+        statement = f"SELECT DISTINCT type FROM ({_OF_STALLED_KEYS}) AS stalled"
         return [type for (type,) in self._run(connection, statement, {"consumer": self.consumer}) if type]
 
     def release(self, connection: Connection, types: Sequence[str], keyed_types: Sequence[str]) -> None:
@@ -70,23 +80,19 @@ class MissingVersions(ConsumerQueries):
 
         Args:
             connection: In autocommit mode.
-            keyed_types: Those that now use `Order.KEY`. Their events, including the ones that have timed out, join
-                their key's backlog in version order, so that no later event overtakes them.
+            keyed_types: Those that now use `Order.KEY`. Their unfinished events, including retries and dead letters,
+                join their key's backlog in version order, so that no later event overtakes them.
         """
-        statement = """
+        statement = f"""
             WITH appended AS (
-                INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id)
-                SELECT consumer, topic, key, event_id FROM (
-                    SELECT consumer, reason, topic, type, key, version, event_id FROM {message_failures}
-                    UNION ALL
-                    SELECT consumer, reason, topic, type, key, version, event_id FROM {dead_letters}
-                ) AS unfinished
-                WHERE consumer = %(consumer)s AND reason = 'gap' AND type = ANY (%(keyed_types)s::text[])
+                INSERT INTO {{consumer_key_backlog}} (consumer, topic, key, event_id)
+                SELECT %(consumer)s, topic, key, event_id FROM ({_OF_STALLED_KEYS}) AS stalled
+                WHERE type = ANY (%(keyed_types)s::text[]) AND event_id IS NOT NULL
                 ORDER BY version, event_id
                 ON CONFLICT (event_id, consumer) DO NOTHING
             )
-            UPDATE {message_failures} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
-                SELECT id FROM {message_failures}
+            UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
+                SELECT id FROM {{message_failures}}
                 WHERE consumer = %(consumer)s AND reason = 'gap' AND type = ANY (%(types)s::text[])
                     AND lease IS NULL AND next_attempt_at > now()
                 FOR UPDATE SKIP LOCKED))

@@ -17,12 +17,12 @@ _STREAM_ID = re.compile(r"(\d+)-(\d+)")
 
 
 class Origin(NamedTuple):
-    """When an event was recorded, and where it was published.
+    """When an event was recorded, and where it was published. Origins sort by their producers' clocks.
 
     Attributes:
         microseconds: Since the Unix epoch.
         event_id: In hexadecimal; empty if unknown. UUIDv7 IDs increase within a process, and so break ties.
-        stream_id: The receipt of its delivery.
+        stream_id: The receipt of its delivery; empty if that says nothing about the order.
     """
 
     microseconds: int
@@ -61,6 +61,6 @@ class Origin(NamedTuple):
 
 
 def _position(stream_id: str) -> tuple[int, int] | None:
-    """Return the time in milliseconds and the sequence number of a Redis entry; None for another transport."""
+    """Return the time in milliseconds and the sequence number of a Redis entry; None for any other text."""
     match = _STREAM_ID.fullmatch(stream_id)
     return (int(match[1]), int(match[2])) if match else None

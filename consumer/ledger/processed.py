@@ -37,7 +37,7 @@ from consumer.ledger.statements import (
     uuid_array,
     with_lock_timeout,
 )
-from consumer.ledger.versions import EVENT_COLUMNS, SEQUENCE, SHARED, STORE_EVENT, Entity
+from consumer.ledger.versions import EVENT_COLUMNS, EVENT_VALUES, SEQUENCE, SHARED, STORE_EVENT, Entity
 from outbox.envelope import Envelope
 
 #: A statement with ``%(name)s`` placeholders, and its values.
@@ -60,12 +60,12 @@ _INSERTED = """inserted AS (
         RETURNING 1
     )"""
 _READY_IF_ADVANCED = f"""
-    SELECT CASE WHEN i.count = 0 THEN {DUPLICATE} WHEN a.count = 0 THEN {OUT_OF_ORDER} ELSE {READY} END
-    FROM (SELECT count(version) FROM advanced) AS a, (SELECT count(*) FROM inserted) AS i
+    SELECT CASE
+        WHEN EXISTS (SELECT FROM advanced WHERE version IS NOT NULL) THEN {READY}
+        WHEN EXISTS (SELECT FROM inserted) THEN {OUT_OF_ORDER}
+        ELSE {DUPLICATE}
+    END
 """
-#: The values of `EVENT_COLUMNS`.
-_EVENT = """%(consumer)s, %(topic)s, %(key)s, %(event_id)s::uuid, %(version)s::bigint,
-            to_timestamp(%(recorded_seconds)s), %(stream_id)s"""
 #: A higher version that was recorded earlier suggests a reuse, which `VersionRules` must examine.
 _NOT_RECORDED_EARLIER = "((excluded.recorded_at, excluded.event_id) < (v.recorded_at, v.event_id)) IS NOT TRUE"
 
@@ -73,7 +73,7 @@ _NOT_RECORDED_EARLIER = "((excluded.recorded_at, excluded.event_id) < (v.recorde
 _INSERT_LATEST = with_settings(
     f"""{_INSERTED}, advanced AS (
         INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-        SELECT {_EVENT}, %(type)s, %(version)s FROM inserted
+        SELECT {EVENT_VALUES}, %(type)s, %(version)s FROM inserted
         ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
         WHERE v.version < %(version)s AND {_NOT_RECORDED_EARLIER}
         RETURNING version
@@ -85,7 +85,7 @@ _INSERT_LATEST = with_settings(
 _INSERT_SHARED = with_settings(
     f"""{_INSERTED}, shared AS (
         INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-        SELECT {_EVENT}, '{SHARED}', %(version)s FROM inserted
+        SELECT {EVENT_VALUES}, '{SHARED}', %(version)s FROM inserted
         WHERE NOT EXISTS (
             SELECT FROM {{entity_versions}}
             WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = ANY (%(sharing_types)s) AND key = %(key)s
@@ -95,7 +95,7 @@ _INSERT_SHARED = with_settings(
         RETURNING 1
     ), advanced AS (
         INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-        SELECT {_EVENT}, %(type)s, %(version)s FROM shared
+        SELECT {EVENT_VALUES}, %(type)s, %(version)s FROM shared
         ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
         WHERE v.version < %(version)s OR v.version IS NULL
         RETURNING version
@@ -107,7 +107,7 @@ _INSERT_SHARED = with_settings(
 _INSERT_NEXT = with_settings(
     f"""{_INSERTED}, advanced AS (
         INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
-        SELECT {_EVENT}, '{SEQUENCE}', CASE WHEN %(version)s::bigint = 1 THEN 1 END, %(version)s FROM inserted
+        SELECT {EVENT_VALUES}, '{SEQUENCE}', CASE WHEN %(version)s::bigint = 1 THEN 1 END, %(version)s FROM inserted
         ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT},
             first_version = CASE WHEN v.event_version = v.version THEN v.first_version ELSE %(version)s END
         WHERE v.version = %(version)s::bigint - 1

@@ -195,4 +195,6 @@ def uuid_array(ids: Iterable[uuid.UUID]) -> str:
 def text_array(values: Iterable[str]) -> str:
     """Return an array literal, which psycopg sends faster than a list."""
     escaped = [value.replace("\\", "\\\\").replace('"', '\\"') for value in values]
-    return "{" + ",".join([f'"{value}"' for value in escaped]) + "}"
+    if not escaped:
+        return "{}"
+    return '{"' + '","'.join(escaped) + '"}'

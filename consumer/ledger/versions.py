@@ -36,9 +36,12 @@ from consumer.ledger.statements import (
 SEQUENCE: Final = ""
 SHARED: Final = "*"
 
-#: The columns that identify a row ``v`` and describe an event, and the assignments that store them after a conflict.
-#: An event that was recorded after a reuse brings the key up to date, and so ends its report.
+#: The columns that every insert fills in the same way, and their values for a single event.
 EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id"
+EVENT_VALUES: Final = """%(consumer)s, %(topic)s, %(key)s, %(event_id)s::uuid, %(version)s::bigint,
+    to_timestamp(%(recorded_seconds)s), %(stream_id)s"""
+#: The assignments that store them in an existing row ``v``. An event that was recorded after a reuse brings the key up
+#: to date, and so ends the report.
 STORE_EVENT: Final = """
     event_id = excluded.event_id, event_version = excluded.event_version, recorded_at = excluded.recorded_at,
     stream_id = excluded.stream_id, updated_at = now(),
@@ -47,7 +50,7 @@ STORE_EVENT: Final = """
 STORED_COLUMNS: Final = """
     topic, type, key, version, first_version, stream_id,
     CASE WHEN event_version = version THEN event_id::text END,
-    (extract(epoch FROM CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
+    (date_part('epoch', CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
 
 
 class Entity(NamedTuple):
@@ -182,13 +185,15 @@ class Versions(ConsumerQueries):
         """
         return bool(self._run(connection, statement, (self.consumer, *entity, version)).fetchall())
 
-    def mark_reused(self, connection: Connection, entities: Sequence[Entity]) -> None:
-        """Make the status report entities that this transaction has locked. Uses the primary key."""
+    def mark_reused(self, connection: Connection, latest: Mapping[Entity, Origin]) -> None:
+        """Make the status report locked entities, until an event after their `latest` one is applied."""
         statement = """
-            UPDATE {entity_versions} SET reused_at = clock_timestamp()
-            WHERE consumer = %s AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
+            UPDATE {entity_versions} v SET reused_at = greatest(reused_at, to_timestamp(microseconds / 1e6::float8))
+            FROM unnest(%s::text[], %s::text[], %s::text[], %s::bigint[]) AS batch (topic, type, key, microseconds)
+            WHERE v.consumer = %s AND v.topic = batch.topic AND v.type = batch.type AND v.key = batch.key
         """
-        self._run(connection, statement, (self.consumer, *_columns(entities)))
+        times = [origin.microseconds for origin in latest.values()]
+        self._run(connection, statement, (*_columns(list(latest)), times, self.consumer))
 
 
 def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersion | None]:

@@ -198,19 +198,26 @@ def _not_skipped(results: Results) -> list[int]:
 def _restart_sequences(
     connection: Connection, operations: Operations, numbers: Sequence[int], *, dry_run: bool
 ) -> Results:
-    """Set each key back to its lowest reused version. Return the dead letters for which that is not safe."""
+    """Set each key back to its first reused version. Return the dead letters that cannot safely be requeued."""
     sequences = SequenceActions(operations.consumer, operations.schema)
     skipped: Results = {}
-    for letter in sequences.reused_letters(connection, numbers):
-        current = sequences.current(connection, letter.entity, lock=not dry_run)
-        if current is None or current.version < letter.version:  # already restarted
+    for entity, letters in sequences.reused_letters(connection, numbers).items():
+        first, *others = sorted(letters, key=lambda letter: (letter.version, letter.origin))
+        current = sequences.current(connection, entity, lock=not dry_run)
+        if current is None or current.version < first.version:  # an earlier page has restarted it
             continue
-        if current.origin.is_after(letter.origin):  # it would overwrite the effect of that later event
-            skipped[letter.number] = SkipReason.DONE
-        elif sequences.has_waiting_events(connection, letter.entity):  # they could enter the new sequence
-            skipped[letter.number] = SkipReason.BLOCKED
-        elif not dry_run:
-            sequences.restart(connection, letter.entity, letter.version)
+        all_numbers = [letter.number for letter in letters]
+        if current.origin.is_after(first.origin):  # they would overwrite the effect of that later event
+            skipped |= dict.fromkeys(all_numbers, SkipReason.DONE)
+            continue
+        if any(map(first.origin.is_after, sequences.unfinished(connection, entity))):  # it could join the new sequence
+            skipped |= dict.fromkeys(all_numbers, SkipReason.BLOCKED)
+            continue
+        if others and others[0].version == first.version:  # the key was created once more, which needs its own restart
+            later = [letter.number for letter in others if letter.origin >= others[0].origin]
+            skipped |= dict.fromkeys(later, SkipReason.BLOCKED)
+        if not dry_run:
+            sequences.restart(connection, entity, first.version)
     return skipped
 
 

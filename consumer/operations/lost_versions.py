@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from consumer.handlers import Consumer, Order
 from consumer.ledger import Connection, Entity
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
@@ -47,6 +48,7 @@ class LostVersion:
 
 
 def find_lost_versions(
+    consumer: Consumer,
     store: Store,
     outbox: Connection,
     queries: LostEvents,
@@ -74,11 +76,9 @@ def find_lost_versions(
         outcomes = actions.outcomes(ledger, [row[0] for row in page], lock=False)
         reused = queries.reused(ledger, [event_id for event_id, outcome in outcomes.items() if outcome == "dead"])
         for event_id, position, topic, event_type, key, version in page:
-            for scope in (event_type, SHARED, SEQUENCE):
+            for scope in _scopes(consumer, event_type):
                 each = found.get(Entity(topic, scope, key))
                 if each is None or each.applied is not None:
-                    continue
-                if scope == SEQUENCE and Entity(topic, event_type, key) in found:  # the type has its own version
                     continue
                 if outcomes.get(event_id) == "applied":
                     each.applied = version
@@ -88,6 +88,16 @@ def find_lost_versions(
     for each in found.values():
         if each.suppressed or (each.stored or 0) > (each.applied or 0):
             yield each
+
+
+def _scopes(consumer: Consumer, event_type: str) -> list[str]:
+    """Return the `Entity.type` of each version that an event type advances."""
+    if consumer.handler_table.order(event_type) is Order.NEXT:
+        return [SEQUENCE]
+    handler = consumer.handler(event_type)
+    if handler and handler.across_types:
+        return [SHARED, event_type]
+    return [event_type]
 
 
 def repair_lost_version(queries: LostEvents, ledger: Connection, found: LostVersion) -> bool:

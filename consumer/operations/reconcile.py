@@ -127,7 +127,10 @@ def reconcile(
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.events.recorded(outbox, consumer.topics, since)
     processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCK_SKEW)
-    for event, outcome, at in _merged((e for e in recorded if consumer.handler(e.type)), processed):
+    expected_events = (
+        each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps
+    )
+    for event, outcome, at in _merged(expected_events, processed):
         if not isinstance(event, Recorded):
             assert at is not None
             if outcome != "dead":  # otherwise it had no effect, and its dead letter reports it
@@ -168,7 +171,7 @@ def reconcile(
                 report.extra.add(event_id)
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
-        report.lost_versions += find_lost_versions(store, outbox, queries, ledger, ids, others)
+        report.lost_versions += find_lost_versions(consumer, store, outbox, queries, ledger, ids, others)
     return report
 
 

@@ -42,7 +42,7 @@ SKIP_EXPLANATIONS = {
     SkipReason.GONE: "another transaction has locked, requeued or deleted them",
     SkipReason.RUNNING: "a worker is running them, or crashed and its lease has not expired; try again",
     SkipReason.FINISHED: "they have since been applied, cancelled or dead-lettered",
-    SkipReason.BLOCKED: "they wait for an earlier event or a missing version of their key",
+    SkipReason.BLOCKED: "they wait for an earlier event or a missing version of their key; resolve that first",
     SkipReason.GIVEN_UP: "they become dead letters as soon as a worker has run the on_dead callback",
 }
 

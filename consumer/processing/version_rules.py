@@ -3,8 +3,8 @@
 A single event that is plainly in order is admitted by its ledger insert, and never comes here.
 
 A version is *reused* if two events of an entity have it, or if their versions contradict the order in which they were
-recorded. Every event is compared with the one that set the stored version. So if an entity does not end with its last
-recorded event, one of these comparisons reports it.
+recorded. `Order.LATEST` compares every event with the one that set the stored version, so it notices if an entity does
+not end with its last recorded event. `Order.NEXT` applies each version once, so it examines only the events it refuses.
 """
 
 from __future__ import annotations
@@ -46,20 +46,23 @@ class VersionRules:
     ) -> dict[Item, Outcome]:
         """Admit at most the newest item of each entity."""
         reached: dict[Entity, StoredVersion] = {}
-        reused = []
+        reused: dict[Entity, Origin] = {}
         outcomes = {}
         for item in sorted(items, key=lambda item: -item.version):
             assert item.entity is not None
             current = reached.get(item.entity) or stored[item.entity]
             version = item.version
             origin = item.origin
+            if item.leased_retry:  # while it waited, earlier events may have been published again, behind it
+                origin = origin._replace(stream_id="")
             item.conflict = None
             if current and _contradicts(version, origin, current):
                 item.conflict = current
-                reused.append(item.entity)
+                reused[item.entity] = max(origin, current.origin, reused.get(item.entity, origin))
             if current is None or current.version < version:
                 outcomes[item] = APPLIED
-                reached |= dict.fromkeys(item.version_scopes, StoredVersion(version, origin))
+                for scope in item.version_scopes:
+                    reached[scope] = StoredVersion(version, origin)
             else:
                 outcomes[item] = STALE
         if reached:
@@ -105,7 +108,7 @@ class VersionRules:
         if self._ledger.versions.was_skipped(raw, entity, item.version):
             if contradicts:
                 item.conflict = current
-                self._ledger.versions.mark_reused(raw, [entity])
+                self._ledger.versions.mark_reused(raw, {entity: item.origin})
             return STALE
         if not (contradicts or self._was_used_by_another(raw, item, current)):
             return STALE
@@ -118,7 +121,10 @@ class VersionRules:
         return DEAD
 
     def _was_used_by_another(self, raw: Connection, item: Item, current: StoredVersion) -> bool:
-        """Whether the item's version is known to have been applied, and the item is known not to be a replay."""
+        """Whether the item's version is known to have been applied, and the item is known not to be a replay.
+
+        This finds a reuse that was recorded first but processed last, as when two outboxes share a key.
+        """
         if current.first_version is None or not current.first_version <= item.version < current.version:
             return False
         if item.leased_retry:  # it has waited since its first delivery

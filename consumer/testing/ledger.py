@@ -57,7 +57,7 @@ class MemoryVersions:
     def was_skipped(self, _: object, _entity: Entity, _version: int) -> bool:
         return False  # a rehearsal has no operator
 
-    def mark_reused(self, _: object, _entities: Sequence[Entity]) -> None:
+    def mark_reused(self, _: object, _latest: Mapping[Entity, Origin]) -> None:
         """Do nothing: a rehearsal has no status, and the reuse is logged."""
 
 

@@ -35,8 +35,8 @@ LOST_APPLIED: Final = "lost_applied"
 VERSION_REUSED: Final = "version_reused"
 #: Explains the reason ``gap``.
 MISSING_VERSION_CAUSES: Final = (
-    "Unless its event has failed, a missing version usually has a type that is neither handled nor ignored with "
-    "Order.NEXT, or the consumer joined late and needs Order.KEY"
+    "Check that every versioned type is handled or ignored with Order.NEXT, and that the missing version is not a dead "
+    "letter. A consumer that joined in the middle of a key's history needs Order.KEY"
 )
 #: Keys, and tasks, named in a `FailureSummary`.
 SUMMARY_KEYS: Final = 5

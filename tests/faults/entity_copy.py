@@ -2,9 +2,11 @@
 
 import json
 import random
+import uuid
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import count
 
 import psycopg
@@ -60,6 +62,7 @@ class Shop:
         self._random = random.Random(seed)
         self._numbers = count(1)  # no price repeats, so an outdated row never equals the current one
         self._deleted_keys = []
+        self._clock_offset_ms = 0
         self._sessions = open_sessions(harness.database_url, stack)
         with self._sessions.begin() as session:
             Base.metadata.create_all(session.connection())
@@ -73,7 +76,8 @@ class Shop:
                 if failures:
                     payload["failures"] = self._random.choice((0, 0, 0, 0, 1, 2))
                 event = Event(topic=TOPIC, type=event_type, key=product.id, version=product.version, payload=payload)
-                record(session, event)
+                event_id = uuid.UUID(int=event.id.int + (self._clock_offset_ms << 80))
+                record(session, replace(event, id=event_id))
         drain(self.relay)
 
     def _change_one(self, session, reuse_keys):
@@ -97,6 +101,7 @@ class Shop:
         if reuse_keys and self._deleted_keys and self._random.random() < 0.6:
             key = self._deleted_keys.pop()
             self.reused_keys.add(key)
+            self._clock_offset_ms += 6000  # within 5 s, a reuse beside a Redis flush can pass for clock skew
             return key
         return f"p{next(self._numbers)}"
 

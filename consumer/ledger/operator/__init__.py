@@ -2,6 +2,7 @@
 
 * `operations`, `actions`, `selection`: an operator's queries, changes (``failure_history``), and their filter.
 * `waiting_actions`: an operator's changes to waiting events.
+* `sequences`: the restart of an `Order.NEXT` sequence.
 * `activity`: counts of the last day, for the dashboard's charts.
 * `inspection`, `event_records`: read-only queries for the outbox commands, on consumers and on single events.
 * `gap_reports`: descriptions of gaps.

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,7 +19,6 @@ class ReusedLetter(NamedTuple):
     """A dead letter whose version was already used."""
 
     number: int
-    entity: Entity
     version: int
     origin: Origin
 
@@ -26,18 +26,15 @@ class ReusedLetter(NamedTuple):
 class SequenceActions(ConsumerQueries):
     """The steps of a restart. The caller runs them in the transaction that requeues the dead letters."""
 
-    def reused_letters(self, connection: Connection, numbers: Sequence[int]) -> list[ReusedLetter]:
-        """Return those of the dead letters that have a reused version, by version. Uses the primary key."""
+    def reused_letters(self, connection: Connection, numbers: Sequence[int]) -> dict[Entity, list[ReusedLetter]]:
+        """Return those of the dead letters that have a reused version, by sequence. Uses the primary key."""
         statement = """
             SELECT id, topic, key, version, stream, stream_id, fields FROM {dead_letters}
-            WHERE id = ANY (%s::bigint[]) AND reason = %s ORDER BY version, id
+            WHERE id = ANY (%s::bigint[]) AND reason = %s
         """
-        letters = []
-        for row in self._run(connection, statement, (list(numbers), VERSION_REUSED)):
-            number, topic, key, version, stream, stream_id, parts = row
-            fields = dict(zip(parts[::2], parts[1::2], strict=True))
-            event = Delivery(stream, stream_id, fields).event()
-            letters.append(ReusedLetter(number, Entity(topic, SEQUENCE, key), version, Origin.of(event, stream_id)))
+        letters = defaultdict(list)
+        for number, topic, key, version, *entry in self._run(connection, statement, (list(numbers), VERSION_REUSED)):
+            letters[Entity(topic, SEQUENCE, key)].append(ReusedLetter(number, version, _origin(*entry)))
         return letters
 
     def current(self, connection: Connection, entity: Entity, *, lock: bool) -> StoredVersion | None:
@@ -50,16 +47,24 @@ class SequenceActions(ConsumerQueries):
             statement += "FOR UPDATE NOWAIT"
         return stored_versions(self._run(connection, statement, (self.consumer, *entity))).get(entity)
 
-    def has_waiting_events(self, connection: Connection, entity: Entity) -> bool:
-        """Whether a versioned event of the key is scheduled for retry or parked. Uses message_failures_key."""
+    def unfinished(self, connection: Connection, entity: Entity) -> list[Origin]:
+        """Return the origins of a key's versioned events that are waiting or could be requeued.
+
+        Uses message_failures_key and dead_letters_key.
+        """
         statement = """
-            SELECT 1 FROM {message_failures}
-            WHERE hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND reason <> 'key_blocked'
+            SELECT stream, stream_id, fields FROM (
+                SELECT consumer, topic, key, version, stream, stream_id, fields FROM {message_failures}
+                WHERE reason <> 'key_blocked'
+                UNION ALL
+                SELECT consumer, topic, key, version, stream, stream_id, fields FROM {dead_letters}
+                WHERE reason NOT IN ('lost', 'lost_applied') AND NOT cut
+            ) AS unfinished
+            WHERE hashtextextended(key, 0) = hashtextextended(%(key)s, 0)
                 AND consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s AND version IS NOT NULL
-            LIMIT 1
         """
         parameters = {"consumer": self.consumer, "topic": entity.topic, "key": entity.key}
-        return bool(self._run(connection, statement, parameters).fetchone())
+        return [_origin(*entry) for entry in self._run(connection, statement, parameters)]
 
     def restart(self, connection: Connection, entity: Entity, version: int) -> None:
         """Make a locked sequence expect `version` next."""
@@ -68,3 +73,8 @@ class SequenceActions(ConsumerQueries):
             WHERE consumer = %s AND topic = %s AND type = %s AND key = %s
         """
         self._run(connection, statement, (version - 1, self.consumer, *entity))
+
+
+def _origin(stream: str, stream_id: str, parts: Sequence[bytes]) -> Origin:
+    fields = dict(zip(parts[::2], parts[1::2], strict=True))
+    return Origin.of(Delivery(stream, stream_id, fields).event(), stream_id)

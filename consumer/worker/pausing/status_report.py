@@ -57,13 +57,13 @@ class StatusReporter:
                 consumer.topics,
                 failures,
                 paused,
-                gaps,
-                paused_at,
-                consumer.is_transactional,
-                self._outboxes.absent(),
-                pause.by if pause else None,
-                pause.reason if pause else None,
-                reused_versions,
+                gaps=gaps,
+                paused_at=paused_at,
+                transactional=consumer.is_transactional,
+                absent_outboxes=self._outboxes.absent(),
+                paused_by=pause.by if pause else None,
+                pause_reason=pause.reason if pause else None,
+                reused_versions=reused_versions,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

@@ -160,3 +160,16 @@ def test_switch_to_latest_releases_only_the_types_that_left_the_sequence(catalog
     catalog.consumer.on("deleted", **NEXT)(catalog.handle)
     run_until(start(catalog.consumer, MemoryTransport()), lambda: catalog.applied == [41])
     assert catalog.database.one(untouched) == before
+
+
+def test_switch_to_key_order_keeps_a_retry_before_its_parked_successor(catalog, start):
+    catalog.deploy(NEXT)
+    catalog.fail_once(change(1))
+    catalog.sql("UPDATE message_failures SET next_attempt_at = now() + interval '1 hour'")
+    catalog.deliver(change(2, "deleted"))
+    catalog.deploy({"order": Order.KEY})
+    worker = start(catalog.consumer, MemoryTransport())
+    run_until(worker, lambda: "gap" not in catalog.database.waiting)
+    catalog.database.let_go()
+    run_until(worker, lambda: len(catalog.applied) == 2)
+    assert catalog.applied == [1, 2]

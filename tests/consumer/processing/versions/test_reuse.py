@@ -186,3 +186,49 @@ def test_restart_skips_a_key_whose_handler_is_running(catalog):
     with psycopg.connect(catalog.database.url) as worker:
         worker.execute("SELECT FROM entity_versions FOR UPDATE")
         assert catalog.requeue(restart_sequence=True).kept == {"busy": 1}
+
+
+def test_restart_waits_for_a_dead_letter_of_the_earlier_sequence(catalog):
+    catalog.deploy(NEXT, types=["updated"])
+    catalog.deliver(change(1), change(2, "deleted"), change(1))
+    catalog.time_out(2)
+    catalog.run_due()
+    catalog.deploy(NEXT)
+    for _ in range(2):
+        catalog.requeue(restart_sequence=True)
+        catalog.run_due()
+    assert catalog.applied == [1, 2, 1]
+
+
+def test_restart_does_not_wait_for_a_failing_event_of_the_new_sequence(catalog):
+    catalog.deploy(NEXT)
+    catalog.deliver(*life(1, 2, 1, 2))
+    catalog.fail_once(change(3))
+    catalog.requeue(restart_sequence=True)
+    catalog.run_due()
+    assert catalog.applied == [1, 2, 1, 2, 3]
+
+
+def test_key_that_was_recreated_twice_is_restarted_one_lifetime_at_a_time(catalog):
+    catalog.deploy(NEXT)
+    history = [1, 2, 3, 1, 2, 1, 2, 3]
+    catalog.deliver(*life(*history))
+    for _ in range(2):
+        catalog.requeue(restart_sequence=True)
+        catalog.run_due()
+    assert catalog.applied == history
+
+
+def test_later_event_in_the_same_backlog_ends_the_report(catalog):
+    catalog.deploy(SHARED)
+    catalog.deliver(*life(1, 1, clock_error=-60), change(2, clock_error=-50))
+    assert catalog.reported_keys == []
+
+
+def test_reuse_is_reported_if_redis_loses_the_earlier_events_during_its_retry(catalog):
+    catalog.deploy(SHARED)
+    *earlier, recreated = life(1, 2, 1)
+    catalog.fail_once(recreated)
+    catalog.deliver(*map(republished, earlier))
+    assert catalog.run_due() == ["stale"]
+    assert catalog.reported_keys == ["lamp"]
