@@ -83,8 +83,8 @@ class Scope(AbstractContextManager[None]):
         return await call()
 
     @abstractmethod
-    def close(self, *, committed: bool) -> None:
-        """Clean up after the event's transaction and its hooks, without using the connection."""
+    def close(self, *, committed: bool | None) -> None:
+        """Clean up after the event's transaction and its hooks, without using the connection. None means in doubt."""
 
 
 def active_scope() -> Scope | None:

@@ -81,7 +81,7 @@ class JoinedInvocation:
         steps: list[Callable[[], object]] = []
         if committed and self.loan.hooks:
             steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in self.loan.hooks]
-        return call_each([*steps, partial(self._scope.close, committed=bool(committed))])
+        return call_each([*steps, partial(self._scope.close, committed=committed)])
 
     def _call_in_scope(self, events: Sequence[Envelope]) -> object:
         handler = self._handler

@@ -160,7 +160,7 @@ class _DjangoScope(Scope):
             )
         return _other_connection(self.session.alias)
 
-    def close(self, *, committed: bool) -> None:
+    def close(self, *, committed: bool | None) -> None:
         self._history.finish()
         if committed and self.loan.hooks:
             self._reset_extension()

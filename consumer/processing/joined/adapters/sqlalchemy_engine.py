@@ -216,7 +216,7 @@ class _EngineScope(Scope):
             if tracked and not (has_unflushed_work(scoped()) or any(each.is_active for each in self.separate_writes)):
                 tracked.release()
 
-    def close(self, *, committed: bool) -> None:
+    def close(self, *, committed: bool | None) -> None:
         for session, tracked in self.sessions.items():
             tracked.history.finish()
             if session is self.session:
