@@ -98,7 +98,9 @@ class Loan:
             self.failure = self.failure or error
         elif errors.sqlstate(error) == _SERIALIZATION_FAILURE:  # the snapshot stays, so a retry loop would never end
             message = "the handler caught a serialization failure, which only a new transaction can resolve"
-            self.failure = self.failure or DatabaseUnavailable(message)
+            failure = DatabaseUnavailable(message)
+            failure.__cause__ = error
+            self.failure = self.failure or failure
 
     def first_write(self, work: Work | None) -> str:
         """Return `Work.first_write`, after asking the server if necessary."""
