@@ -147,6 +147,7 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
 
     Only this module replaces the undocumented ``Connection.wait``, through which psycopg performs all I/O.
     """
+    connection = connection.connection  # inside any proxy, such as a tracer's
     attributes = vars(connection)
     if "outbox_watch" not in attributes:
         weak, unwatched = weakref.proxy(connection), type(connection).wait  # a cycle would delay closing it
@@ -163,6 +164,7 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
 @contextmanager
 def wrapping_waits(connection: psycopg.Connection[Any], wrapper: Callable[..., Any]) -> Iterator[None]:
     """A context in which each round trip of a watched connection calls `wrapper` with ``wait`` and its arguments."""
+    connection = connection.connection  # as in `watch`
     watched = connection.wait
     vars(connection)["wait"] = partial(wrapper, watched)
     try:
