@@ -17,6 +17,8 @@ _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_tim
 _MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
 _IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
+#: Yields the value of `set_mark`, in the same transaction only.
+READ_MARK = "SELECT current_setting('consumer.mark', true)"
 
 
 @contextmanager
@@ -58,6 +60,16 @@ def set_local(connection: Connection, **settings: str) -> None:
     """Change settings until the transaction ends."""
     query = "SELECT set_config(name, value, true) FROM unnest(%s::text[], %s::text[]) AS s (name, value)"
     execute(connection, query, (list(settings), list(settings.values())))
+
+
+def set_mark(connection: Connection, mark: str) -> None:
+    """Mark the transaction, without writing anything."""
+    set_local(connection, **{"consumer.mark": mark})
+
+
+def read_mark(connection: Connection) -> str:
+    [(mark,)] = execute(connection, READ_MARK)
+    return str(mark)
 
 
 def limit_statements(seconds: float) -> str:

@@ -19,6 +19,7 @@ from consumer.processing.errors import unavailable
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.database import Database
+from consumer.processing.joined.join_check import JoinCheck
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.journal import JournaledConsumer
@@ -215,15 +216,16 @@ class Processor:
         """Read and check the consumer's ``database``, once. Call it after the lifespan has started.
 
         Raises:
-            SettingsError: See `consumer.processing.joined.startup`.
+            SettingsError: See `consumer.processing.joined.startup` and `JoinCheck`.
         """
         if self._is_checked:
             return
-        self._open_database()
+        database = self._open_database()
         if isinstance(transactions := self._transactions, JoinedTransactions):
             with closing(transactions), self.gateway.autocommit() as raw:
                 transactions.connect()
                 check_database(self._consumer.name, transactions.raw, raw, self._ledger.schema)
+                JoinCheck(self._consumer, database, transactions).run()
         self._is_checked = True
 
     def close(self) -> None:

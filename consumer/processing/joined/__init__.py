@@ -13,6 +13,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 
 * `database`: the interface to the application's database. `adapters` implements it for each library.
 * `startup`: selects the adapter, and checks the database against the consumer's own connection.
+* `join_check`: proves at startup that a handler's session joins the transaction.
 * `greenlets`: runs this code on the event loop for an async engine.
 * `turns`: orders the transactions of a handler's tasks and threads.
 * `separate`: `separate_transaction`.

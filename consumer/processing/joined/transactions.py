@@ -175,6 +175,13 @@ class JoinedTransactions(Transactions):
         self._invocation = JoinedInvocation(handler, self._database(), loan, self._engine)
         return self._invocation
 
+    def trial_invocation(self, handler: Registered) -> JoinedInvocation:
+        """Like `invocation`, for a transaction that has no event and is never committed."""
+        assert self._driver is not None
+        self._call(self._driver.send, FIRST_SAVEPOINT)
+        loan = Loan(self._driver, Catalog(), depth=1, schema=self._ledger.schema)
+        return JoinedInvocation(handler, self._database(), loan, engine=None)
+
     def repeat(self, run_next: Callable[[], bool]) -> None:
         """With an async driver, run the units on the event loop, which saves the switches between threads."""
         if self._database().is_async:

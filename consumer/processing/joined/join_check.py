@@ -1,0 +1,143 @@
+"""Prove at startup that a handler's session joins the event's transaction.
+
+The adapters rely on private parts of other libraries, which a new version or an add-on may change. The check marks a
+transaction with a local setting, and calls a trial handler in it. That handler's session must see the mark, and the
+mark must outlast the session's commit. The transaction is then rolled back, and no commit hook runs.
+"""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Callable
+from contextlib import closing, suppress
+from importlib import metadata
+from typing import Any
+
+import psycopg
+
+from consumer.handlers import Consumer, Registered
+from consumer.handlers.session_config import SessionConfig
+from consumer.ledger.session import READ_MARK, read_mark, set_mark
+from consumer.processing import errors
+from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
+from consumer.processing.joined.database import Database, active_scope
+from consumer.processing.joined.transactions import JoinedTransactions
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+_log = logging.getLogger("consumer.process")
+
+_LIBRARIES = (
+    "SQLAlchemy",
+    "Flask-SQLAlchemy",
+    "Django",
+    "asgiref",
+    "psycopg",
+    "psycopg2",
+    "psycopg2-binary",
+    "asyncpg",
+)
+
+
+class JoinCheck:
+    """The check of one consumer's ``database``."""
+
+    def __init__(self, consumer: Consumer, database: Database, transactions: JoinedTransactions) -> None:
+        self._consumer = consumer
+        self._database = database
+        self._transactions = transactions
+
+    def run(self) -> None:
+        """Raise SettingsError unless the join is proven, or DatabaseUnavailable in an outage."""
+        session_error = self._try(self._through_session)
+        if session_error is None:
+            return
+        # The application's listeners may need a context, such as a tenant, that only a real event provides.
+        if error := self._try(self._through_connection):
+            raise self._refusal(f"a trial call failed with {errors.brief(error)}") from error
+        _log.info(
+            "consumer %s checked its database with a plain connection, because a session outside a handler failed: %s",
+            self._consumer.name, errors.brief(session_error), extra={"action": "handler_advice"},
+        )  # fmt: skip
+
+    def _try(self, read_and_commit: Callable[[], str]) -> Exception | None:
+        """Call a function as a handler, and raise if it leaves the transaction. Return its error, if it has one."""
+        transactions = self._transactions
+        mark = uuid.uuid4()
+        seen: list[str] = []
+        failure = None
+        transactions.connect()
+        set_mark(transactions.raw, mark.hex)
+        invocation = transactions.trial_invocation(self._as_handler(lambda _event: seen.append(read_and_commit())))
+        try:
+            invocation.call([Envelope(mark, "", "startup check", b"", None)], overdue=lambda: None)
+        except Exception as error:
+            failure = error
+        try:
+            if failure and (errors.is_transient(failure) or not transactions.is_connected):
+                raise errors.unavailable(failure) from failure
+            with suppress(psycopg.errors.InFailedSqlTransaction):  # `failure` has aborted the transaction
+                if invocation.escaped or read_mark(transactions.raw) != mark.hex:
+                    raise self._refusal("a session's commit ended that transaction") from failure
+        finally:
+            transactions.rollback()
+            invocation.close(committed=False)
+        if not seen:
+            return failure
+        if seen != [mark.hex]:
+            raise self._refusal("a session ran in another transaction")
+        return None
+
+    def _as_handler(self, function: Callable[[Envelope], None]) -> Registered:
+        if self._database.serves_async_handlers and self._consumer.asynchronous:
+            from asgiref.sync import sync_to_async  # as Django's async ORM does
+
+            return Registered(sync_to_async(function), takes_session=False, asynchronous=True)
+        return Registered(function, takes_session=False)
+
+    def _through_session(self) -> str:
+        if not isinstance(self._database, EngineDatabase):
+            from django.db import connections, transaction
+
+            alias = str(self._consumer.database)
+            with transaction.atomic(alias):
+                return _read_mark(connections[alias])
+        scope = active_scope()
+        assert scope is not None
+        scope.open_session(SessionConfig())
+        # Name the engine, because the session may route reads to a replica.
+        connection = scope.session.connection(bind_arguments={"bind": self._database.engine})
+        mark = _read_mark(connection.connection)
+        scope.session.commit()
+        return mark
+
+    def _through_connection(self) -> str:
+        if isinstance(self._database, EngineDatabase):
+            connection: Any = self._database.engine.raw_connection()
+        else:
+            from django.db import connections
+
+            connection = connections[str(self._consumer.database)].connection
+        with closing(connection):
+            mark = _read_mark(connection)
+            connection.commit()
+        return mark
+
+    def _refusal(self, cause: str) -> SettingsError:
+        versions = []
+        for name in _LIBRARIES:
+            with suppress(metadata.PackageNotFoundError):
+                versions.append(f"{name} {metadata.version(name)}")
+        return SettingsError(
+            f"consumer {self._consumer.name}: its handlers would not join the event's transaction, so a retry could "
+            f"repeat their writes: {cause}. Check for a recent upgrade of these libraries, or an add-on that replaces "
+            f"their connections or transactions: {', '.join(versions)}"
+        )
+
+
+def _read_mark(connection: Any) -> str:
+    """Return the mark that a DB-API connection sees."""
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(READ_MARK)
+        return str(cursor.fetchone()[0])
