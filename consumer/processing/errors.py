@@ -13,7 +13,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers.retry_later import requested_delay
-from outbox.errors import DatabaseUnavailable
+from outbox.errors import DatabaseUnavailable, Reject
 from outbox.retry import UNAVAILABLE_SQLSTATES
 from outbox.text.exceptions import SafeError, storable
 from outbox.text.row_values import unwrap
@@ -23,6 +23,7 @@ LOCK_TIMEOUT: Final = "55P03"
 _QUERY_CANCELED: Final = "57014"
 #: Deadlock or serialization failure; a prepared statement that psycopg has deallocated.
 _RERUNNABLE: Final = ("40", "26000")
+_CONFLICTS: Final = ("40001", "40P01")
 #: SQLSTATE classes that concern the values in a statement.
 _VALUE_ERRORS: Final = ("22", "23", "54")
 #: In the resource class (53), but caused by one query: it exceeded temp_file_limit.
@@ -65,7 +66,12 @@ def sqlstate(error: BaseException) -> str:
 
 def can_rerun(error: BaseException) -> bool:
     """Whether an immediate retry of the transaction is likely to succeed."""
-    return sqlstate(error).startswith(_RERUNNABLE)
+    return sqlstate(error).startswith(_RERUNNABLE) or follows_conflict(error)
+
+
+def follows_conflict(error: BaseException) -> bool:
+    """Whether the error wraps a serialization failure or deadlock, unless the handler has rejected the event."""
+    return not isinstance(error, Reject) and any(sqlstate(link) in _CONFLICTS for link in chain(error))
 
 
 def timed_out(error: BaseException) -> bool:

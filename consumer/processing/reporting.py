@@ -43,7 +43,7 @@ class Reporter:
     def __init__(self, consumer: Consumer, limits: ProcessingLimits) -> None:
         self._consumer = consumer
         self._limits = limits
-        self._failures = RepeatLimiter(_INDIVIDUAL_FAILURES)
+        self._failures = {level: RepeatLimiter(_INDIVIDUAL_FAILURES) for level in (logging.ERROR, logging.WARNING)}
         self._dead_letters = RepeatLimiter(float("inf"))
         self._reuses = RepeatLimiter(_INDIVIDUAL_REUSES)
         self._unknown_types: set[str] = set()
@@ -73,11 +73,12 @@ class Reporter:
 
     def summarize(self, immediately: bool = False) -> None:
         """Log the number of failures that were not logged individually."""
-        for (event_type, _), number, last in self._failures.take_summaries(immediately):
-            _log.error(
-                "handler failed %d more times within a minute: %s, most recently %s", number, event_type, last,
-                extra={"action": "handler_failed", "more": number},
-            )  # fmt: skip
+        for level, failures in self._failures.items():
+            for (event_type, _), number, last in failures.take_summaries(immediately):
+                _log.log(
+                    level, "handler failed %d more times within a minute: %s, most recently %s",
+                    number, event_type, last, extra={"action": "handler_failed", "more": number},
+                )  # fmt: skip
         for (event_type, _), number, last in self._reuses.take_summaries(immediately):
             _log.warning(
                 "consumer %s found more reused versions of %s within a minute: %d, most recently of key %s",
@@ -150,11 +151,12 @@ class Reporter:
             counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         identifier = event.id if event else item.delivery.receipt
         summary = f"{identifier}: {brief(failure.error)}"
-        number = self._failures.record(_repeat_key(item, failure), summary)
+        level = logging.WARNING if failure.cause is Cause.TRANSIENT else logging.ERROR
+        number = self._failures[level].record(_repeat_key(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
             shows_traceback = number == 1 and retry.tries == 1
-            _log.error(
-                "handler failed (%s), retrying in %.1f s: %s %s",
+            _log.log(
+                level, "handler failed (%s), retrying in %.1f s: %s %s",
                 counted, retry.seconds, event and event.type, summary,
                 extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": retry.attempts},
                 exc_info=SafeError(failure.error).exception() if shows_traceback else None,
