@@ -24,5 +24,6 @@ Both engines use:
 
 * `wrapper`, `containment`, `aio`, `django_requests`: the context of a call, its timeout, and async calls.
 * `other_connections`: reports writes that are outside the transaction.
-* `sql_text`, `pipeline`: recognize transaction control, and send several statements per round trip.
+* `sql_lexer`, `sql_text`: divide SQL into statements, and recognize transaction control.
+* `pipeline`: sends several statements per round trip.
 """

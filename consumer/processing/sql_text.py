@@ -8,29 +8,32 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import compress, pairwise
 from typing import Any
 
 from psycopg import sql
 
+from consumer.processing.sql_lexer import LexedStatement, split
+
 #: Longer statements usually contain their values, so they do not repeat.
 _MAX_CACHED_CHARACTERS = 4000
-#: Comments, quoted identifiers and string constants, in which keywords and semicolons have no meaning.
-_OPAQUE = re.compile(
-    r"""(?P<comment>--[^\n]*|/\*.*?\*/) | "[^"]*" | (?<![\w$])e'(?:[^'\\]++|\\.|'')*+' | '[^']*'
-        | (?<![\w$])\$(?P<tag>[^\W\d]\w*|)\$.*?\$(?P=tag)\$""",
-    re.DOTALL | re.VERBOSE,
+#: PostgreSQL truncates longer identifiers.
+_MAX_NAME_BYTES = 63
+_ENDS = re.compile(
+    r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction(?!\$|\s*(\(|as\b)))\b"
 )
-_ENDS = re.compile(r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b")
-_CONTROL = re.compile(
-    r"""(?P<verb>savepoint|release|rollback) (?:\s+(?:work|transaction))? (?:\s+to)? (?:\s+savepoint)?
-        \s+"?(?P<name>[^"\s]+)"?$
-        | (?P<begin>begin|start\s+transaction)\b | set\s+transaction\s+isolation\b""",
-    re.VERBOSE,
+_SAVEPOINT = re.compile(
+    r"""(?P<verb>savepoint|release|rollback) (?:(?:\s+(?:work|transaction))? \s+to)? (?:\s+savepoint)?
+        (?: \s*(?P<quoted>(?:"[^"]*")++) | \s+(?P<name>[^"\s]+) )""",
+    re.ASCII | re.IGNORECASE | re.VERBOSE,
 )
+_BEGINS = re.compile(r"(?P<begin>begin|start\s+transaction)\b|set\s+transaction\s[\w\s,]*?\bisolation\b")
+#: The drivers replace these even in comments and constants.
+_PLACEHOLDER = re.compile(r"%[%sbt]")
 _ISOLATION = re.compile(r"serializable|repeatable\s+read")
 _QUERY = re.compile(r"[(\s]*(select|with|values|table|show|fetch|explain)\b")
 _WRITES = re.compile(
-    r"""\binto\b | \bdelete\s+from\b | \bupdate\s+\S+(?:\s+\S+){0,3}?\s+set\b
+    r"""\binto\b | \bdelete\s+from\b | \bupdate[\s"]++\S+(?:\s+\S+){0,3}?[\s"]+set\b
         | \b(?:pg_notify|lowrite|lo_(?:creat|from_bytea|import|put|truncate|unlink)\w*)\s*\(""",
     re.VERBOSE,
 )
@@ -75,7 +78,7 @@ class ParsedSql:
     """The properties of one or more statements. Unknown statements count as writes.
 
     Attributes:
-        summary: The first words, without values.
+        summary: The first words of the first statement that has an effect, without values.
         ends_transaction: The keyword with which a statement ends the transaction, if one does.
         control: For a single statement: ``savepoint``, ``release``, ``rollback`` (to a savepoint), ``begin``, or
             ``isolation`` for SET TRANSACTION.
@@ -85,6 +88,9 @@ class ParsedSql:
         local_settings: The settings that it may change for the rest of the transaction.
         session_settings: The settings that it may change for the rest of the session.
         dropped_at_commit: The tables that it creates with ON COMMIT DROP.
+        parts: For several statements that include transaction control, the text of each.
+        unwinds: A statement releases a savepoint or rolls back to one.
+        set_config_end: If further statements follow the last one that calls ``set_config``, their offset.
     """
 
     summary: str
@@ -97,6 +103,9 @@ class ParsedSql:
     local_settings: tuple[str, ...] = ()
     session_settings: tuple[str, ...] = ()
     dropped_at_commit: tuple[str, ...] = ()
+    parts: tuple[str, ...] = ()
+    unwinds: bool = False
+    set_config_end: int = 0
 
 
 def text_of(query: Any, cursor: Any) -> str:
@@ -104,7 +113,7 @@ def text_of(query: Any, cursor: Any) -> str:
     if isinstance(query, str):
         return query
     if isinstance(query, bytes):
-        return query.decode(errors="replace")
+        return query.decode(errors="surrogateescape")  # reversible, whatever the client encoding
     if isinstance(query, getattr(sys.modules.get("string.templatelib"), "Template", ())):
         return _template_text(query, cursor)
     return str(query.as_string(cursor) if hasattr(query, "as_string") else query)
@@ -124,16 +133,44 @@ def _template_text(template: Any, cursor: Any) -> str:
     return "".join(parts)
 
 
-def parse(text: str, parameters: Any = None) -> ParsedSql:
-    parsed = _parse_cached(text) if len(text) <= _MAX_CACHED_CHARACTERS else _parse(text)
+def parse(text: str, parameters: Any = None, *, backslash_escapes: bool = False) -> ParsedSql:
+    """Read a string of SQL. Set `backslash_escapes` if the connection has ``standard_conforming_strings`` off."""
+    read = _parse_cached if len(text) <= _MAX_CACHED_CHARACTERS else _parse
+    parsed = read(text, backslash_escapes)
     if "set_config" in parsed.calls:
-        return _with_set_config(parsed, text.lower(), parameters)
+        return _with_set_config(parsed, text, parameters)
     return parsed
+
+
+def with_parameters(parts: tuple[str, ...], parameters: Any) -> list[tuple[str, Any]] | None:
+    """Pair each of `ParsedSql.parts` with its parameters. Return None if their number is wrong."""
+    if not parameters or isinstance(parameters, Mapping):
+        return [(part, parameters) for part in parts]
+    pairs = []
+    used = 0
+    for part in parts:
+        if count := _count_placeholders(part):
+            pairs.append((part, parameters[used : used + count]))
+            used += count
+        else:  # without parameters, a driver leaves percent signs escaped
+            pairs.append((part.replace("%%", "%"), None))
+    return pairs if used == len(parameters) else None
+
+
+def _count_placeholders(text: str) -> int:
+    return sum(placeholder != "%%" for placeholder in _PLACEHOLDER.findall(text))
 
 
 def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql:
     """Add the effect of ``set_config``. Any argument may be a parameter, so each that looks like a name counts."""
     values = list(parameters.values() if isinstance(parameters, Mapping) else parameters or ())
+    if parsed.set_config_end:
+        text = text[: parsed.set_config_end]
+        if isinstance(parameters, Mapping):
+            values = [value for name, value in parameters.items() if f"%({name})" in text]
+        else:
+            values = values[: _count_placeholders(text)]
+    text = text.lower()
     names = _SET_CONFIG_NAME.findall(text)
     if len(names) < text.count("set_config"):
         names += [value.lower() for value in values if isinstance(value, str) and _SETTING_NAME.fullmatch(value)]
@@ -147,32 +184,31 @@ def _with_set_config(parsed: ParsedSql, text: str, parameters: Any) -> ParsedSql
     )
 
 
-def _parse(original: str) -> ParsedSql:
-    text = original.lower()
-    statements = [each for part in _OPAQUE.sub(_blank, text).split(";") if (each := part.strip())]
-    first = statements[0] if statements else ""
-    words = re.match(r'(?:[a-z_"][\w."]*\s*){0,3}', first)
-    summary = " ".join(words[0].split()) if words else ""
-    if ending := next(filter(None, map(_ENDS.match, statements)), None):
-        return ParsedSql(summary, ends_transaction=ending[1].upper())
-    if len(statements) == 1 and (found := _CONTROL.match(first)):
-        if found["verb"]:
-            control = found["verb"]
-            argument = found["name"]
-        else:
-            control = "begin" if found["begin"] else "isolation"
-            level = _ISOLATION.search(first)
-            argument = level[0] if level else ""
-        is_read_only = bool(_READ_ONLY.search(first))
-        return ParsedSql(summary, Effect.NONE, control=control, argument=argument, is_read_only=is_read_only)
-    configured = [name for name, is_local in _SET_CONFIG.findall(text) if is_local == "true"]
+def _parse(text: str, backslash_escapes: bool) -> ParsedSql:
+    statements = split(text, backslash_escapes=backslash_escapes)
+    if not statements:
+        return ParsedSql("", Effect.NONE)
+    codes = [each.code for each in statements]
+    if ending := next(filter(None, map(_ENDS.match, codes)), None):
+        return ParsedSql(_summary(ending.string), ends_transaction=" ".join(ending[1].upper().split()))
+    controls = [_control(each) for each in statements]
+    if len(statements) == 1 and controls[0]:
+        return controls[0]
+    effects = [Effect.NONE if control else _effect(code) for code, control in zip(codes, controls, strict=True)]
+    configured = [name for name, is_local in _SET_CONFIG.findall(text.lower()) if is_local == "true"]
+    set_config_end = 0
+    if "set_config" not in codes[-1]:
+        set_config_end = max((each.end for each in statements if "set_config" in each.code), default=0)
     return ParsedSql(
-        summary,
-        max(map(_effect, statements), default=Effect.NONE),
-        calls=frozenset(name for each in statements if _QUERY.match(each) for name in _CALL.findall(each)),
-        local_settings=(*_setting_names(_SET_LOCAL, statements), *configured),
-        session_settings=_setting_names(_SET_SESSION, statements),
-        dropped_at_commit=_dropped_at_commit(original) if "temp" in text else (),
+        _summary(next(compress(codes, effects), codes[0])),
+        max(effects),
+        calls=frozenset(name for code in codes if _QUERY.match(code) for name in _CALL.findall(code)),
+        local_settings=(*_setting_names(_SET_LOCAL, codes), *configured),
+        session_settings=_setting_names(_SET_SESSION, codes),
+        dropped_at_commit=_dropped_at_commit(statements),
+        parts=_parts(text, statements) if any(controls) else (),
+        unwinds=any(control.unwinds for control in controls if control),
+        set_config_end=set_config_end,
     )
 
 
@@ -184,19 +220,46 @@ def _setting_names(pattern: re.Pattern[str], statements: list[str]) -> tuple[str
     return tuple(_SETTING_NAMES.get(name, name) for name in names)
 
 
-def _dropped_at_commit(text: str) -> tuple[str, ...]:
+def _dropped_at_commit(statements: list[LexedStatement]) -> tuple[str, ...]:
     """Return the names as they are written, since quoted ones keep their case and spaces."""
-    plain = _OPAQUE.sub(lambda found: found[0] if found[0].startswith('"') else " ", text)
-    return tuple(_TEMPORARY_TABLE.findall(plain))
+    return tuple(name for each in statements if "temp" in each.code for name in _TEMPORARY_TABLE.findall(each.spelling))
 
 
-def _blank(found: re.Match[str]) -> str:
-    """Return a replacement for a match of `_OPAQUE` that cannot be mistaken for several words or statements."""
-    if found["comment"]:
-        return " "
-    if found[0].startswith('"'):  # a quoted identifier
-        return re.sub(r"[\s;]", "_", found[0])
-    return "''"
+def _summary(code: str) -> str:
+    words = re.match(r'(?:[a-z_"][\w."]*\s*){0,3}', code)
+    return " ".join(words[0].split()) if words else ""
+
+
+def _parts(text: str, statements: list[LexedStatement]) -> tuple[str, ...]:
+    offsets = [0, *(each.end for each in statements[:-1]), len(text)]
+    return tuple(text[start:end] for start, end in pairwise(offsets))
+
+
+def _control(statement: LexedStatement) -> ParsedSql | None:
+    """Read a statement that controls the transaction without ending it."""
+    code = statement.code
+    if savepoint := _SAVEPOINT.fullmatch(statement.spelling):
+        verb = savepoint["verb"].lower()
+        name = _savepoint_name(savepoint)
+        return ParsedSql(_summary(code), Effect.NONE, control=verb, argument=name, unwinds=verb != "savepoint")
+    if beginning := _BEGINS.match(code):
+        level = _ISOLATION.search(code)
+        return ParsedSql(
+            _summary(code),
+            Effect.NONE,
+            control="begin" if beginning["begin"] else "isolation",
+            argument=level[0] if level else "",
+            is_read_only=bool(_READ_ONLY.search(code)),
+        )
+    return None
+
+
+def _savepoint_name(savepoint: re.Match[str]) -> str:
+    if quoted := savepoint["quoted"]:
+        name = quoted[1:-1].replace('""', '"').encode(errors="replace")
+    else:
+        name = savepoint["name"].encode(errors="replace").lower()  # PostgreSQL folds only ASCII letters
+    return name[:_MAX_NAME_BYTES].decode(errors="ignore")
 
 
 def _effect(statement: str) -> Effect:

@@ -427,7 +427,7 @@ def test_commit_in_a_handler_is_detected_through_a_pooler(
     def handler(event: Envelope, session: Session) -> None:
         note(event, session)
         if event.version == 2:
-            session.execute(text("SELECT 1; COMMIT"))
+            psycopg.Cursor(session.connection().connection.driver_connection).execute("COMMIT")
             session.execute(text("SELECT 1"))  # begins another transaction
 
     ids = harness.write(4)

@@ -10,16 +10,21 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 import psycopg
+from psycopg.pq import TransactionStatus
 
 from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of
+from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of, with_parameters
 
 #: These make the driver raise its own error for a statement that a connection of its own would refuse.
 _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING
     MESSAGE = 'current transaction is aborted, commands ignored until end of transaction block'; END $$"""
 _RAISE_NO_TRANSACTION = """DO $$ BEGIN RAISE no_active_sql_transaction USING
     MESSAGE = 'savepoints can only be used in transaction blocks'; END $$"""
+#: A view performs or refuses these commands itself, so the server must never report one for the handler's SQL.
+_CONTROL_TAGS = frozenset(
+    {"BEGIN", "START TRANSACTION", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT", "PREPARE TRANSACTION"}
+)
 #: Driver attributes that describe the next transaction. Those of the real connection must not change.
 _CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "deferrable")
 _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
@@ -52,11 +57,21 @@ class Proxy:
             setattr(self._real, name, value)
 
 
+class _AbortedInfo(Proxy):
+    """The driver's ``ConnectionInfo`` for a view whose transaction is aborted."""
+
+    transaction_status = TransactionStatus.INERROR
+
+    def __init__(self, real: Any) -> None:
+        self.__dict__["_real"] = real
+
+
 @dataclass(slots=True)
 class _TransactionState:
     """What the server would know about a view's transaction if it had a connection of its own."""
 
     is_explicit: bool = False  # it has sent BEGIN, which suspends autocommit
+    is_in_script: bool = False  # autocommit waits for the last statement of a string
     is_read_only: bool = False  # its BEGIN or SET TRANSACTION said so
     is_aborted: bool = False
     lost_write: str = ""  # a write that it had completed before it was aborted
@@ -107,7 +122,7 @@ class LentConnection(Proxy):
 
     @property
     def _commits_each_statement(self) -> bool:
-        return self.autocommit and not self._state.is_explicit
+        return self.autocommit and not (self._state.is_explicit or self._state.is_in_script)
 
     # --- the DB-API ---
 
@@ -134,6 +149,17 @@ class LentConnection(Proxy):
     @property
     def connection(self) -> Self:
         return self
+
+    @property
+    def info(self) -> Any:
+        """Reports an aborted transaction, in which libraries must add nothing to ROLLBACK TO SAVEPOINT."""
+        return _AbortedInfo(self._real.info) if self._state.is_aborted else self._real.info
+
+    @property
+    def get_transaction_status(self) -> Callable[[], int]:
+        """psycopg2's method. It is a property, so that it is missing with the other drivers."""
+        real = self._real.get_transaction_status
+        return lambda: TransactionStatus.INERROR if self._state.is_aborted else real()
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
         return self.cursor().execute(query, *arguments, **options)
@@ -208,14 +234,12 @@ class LentConnection(Proxy):
 
     def intercept(self, statement: ParsedSql) -> bool:
         """Perform a statement that controls the transaction, which the server must not see. Return whether it did."""
-        if statement.ends_transaction:
-            self.loan.refuse_ending(statement.ends_transaction)
         if not statement.control or self._refusal(statement):
             return False
         loan = self.loan
         name = statement.argument
         with loan.driver.lock:
-            if statement.control in ("rollback", "release") and (loan.failure or loan.has_ended):
+            if statement.unwinds and (loan.failure or loan.has_ended):
                 return True  # an error would hide the one that is being handled
             loan.check()
             if statement.control in ("begin", "isolation"):
@@ -228,6 +252,19 @@ class LentConnection(Proxy):
             else:
                 return self._leave_savepoint(name, rollback=statement.control == "rollback")
         return True
+
+    @contextmanager
+    def script(self) -> Iterator[None]:
+        """The context of the statements of one string, which are one transaction even in autocommit mode."""
+        self._state.is_in_script = True
+        end = self.rollback
+        try:
+            yield
+            end = self.commit
+        finally:
+            self._state.is_in_script = False
+            if self._commits_each_statement:
+                end()
 
     @contextmanager
     def executing(self, statement: ParsedSql, effect: Effect = Effect.NONE) -> Iterator[None]:
@@ -260,6 +297,10 @@ class LentConnection(Proxy):
                     loan.driver.send(refusal)
                 settings = statement.local_settings and loan.settings.read(statement.local_settings)
                 yield
+                if loan.replies.is_idle(loan.driver):
+                    raise loan.fail_unrecognized(statement.summary, "COMMIT or ROLLBACK")
+                if statement.parts:  # COPY and named cursors cannot execute them one by one
+                    raise loan.fail_unrecognized(statement.summary, "transaction control")
                 work.root.dropped_at_commit += statement.dropped_at_commit
                 if settings:
                     work.settings = loan.settings.adopt(settings)
@@ -282,7 +323,7 @@ class LentConnection(Proxy):
         if self._state.is_aborted and statement.control != "rollback":
             return _RAISE_ABORTED
         needs_block = statement.control in ("savepoint", "release", "rollback") and self.loan.driver.is_postgresql
-        return _RAISE_NO_TRANSACTION if needs_block and self._commits_each_statement else ""
+        return _RAISE_NO_TRANSACTION if needs_block and self.autocommit and not self._state.is_explicit else ""
 
     def _abort(self, work: Work, error: BaseException) -> None:
         """Undo the work at once, because other views need the connection before this one rolls back."""
@@ -394,10 +435,19 @@ class LentCursor(Proxy):
         self._real.close()
 
     def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(self._parse(query, *arguments[:1]), self._real.execute, query, *arguments, **options)
+        statement = self._parse(query, *arguments[:1])
+        if statement.parts and self._accepts_scripts:
+            return self._execute_script(statement, query, *arguments, **options)
+        if self.connection.intercept(statement):
+            return self
+        return self._repeatable(statement, partial(self._execute_checked, statement, query, *arguments, **options))
 
     def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
         statement = self._parse(query)
+        if statement.parts and self._accepts_scripts and not options:
+            for parameters in arguments[0]:
+                self.execute(query, parameters)
+            return None
         if statement.effect is Effect.NONE:  # wait for a turn first, because an iterator cannot be repeated
             statement = replace(statement, effect=Effect.STATE)
         return self._run(statement, self._real.executemany, query, *arguments, **options)
@@ -419,7 +469,47 @@ class LentCursor(Proxy):
         yield from self._repeatable(self._parse(query), lambda: list(self._real.stream(query, *arguments, **options)))
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
-        return parse(text_of(query, self._real), parameters)
+        loan = self.connection.loan
+        text = text_of(query, self._real)
+        backslash_escapes = "\\" in text and loan.replies.has_backslash_escapes(loan.driver)
+        statement = parse(text, parameters, backslash_escapes=backslash_escapes)
+        if statement.ends_transaction:
+            loan.refuse_ending(statement.ends_transaction)
+        return statement
+
+    @property
+    def _accepts_scripts(self) -> bool:
+        return self.connection.loan.replies.accepts_scripts and not self._effect
+
+    def _execute_script(self, script: ParsedSql, query: Any, params: Any = None, **options: Any) -> Any:
+        """Execute the statements of a string one by one, so that the view can perform its transaction control."""
+        loan = self.connection.loan
+        parameters = options.pop("vars", params)  # psycopg2's keyword
+        parts = with_parameters(script.parts, parameters)
+        if parts is None:  # the driver reports the error
+            return self._run(script, self._real.execute, query, parameters, **options)
+        if loan.failure and script.unwinds and script.effect is Effect.NONE:
+            return self  # an error would hide the one that is being handled
+        results = []
+        with self.connection.script():
+            for text, values in parts:
+                if self.connection.intercept(self._parse(text)):
+                    results += loan.replies.results(loan.driver, None)
+                    continue
+                part = text.encode(errors="surrogateescape") if isinstance(query, bytes) else text
+                self.execute(part, values, **options)
+                results += loan.replies.results(loan.driver, self._real)
+        loan.replies.set_results(self._real, results)
+        return self
+
+    def _execute_checked(self, statement: ParsedSql, query: Any, /, *arguments: Any, **options: Any) -> Any:
+        """Execute SQL that was read as having no transaction control, and check that the server agrees."""
+        loan = self.connection.loan
+        result = self._real.execute(query, *arguments, **options)
+        for tag in loan.replies.tags(loan.driver, self._real, query):
+            if tag in _CONTROL_TAGS:
+                raise loan.fail_unrecognized(statement.summary, str(tag))
+        return self if result is self._real else result
 
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):

@@ -15,6 +15,7 @@ from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
+from consumer.processing.joined.replies import REPLIES
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.turns import Turns
 from consumer.processing.sql_text import Effect
@@ -53,12 +54,14 @@ class Loan:
         failure: Why the event cannot be committed, even if the handler returns.
         is_closing: The handler has returned, so discarding writes is no longer its decision.
         has_ended: The call is over, so the views refuse every statement.
+        has_escaped: The server has reported the end of the event's transaction, which may have committed.
         is_copying: A COPY occupies the connection.
         has_unknown_sql: A statement that may write by itself has counted as a query.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
         self.driver = driver
+        self.replies = REPLIES[type(driver)]
         self.catalog = catalog
         self._depth = depth
         self._schema = schema
@@ -70,6 +73,7 @@ class Loan:
         self.failure: Exception | None = None
         self.is_closing = False
         self.has_ended = False
+        self.has_escaped = False
         self.is_copying = False
         self.has_unknown_sql = False
         self._isolation: str | None = None
@@ -201,6 +205,15 @@ class Loan:
         raise self.fail(
             f"a handler must not send {keyword} in SQL, which would end the event's transaction: call commit() or "
             f"rollback() instead. {_SEPARATE}"
+        )
+
+    def fail_unrecognized(self, statement: str, command: str) -> HandlerMisuse:
+        """Fail the event, because the savepoints on the server are no longer those of `savepoints`."""
+        self.has_escaped = command in ("COMMIT", "PREPARE TRANSACTION") or self.replies.is_idle(self.driver)
+        return self.fail(
+            f"PostgreSQL executed {command} in the event's transaction, from SQL in which the consumer could not "
+            f"intercept it ({statement}): use commit() and rollback(), and pass each savepoint command to execute() "
+            "as a plain statement"
         )
 
     def end(self) -> None:

@@ -18,7 +18,7 @@ from consumer.processing.containment import timeouts
 from consumer.processing.errors import chain
 from consumer.processing.own import driver_lock
 from consumer.processing.pipeline import Statement, bind
-from consumer.processing.sql_text import text_of
+from consumer.processing.sql_text import parse, text_of
 from outbox.errors import HandlerMisuse
 from outbox.postgres import watchdog
 
@@ -30,14 +30,8 @@ ABORTED = "the handler caught a database error outside of session.begin_nested()
 ENDED = "the handler ended the transaction it was given (or set application_name)"
 _UNFINISHED = "the handler left a command in progress on its connection: a COPY, a partly read stream or a pipeline"
 
-#: A leading statement that ends the transaction. The atomic group prevents backtracking over many comments.
-_ENDS_TRANSACTION = re.compile(
-    r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
-    r"(commit|end|rollback(?!(\s+(work|transaction))?\s+to\b)|abort|prepare\s+transaction)\b",
-    re.IGNORECASE | re.DOTALL,
-)
-#: Statements that unwind a savepoint, which must still work after a timeout.
-_UNWINDS = re.compile(r"\s*(rollback|release)\b", re.IGNORECASE)
+#: A single statement that starts like this cannot control the transaction, so it need not be parsed.
+_ORDINARY = re.compile(r"\s*(select|insert|update|delete|with)\b", re.IGNORECASE)
 
 
 class Guard:
@@ -50,7 +44,7 @@ class Guard:
             write with parameters and without RETURNING.
         returned: The captured statement. The caller sends it with COMMIT.
         used: A statement was executed.
-        escaped: The transaction was ended by SQL that the guard did not see, such as ``UPDATE ...; COMMIT``.
+        escaped: The transaction was ended by SQL that the guard did not see, as on a directly constructed cursor.
     """
 
     _active: ClassVar[dict[object, Guard]] = {}
@@ -137,6 +131,17 @@ class Guard:
             self._returned_query = (query, parameters)
         return self.returned is not None
 
+    def _check_control(self, text: str) -> None:
+        backslash_escapes = "\\" in text and self._raw.info.parameter_status("standard_conforming_strings") == "off"
+        parsed = parse(text, backslash_escapes=backslash_escapes)
+        if not parsed.unwinds:  # leaving a savepoint must still work after a timeout
+            timeouts.raise_if_expired()
+        if keyword := parsed.ends_transaction:
+            raise HandlerMisuse(
+                f"a handler must not send {keyword}: the consumer commits when the handler returns. Put work "
+                "that may fail in a savepoint (session.begin_nested() or connection.transaction())"
+            )
+
     @classmethod
     def intercept(cls, cursor: psycopg.Cursor[Any], query: Any, parameters: Any) -> bool:
         """Check a statement before `cursor` executes it. Return True if it was captured."""
@@ -146,13 +151,10 @@ class Guard:
         if guard.used:  # if this statement fails, an earlier COMMIT can no longer be detected
             guard._detect_escape()
         statement = text_of(query, cursor)
-        if not _UNWINDS.match(statement):
+        if ";" not in statement and _ORDINARY.match(statement):
             timeouts.raise_if_expired()
-        if found := _ENDS_TRANSACTION.match(statement):
-            raise HandlerMisuse(
-                f"a handler must not send {found[1].upper()}: the consumer commits when the handler returns. Put work "
-                "that may fail in a savepoint (session.begin_nested() or connection.transaction())"
-            )
+        else:
+            guard._check_control(statement)
         if guard.returned:  # it was not the last statement after all
             guard.returned = None
             psycopg.Cursor(cursor.connection).execute(*guard._returned_query)

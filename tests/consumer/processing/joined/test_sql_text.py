@@ -78,6 +78,8 @@ def test_effect(effect):
         ("SELECT set_config(%(name)s, '1', true)", {"name": "a.b"}, ("a.b",), Effect.NONE),
         ("SELECT set_config(%s, %s, %s)", ("a.b", "1", False), (), Effect.STATE),
         ("SELECT set_config('a.b', '', true), set_config('a.c', '', false)", None, ("a.b",), Effect.STATE),
+        ("SELECT set_config(%s, '1', true); SELECT %s, %s", ("a.b", "c", False), ("a.b",), Effect.NONE),
+        ("SELECT set_config(%(a)s, '1', true); SELECT %(b)s", {"a": "a.b", "b": False}, ("a.b",), Effect.NONE),
         ("SELECT set_config(name, value, true) FROM t", None, (), Effect.STATE),
     ],
 )

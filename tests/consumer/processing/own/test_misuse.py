@@ -95,6 +95,7 @@ def test_plain_return_value_is_ignored(database: Database, engine: sqlalchemy.En
 
 
 _ENDS = ["COMMIT", " end;", "rollback work", "Abort", "/* a */ -- b\n COMMIT", "PREPARE TRANSACTION 'x'"]
+_ENDS += ["/* a /* b */ */ COMMIT", "SELECT 1; COMMIT"]
 
 
 @pytest.mark.parametrize(
@@ -165,6 +166,15 @@ def test_rollback_to_savepoint_in_sql_is_allowed(database: Database, engine: sql
     assert Processor(bad(handler, raw=True), engine).process(three()) == [APPLIED] * 3
 
 
+def execute_unseen(given: Any, statement: str) -> None:
+    """Execute COMMIT and ROLLBACK on a directly constructed cursor, which the guard does not see."""
+    raw = given if isinstance(given, psycopg.Connection) else given.connection().connection.driver_connection
+    if ";" in statement:
+        psycopg.Cursor(raw).execute(statement)
+    else:
+        given.execute(statement if given is raw else text(statement))
+
+
 ENDINGS: dict[str, Callable[[Any], Any]] = {
     "commit": lambda execute: execute("SELECT 1; COMMIT"),
     "commit and fail": lambda execute: [execute("SELECT 1; COMMIT"), 1 / 0],
@@ -190,7 +200,7 @@ def test_commit_statement_loses_no_other_event(
         else:
             credit(event, given)
         if once:
-            ending(lambda statement: given.execute(statement if raw else text(statement)))
+            ending(lambda statement: execute_unseen(given, statement))
 
     twin = uuid7()
     batch = [
@@ -227,7 +237,7 @@ def test_commit_statement_loses_no_other_event(
 def test_rollback_statement_applies_nothing(
     statements: list[str], database: Database, engine: sqlalchemy.Engine
 ) -> None:
-    consumer = bad(lambda event, session: [session.execute(text(statement)) for statement in statements])
+    consumer = bad(lambda event, session: [execute_unseen(session, statement) for statement in statements])
     assert Processor(consumer, engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert (database.effects, database.processed) == (2, {"applied": 2, "waiting": 1})
 
