@@ -19,6 +19,7 @@ from consumer.processing.containment import timeouts
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
+from consumer.processing.joined.leftovers import Attempt, current_attempt
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
 from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
@@ -50,6 +51,7 @@ class JoinedInvocation:
         self._engine = engine
         self.loan = loan
         self._scope = database.lend(loan)
+        self._attempt = Attempt(self._scope)
         self._raw = LentConnection(loan) if handler.raw else None
 
     @property
@@ -63,6 +65,7 @@ class JoinedInvocation:
 
     def call(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
         self._overdue = overdue
+        self._attempt.event_type = events[0].type
         driver = self.loan.driver
         in_own_context = driver.call if driver.is_async else own_context().run  # a task has its own context
         if is_job:
@@ -78,6 +81,7 @@ class JoinedInvocation:
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the deferred hooks if the event was committed, and return their errors."""
+        self._attempt.settle(is_committed=bool(committed))
         steps: list[Callable[[], object]] = []
         if committed and self.loan.hooks:
             steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in self.loan.hooks]
@@ -94,7 +98,7 @@ class JoinedInvocation:
         )
         # The outer `Contained` covers the application's teardown functions. The inner ones end a child that the handler
         # has forked, before the scope's exit would use the parent's connection.
-        with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), scope:
+        with Contained(keyboard_interrupt=self.loan.driver.is_async), others or nullcontext(), self._attempt, scope:
             session = None
             if handler.around or (handler.takes_session and not handler.raw):
                 session = scope.open_session(handler.session)
@@ -122,8 +126,14 @@ class JoinedInvocation:
     def _call_async(self, function: Callable[[], Any]) -> object:
         call = _JoinedCall(self._handler, self._overdue, self.loan)
 
+        async def handle() -> object:
+            try:
+                return await call.without_leftovers(function)
+            finally:
+                self._attempt.has_returned = True
+
         async def work() -> object:
-            result = await self._scope.run_async(partial(call.without_leftovers, function))
+            result = await self._scope.run_async(handle)
             if result is None and self._raw is None and self._scope.session is None:
                 return None
             return await self._from_task(partial(self._finish, result))
@@ -149,6 +159,7 @@ class JoinedInvocation:
         return result
 
     def _call_hook(self, hook: Hook) -> None:
+        current_attempt.set(None)  # a hook has a copy of the handler's context, but is not a leftover
         if not hook.needs_loop:
             timeouts.within(self._handler.timeout_seconds, hook.function, None, self._overdue)
             return

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from consumer.processing import errors, other_connections
-from consumer.processing.joined import database
+from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.loan import is_separate
 from outbox.errors import HandlerMisuse
 
@@ -20,10 +20,16 @@ def separate_transaction() -> Iterator[None]:
     the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. It does nothing
     outside a handler's transaction, and in a `Rehearsal` on SQLite or inside a test's transaction.
 
+    A task or thread that has outlived a failed attempt can use the database only within this block.
+
     Raises:
         HandlerMisuse: The consumer has no ``database``, or the block waited for a lock for 5 seconds.
     """
     scope = database.active_scope()
+    if scope is None and leftovers.current_attempt.get():  # a leftover's connections are already its own
+        with _marked_separate():
+            yield
+        return
     if scope is None and other_connections.is_in_handler():
         raise HandlerMisuse("separate_transaction() requires Consumer(database=…)")
     # A test's transaction and SQLite have no second connection that could commit meanwhile, and be cleaned up.
@@ -31,9 +37,8 @@ def separate_transaction() -> Iterator[None]:
         yield
         return
     started = time.monotonic()
-    token = is_separate.set(True)
     try:
-        with scope.separate():
+        with _marked_separate(), scope.separate():
             yield
     except Exception as error:
         has_waited = time.monotonic() - started >= database.SEPARATE_LOCK_SECONDS
@@ -43,5 +48,12 @@ def separate_transaction() -> Iterator[None]:
                 "locks until the handler returns, so the block cannot change rows that the handler has changed"
             ) from error
         raise
+
+
+@contextmanager
+def _marked_separate() -> Iterator[None]:
+    token = is_separate.set(True)
+    try:
+        yield
     finally:
         is_separate.reset(token)

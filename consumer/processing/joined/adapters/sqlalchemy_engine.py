@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Pool, event
@@ -16,7 +17,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from consumer.handlers import Consumer, spare_pool
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing import other_connections
-from consumer.processing.joined import database
+from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
 from consumer.processing.joined.database import Database, Scope, active_scope
@@ -183,7 +184,9 @@ class _EngineScope(Scope):
                 if transaction.is_active:
                     self.loan.fail_uncommitted(self.separate_writes[transaction])
         finally:
+            self.checkouts.fail_if_in_use()
             self._end_loan()
+            self.checkouts.fail_if_in_use()  # other tasks run while the loan is ending
 
     def _end_loan(self) -> None:
         """Release the Sessions that are still in a transaction, and end the loan even if that fails."""
@@ -246,9 +249,18 @@ def _joined(session: Session) -> TrackedSession | None:
 
 
 def _borrower(pool: Pool) -> _EngineScope | None:
-    """Return the running handler's scope, if the pool's checkouts are views of its transaction."""
+    """Return the running handler's scope, if the pool's checkouts are views of its transaction.
+
+    Raises:
+        HandlerMisuse: The calling code has outlived a failed attempt.
+    """
     scope = _scope()
-    return scope if scope and scope.uses(pool) and not is_separate.get() else None
+    if scope:
+        return scope if scope.uses(pool) and not is_separate.get() else None
+    attempt = leftovers.ended_attempt()
+    if attempt and isinstance(attempt.scope, _EngineScope) and attempt.scope.uses(pool):
+        attempt.admit_leftover()
+    return None
 
 
 def _lend(pool: Pool) -> PooledView | None:
@@ -332,6 +344,8 @@ def install_listeners(*consumers: Consumer) -> None:
     """
     needs_sessions = any(not isinstance(consumer.database, str | None) for consumer in consumers)
     needs_engines = needs_sessions or any(consumer.transactional_functions for consumer in consumers)
+    if any(isinstance(consumer.database, str) for consumer in consumers) and find_spec("django"):
+        leftovers.guard_django_connections()
     with _installing:
         if needs_sessions and not event.contains(Session, "before_commit", _on_before_commit):
             event.listen(Session, "after_transaction_create", _on_transaction_create, insert=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
@@ -72,11 +73,13 @@ class Checkouts:
         self._autocommit = autocommit
         self._open: set[PooledView] = set()
         self._closed: list[PooledView] = []
+        self._tasks: dict[PooledView, asyncio.Task[Any] | None] = {}  # who has, or is waiting for, each open view
 
     def check_out(self) -> PooledView:
         loan = self._loan
         view = PooledView(self, LentConnection(loan, autocommit=self._autocommit))
         if loan.driver.is_async:
+            self._tasks[view] = asyncio.current_task()
             loan.prepare_for_driver()
         self._open.add(view)
         self._listeners.checkout(view.dbapi_connection, self.real._connection_record, view)
@@ -85,6 +88,7 @@ class Checkouts:
     def check_in(self, view: PooledView) -> None:
         """End a view. Its listeners wait for the other views, because they may reset the shared session."""
         view.dbapi_connection.rollback()
+        self._tasks.pop(view, None)
         if view in self._open:
             self._open.remove(view)
             self._closed.append(view)
@@ -96,6 +100,15 @@ class Checkouts:
                 self._reset(connection)
                 self._listeners.checkin(connection, self.real._connection_record)
                 connection.commit()
+
+    def fail_if_in_use(self) -> None:
+        """Fail the event if another running task has a view. That task would lose its transaction and its locks."""
+        for task in self._tasks.values():
+            if task and not task.done() and task is not asyncio.current_task():
+                self._loan.fail(
+                    "the handler returned while one of its tasks was still using the event's transaction: await that "
+                    "task, use a TaskGroup, or start long-lived tasks in the consumer's lifespan"
+                )
 
     def _reset(self, connection: LentConnection) -> None:
         state = PoolResetState(transaction_was_reset=True, terminate_only=False, asyncio_safe=True)
