@@ -35,6 +35,8 @@ def orm_on(connection: psycopg.Connection[Any], using: str = "default") -> Itera
     outer = current_scope.get()
     if outer and outer.raw is not connection:
         outer = None
+    if outer and outer.outer_blocks:
+        outer.outer_blocks.enter([using])
     scope = DjangoScope(connection, {using: AliasConfig()})
     zone = connection.info.parameter_status("TimeZone")
     try:

@@ -1,4 +1,7 @@
-"""Build the ``TaskResult`` of a `TaskCall`."""
+"""Build the ``TaskResult`` of a `TaskCall`.
+
+Workers write these tables with SQL, which a query cache does not notice. They are therefore read with SQL too.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ import json
 import uuid
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from django.db import connections
 from django.utils.module_loading import import_string
@@ -14,6 +17,8 @@ from django.utils.module_loading import import_string
 from consumer.django import configuration
 from consumer.django.framework import InvalidTask, Task, TaskError, TaskResult, TaskResultStatus
 from consumer.django.models import TaskAttempt, TaskCall
+
+_Row = TypeVar("_Row", TaskCall, TaskAttempt)
 
 #: Followed by the queue's name.
 CONSUMER_PREFIX = "tasks."
@@ -32,7 +37,8 @@ def declared_task(path: str) -> Task[Any, Any]:
 
 
 def find_call(call_id: uuid.UUID) -> TaskCall | None:
-    return TaskCall.objects.using(configuration.database()).filter(pk=call_id).first()
+    calls = _select(TaskCall, "SELECT * FROM outbox_consumer_taskcall WHERE id = %s", call_id)
+    return calls[0] if calls else None
 
 
 def task_of(call: TaskCall) -> Task[Any, Any]:
@@ -45,8 +51,8 @@ def task_of(call: TaskCall) -> Task[Any, Any]:
 
 def read_result(call: TaskCall) -> TaskResult[Any, Any]:
     """Return the current result. Django has no status for a cancelled job, so it counts as failed."""
-    attempts = TaskAttempt.objects.using(configuration.database()).filter(call_id=call.id).order_by("id")
-    result = task_result(task_of(call), call, list(attempts))
+    attempts = _select(TaskAttempt, "SELECT * FROM outbox_consumer_taskattempt WHERE call_id = %s ORDER BY id", call.id)
+    result = task_result(task_of(call), call, attempts)
     if not result.is_finished and _is_cancelled(call):
         return replace(result, status=TaskResultStatus.FAILED)
     return result
@@ -81,6 +87,11 @@ def task_result(task: Task[Any, Any], call: TaskCall, attempts: Sequence[TaskAtt
     # Django's own backends also set this private field: the constructor does not accept it.
     object.__setattr__(result, "_return_value", json.loads(call.return_value or "null"))
     return result
+
+
+def _select(model: type[_Row], statement: str, call_id: uuid.UUID) -> list[_Row]:
+    # SQLite stores a UUID without hyphens, and PostgreSQL accepts that form.
+    return list(model.objects.raw(statement, [call_id.hex], using=configuration.database()))
 
 
 def _is_cancelled(call: TaskCall) -> bool:

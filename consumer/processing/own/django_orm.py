@@ -19,6 +19,7 @@ from psycopg.adapt import AdaptersMap
 
 from consumer.ledger import Connection
 from consumer.ledger.session import identify, set_local
+from consumer.processing.django_atomic import OuterBlocks
 from consumer.processing.django_requests import install_connections, is_configured, run_with_connections
 from consumer.processing.errors import brief
 from consumer.processing.own.guard import guarded_cursor
@@ -114,9 +115,11 @@ class DjangoScope:
     Attributes:
         callbacks: After a successful exit, the functions registered with ``transaction.on_commit``.
         search_path: The search path last set for an alias.
+        outer_blocks: The scope enters them, and the caller leaves them after the transaction.
     """
 
-    def __init__(self, raw: Connection, aliases: Aliases) -> None:
+    def __init__(self, raw: Connection, aliases: Aliases, outer_blocks: OuterBlocks | None = None) -> None:
+        self.outer_blocks = outer_blocks
         self.raw = raw
         self.aliases = aliases
         self.callbacks: list[Callable[[], object]] = []
@@ -124,12 +127,17 @@ class DjangoScope:
 
     def __enter__(self) -> None:
         self._wrappers = {alias: self._wrapper(alias, config) for alias, config in self.aliases.items()}
+        if self.outer_blocks:
+            self.outer_blocks.enter(self.aliases)
         self._replaced = install_connections(self._wrappers)
         self._token = current_scope.set(self)
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, *_: object) -> None:
         current_scope.reset(self._token)
         install_connections(self._replaced)
+        if self.outer_blocks:
+            open_blocks = [block for wrapper in self._wrappers.values() for block in wrapper.atomic_blocks]
+            self.outer_blocks.end_call(open_blocks, error)
         if kind is not None:
             return
         for wrapper in self._wrappers.values():

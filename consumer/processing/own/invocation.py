@@ -16,6 +16,8 @@ from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.containment import timeouts
+from consumer.processing.django_atomic import OuterBlocks, is_atomic_wrapped
+from consumer.processing.django_thread import serve_async_orm
 from consumer.processing.other_connections import OtherConnections
 from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.own import sessions
@@ -59,8 +61,10 @@ class OwnInvocation:
         self._handler = handler
         self._connection = connection
         self._raw = raw
-        self._guard = Guard(raw) if isinstance(raw, psycopg.Connection) else None
-        self._django = None if django is None else DjangoScope(raw, django)
+        # Inside any proxy, because a cursor's `connection` bypasses it.
+        self._guard = Guard(raw.connection) if isinstance(raw, psycopg.Connection) else None
+        self._outer_blocks = OuterBlocks() if django is not None and is_atomic_wrapped() else None
+        self._django = None if django is None else DjangoScope(raw, django, self._outer_blocks)
         self._session: sessions.HandlerSession | None = None
         # The timeout and the wrapper must cover the statement.
         self._may_return = may_return and handler.timeout_seconds is None and handler.around is None
@@ -77,7 +81,7 @@ class OwnInvocation:
 
     @property
     def has_after_commit_hooks(self) -> bool:
-        if self._django and self._django.callbacks:
+        if self._outer_blocks or (self._django and self._django.callbacks):
             return True
         return self._session is not None and sessions.has_after_commit_hooks(self._session)
 
@@ -107,6 +111,8 @@ class OwnInvocation:
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         hooks: list[Callable[[], object]] = []
+        if self._outer_blocks:
+            hooks.append(partial(self._within_timeout, partial(self._outer_blocks.leave, committed=committed)))
         if self._session:
             close = partial(sessions.close_session, self._session, committed=committed)
             if self._handler.asynchronous and self.has_after_commit_hooks:
@@ -151,7 +157,10 @@ class OwnInvocation:
         work: Any = partial(call.without_leftovers, function)
         if self._django:
             work = partial(self._django.run_async, work)
-        result = call.run_and_wait(work)
+        if self._outer_blocks and self._guard:  # SQLite's connection cannot move to another thread
+            result = serve_async_orm(partial(call.run_and_wait, work))
+        else:
+            result = call.run_and_wait(work)
         return self._within_timeout(partial(self._finish, result, is_job), call.deadline)
 
     def _run_hook_on_loop(self, hook: Callable[[], object]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache, partial
 from typing import Any
 
@@ -23,7 +23,9 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.aio.event_loop import is_on_loop
+from consumer.processing.django_atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
 from consumer.processing.django_requests import RequestCycle, run_with_connections
+from consumer.processing.django_thread import serve_async_orm
 from consumer.processing.joined import database
 from consumer.processing.joined.adapters import django_locks
 from consumer.processing.joined.connection import LentConnection, LentCursor
@@ -116,9 +118,13 @@ class _DjangoScope(Scope):
         self.loan = loan
         self._view = LentConnection(loan, autocommit=wrapper.settings_dict["AUTOCOMMIT"])
         self._history = AttributeHistory(wrapper, _is_extension_state)
+        self._outer = OuterBlocks() if is_atomic_wrapped() else None
+        self._leave_hook: Hook | None = None
 
     def __enter__(self) -> None:
         wrapper = self.session
+        if self._outer:
+            self._outer.enter([wrapper.alias])
         replaced = {
             "connection": self._view, "autocommit": self._view.autocommit, "in_atomic_block": False,
             "needs_rollback": False, "savepoint_ids": [], "atomic_blocks": [], "run_on_commit": [],
@@ -132,19 +138,38 @@ class _DjangoScope(Scope):
         vars(wrapper).update(replaced)
         wrapper.inc_thread_sharing()  # for the async ORM
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, kind: object, error: object, *_: object) -> None:
         wrapper = self.session
         try:
             self.loan.end()
         finally:
+            open_blocks = wrapper.atomic_blocks
             wrapper.dec_thread_sharing()
             self._reset_extension()
             for name in self._replaced:
                 del vars(wrapper)[name]
             vars(wrapper).update(self._original)
+            if self._outer:
+                self._outer.end_call(open_blocks, error)
+            if self._leave_hook:
+                self.loan.hooks.insert(0, self._leave_hook)
 
     def open_session(self, config: SessionConfig) -> Any:
         return self.session
+
+    def commit_session(self) -> None:
+        """Prepare the exit of the outer blocks. Cache keys may depend on a tenant that ``around`` is about to reset."""
+        outer = self._outer
+        if outer is None or self._leave_hook:
+            return
+        state = _extension_state(self.session)
+
+        def leave() -> None:
+            with replaced_attributes(self.session, state):
+                self._reset_extension()
+                outer.leave(committed=True)
+
+        self._leave_hook = Hook(leave, needs_loop=False)
 
     def watch_locks(self) -> AbstractContextManager[object]:
         return django_locks.in_transaction(self.loan)
@@ -152,18 +177,25 @@ class _DjangoScope(Scope):
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         return await run_with_connections({self.session.alias: self.session}, call)
 
+    def wait_for_async(self, wait: Callable[[], object]) -> object:
+        if self._outer:
+            return serve_async_orm(wait)
+        return wait()
+
     def separate(self) -> AbstractContextManager[object]:
         if is_on_loop():
             raise HandlerMisuse(
                 "Django's async ORM runs in another thread, where separate_transaction() would have no effect: use it "
                 "in a function that you call with sync_to_async"
             )
-        return _other_connection(self.session.alias)
+        return _other_connection(self.session.alias, self._outer)
 
     def close(self, *, committed: bool | None) -> None:
         self._history.finish()
         if committed and self.loan.hooks:
             self._reset_extension()
+        if self._outer:
+            self._outer.leave(committed=committed)
 
     def _close(self) -> None:
         """Replaces ``close()``, which worker code reaches through ``close_old_connections()``."""
@@ -257,17 +289,18 @@ def _can_log_in(url: str) -> bool:
 
 
 @contextmanager
-def _other_connection(alias: str) -> Iterator[None]:
+def _other_connection(alias: str, outer: OuterBlocks | None) -> Iterator[None]:
     """Give this thread another connection, with the state of a backend such as django-tenants."""
     joined = connections[alias]
     other = connections.create_connection(alias)
     if other.vendor == "postgresql":
-        vars(other).update({name: value for name, value in vars(joined).items() if _is_extension_state(name)})
+        vars(other).update(_extension_state(joined))
         other.rollback()  # see `_reset_extension`
         other.execute_wrappers[:] = [*joined.execute_wrappers, _limit_lock_wait]
     connections[alias] = other
     try:
-        yield
+        with outer.separate(joined, other) if outer else nullcontext():
+            yield
     finally:
         connections[alias] = joined
         other.close()
@@ -304,6 +337,10 @@ def _is_bypassing(wrapper: Any) -> bool:
 
 
 connection_created.connect(_report_other_thread)
+
+
+def _extension_state(wrapper: Any) -> dict[str, Any]:
+    return {name: value for name, value in vars(wrapper).items() if _is_extension_state(name)}
 
 
 def _is_extension_state(name: str) -> bool:
