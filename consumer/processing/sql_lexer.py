@@ -68,7 +68,7 @@ def _segments(text: str, tokens: re.Pattern[str]) -> Iterator[tuple[str, int]]:
         pieces.append(text[position : match.start()])
         token = match[0]
         position = match.end()
-        if token == ";":  # noqa: S105 - not a password
+        if token == ";":
             yield "".join(pieces), position
             pieces = []
         elif token.startswith("/*"):

@@ -24,9 +24,10 @@ _ENDS = re.compile(
 )
 _SAVEPOINT = re.compile(
     r"""(?P<verb>savepoint|release|rollback) (?:(?:\s+(?:work|transaction))? \s+to)? (?:\s+savepoint)?
-        (?: \s*(?P<quoted>(?:"[^"]*")++) | \s+(?P<name>[^"\s]+) )""",
+        (?: (?:\s+(?P<unicode>u&)|\s*) (?P<quoted>(?:"[^"]*")++) | \s+(?P<name>[^"\s]+) )""",
     re.ASCII | re.IGNORECASE | re.VERBOSE,
 )
+_UNICODE_ESCAPE = re.compile(r"\\(\\|(?:\+(?:0[0-9a-f]|10))?[0-9a-f]{4})", re.IGNORECASE)
 _BEGINS = re.compile(r"(?P<begin>begin|start\s+transaction)\b|set\s+transaction\s[\w\s,]*?\bisolation\b")
 #: The drivers replace these even in comments and constants.
 _PLACEHOLDER = re.compile(r"%[%sbt]")
@@ -256,10 +257,17 @@ def _control(statement: LexedStatement) -> ParsedSql | None:
 
 def _savepoint_name(savepoint: re.Match[str]) -> str:
     if quoted := savepoint["quoted"]:
-        name = quoted[1:-1].replace('""', '"').encode(errors="replace")
+        unquoted = quoted[1:-1].replace('""', '"')
+        if savepoint["unicode"]:
+            unquoted = _UNICODE_ESCAPE.sub(_unescape, unquoted)
+        name = unquoted.encode(errors="replace")
     else:
         name = savepoint["name"].encode(errors="replace").lower()  # PostgreSQL folds only ASCII letters
     return name[:_MAX_NAME_BYTES].decode(errors="ignore")
+
+
+def _unescape(escape: re.Match[str]) -> str:
+    return "\\" if escape[1] == "\\" else chr(int(escape[1], 16))
 
 
 def _effect(statement: str) -> Effect:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
@@ -91,7 +90,7 @@ class _AsyncPsycopg(_Psycopg):
 
     def set_results(self, cursor: Any, results: list[Any]) -> None:
         super().set_results(cursor._cursor, results)
-        cursor._rows = deque()
+        cursor._rows.clear()
         if cursor.description is not None:
             cursor._rows.extend(sqlalchemy.util.await_only(cursor._cursor.fetchall()))
 
