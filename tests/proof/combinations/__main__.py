@@ -29,8 +29,9 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("values", nargs="*", metavar="VALUE", help="run only the cover's cases with all these values")
+    example = Case(*(values[0] for values in cover.DIMENSIONS))
     parser.add_argument(
-        "--only", type=Case.parse, action="append", metavar="CASE", help=f"run a case, such as {cover.every_case()[0]}"
+        "--only", type=Case.parse, action="append", metavar="CASE", help=f"run a case, such as {example}"
     )
     parser.add_argument("--afresh", action="store_true", help="also run the cases that have passed")
     parser.add_argument("--parallel", type=int, default=4, metavar="N", help="cases at once; default: 4")
@@ -68,7 +69,7 @@ def _run(case: Case, servers: Servers, progress: Path) -> bool:
 
 def _code_digest() -> str:
     digest = hashlib.sha256()
-    for folder in ("outbox", "consumer", "migrations", "tests/proof/combinations"):
+    for folder in ("outbox", "consumer", "migrations", "tests/addons", "tests/proof/combinations"):
         for file in sorted(path for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".lua")):
             digest.update(file.read_bytes())
     return digest.hexdigest()[:12]

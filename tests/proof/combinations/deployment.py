@@ -18,7 +18,9 @@ from tests.support import forkserver
 from tests.support.paths import ROOT
 from tests.support.tagged_processes import TAG_VARIABLE, tagged_processes
 
-_OUR_VARIABLES = ("OUTBOX_", "CONSUMER_", "DATABASE_", "REDIS_", "DJANGO_", "OTEL_")
+_OUR_VARIABLES = ("OUTBOX_", "CONSUMER_", "DATABASE_", "REDIS_", "DJANGO_", "OTEL_", "SENTRY_")
+#: Longer than the oracle's own waits, which name what is missing.
+_ORACLE_SECONDS = 600
 _TRACING = {
     "OTEL_TRACES_EXPORTER": "console",
     "OTEL_METRICS_EXPORTER": "none",
@@ -31,19 +33,20 @@ class Deployment:
     """Runs a copy of `application/` in `folder`. Logs go to the file `log`, and exported spans to `spans`.
 
     Args:
-        database: The variables DB_USER, DB_PORT and DB_NAME.
+        variables: DB_USER, DB_PORT, DB_NAME and, for a query cache, CACHE_URL.
     """
 
-    def __init__(self, case: Case, folder: Path, database: dict[str, str], password: str, redis_url: str) -> None:
+    def __init__(self, case: Case, folder: Path, variables: dict[str, str], password: str, redis_url: str) -> None:
         shutil.copytree(Path(__file__).with_name("application"), folder, dirs_exist_ok=True)
         self._case = case
         self._folder = folder
         self._tag = secrets.token_hex(8)
         self._processes: list[subprocess.Popen[bytes]] = []
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith(_OUR_VARIABLES)}
-        self._environment |= database | _TRACING
+        self._environment |= variables | _TRACING
         self._environment |= {
             "CODE": case.code,
+            "ADDON": case.addon,
             "LOGIN": case.login,
             "ROUTE": case.route,
             "REDIS_URL": redis_url,
@@ -51,17 +54,19 @@ class Deployment:
             "CONSUMER_CLAIM_SECONDS": "5",
             "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)])),
         }
+        if case.addon == "proxies":
+            self._environment["PYTHONPATH"] += f"{os.pathsep}{folder / 'proxied'}"
         if case.code in DJANGO:
             self._environment["DJANGO_SETTINGS_MODULE"] = "site_settings"
             return
         url = f"postgresql://{{DB_USER}}:{password}@127.0.0.1:{{DB_PORT}}/{{DB_NAME}}"
-        self._environment["DATABASE_URL"] = url.format_map(database)
+        self._environment["DATABASE_URL"] = url.format_map(variables)
         if case.login == "token":
             self._environment["DATABASE_PASSWORD_CALLBACK"] = "login:password"
 
     def migrate(self) -> None:
         if self._case.code in DJANGO:
-            self._run("manage.py", "migrate")
+            self._run("manage.py", "migrate", "--run-syncdb")
         else:
             self._run("-m", "outbox", "migrate")
             self._run("-m", "consumer", "migrate")
@@ -75,6 +80,13 @@ class Deployment:
         command = ["-m", "consumer", "doctor", "--all"]
         reports = [self._run(*command, target, check=False, **variables) for target in self._targets()]
         return sum(int(re.findall(r"can\s+open\s+(\d+)", report)[0]) for report in reports)
+
+    def differences_from_direct_call(self) -> list[str]:
+        """Run the oracle beside the workers. It is not forked, because an add-on may start with the interpreter."""
+        options = {"cwd": self._folder, "env": self._environment, "capture_output": True, "text": True}
+        done = subprocess.run([sys.executable, "oracle.py"], check=False, timeout=_ORACLE_SECONDS, **options)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.splitlines()
 
     def start(self) -> None:
         launcher = [sys.executable]

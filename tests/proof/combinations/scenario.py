@@ -1,7 +1,8 @@
 """The steps of a run, and the checks that every run must pass.
 
 An order is an event. Its handler writes an effect and enqueues an invoice, which writes another. The disturbance hits
-one invoice, between ordinary orders.
+one invoice, between ordinary orders. The workers that have been through it then make the deposits of
+`application/oracle.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import psycopg
 
 from outbox import Event, record
 from tests.faults.soak.logs import describe, false_warnings
-from tests.proof.combinations.cover import Case
+from tests.proof.combinations.cover import DJANGO, Case
 from tests.proof.combinations.deployment import Deployment
 from tests.proof.combinations.route import Route
 from tests.proof.combinations.servers import Servers
@@ -31,6 +32,12 @@ _WAIT_SECONDS = 120
 _UPLOAD_BYTES = 1_000_000
 _UPLOAD_SECONDS = 16
 _ORDERS_PER_ROUND = 6
+#: Django creates these tables from its models.
+_WALLET_TABLES = """
+    CREATE TABLE shop_wallet (name text PRIMARY KEY, cents int);
+    CREATE TABLE shop_entry (wallet text, cents int);
+    GRANT ALL ON shop_wallet, shop_entry TO PUBLIC
+"""
 #: The warnings that each value justifies, besides those of a busy machine.
 _JUSTIFIED = {
     "slow": {"handler_slow"},
@@ -59,8 +66,10 @@ class _Scenario:
         self._connection = stack.enter_context(psycopg.connect(url, autocommit=True))
         self._route = Route(stack, case.route, servers, url, self._role, folder)
         port, name = str(self._route.proxy.port), self._connection.info.dbname
-        database = {"DB_USER": self._role, "DB_PORT": port, "DB_NAME": name}
-        self._deployment = Deployment(case, folder, database, self._route.password, servers.redis_url(case.redis))
+        variables = {"DB_USER": self._role, "DB_PORT": port, "DB_NAME": name}
+        if case.addon in ("cachalot", "cacheops"):
+            variables["CACHE_URL"] = servers.redis_url("standalone")
+        self._deployment = Deployment(case, folder, variables, self._route.password, servers.redis_url(case.redis))
         stack.callback(self._deployment.kill_all)
         self._traces: list[str] = []  # by order number
         self._most_connections = 0
@@ -74,6 +83,8 @@ class _Scenario:
         self._connection.execute(
             "CREATE TABLE effects (step text, number int, trace text, attachment text); GRANT ALL ON effects TO PUBLIC"
         )
+        if self._case.code not in DJANGO:
+            self._connection.execute(_WALLET_TABLES)
         self._deployment.migrate()
         self._deployment.start()
         self._ordinary_orders()
@@ -84,6 +95,8 @@ class _Scenario:
             self._route.replace_password()  # the connections that are open during the disturbance have an expired one
         {"calm": lambda: None, "slow": self._upload, "hang": self._hang, "kill": self._kill}[self._case.disturbance]()
         self._ordinary_orders()
+        differences = self._deployment.differences_from_direct_call()
+        assert not differences, "; ".join(differences)
         stuck = self._deployment.stop()
         assert not stuck, stuck
         assert not any(self._deployment.exit_codes()), f"exit codes after SIGTERM: {self._deployment.exit_codes()}"

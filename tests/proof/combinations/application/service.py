@@ -3,7 +3,10 @@
 import asyncio
 import os
 import uuid
+from contextlib import nullcontext
 
+import addon
+import wallets
 from effects import SQL, effect
 from login import password
 from sqlalchemy import create_engine, event, text
@@ -56,7 +59,24 @@ else:
 orders = Consumer("orders", topics=["orders"], database=database)
 billing = Consumer("billing", queues=["billing"], database=database)
 
+
+def sessions(given):
+    """Return what opens a deposit's sessions. With a sessionmaker, the deposit opens and commits its own."""
+    if CODE in ("psycopg", "psycopg2", "asyncpg"):
+        return database.begin
+    return lambda: nullcontext(given)
+
+
 if CODE in ("asyncpg", "own_async"):
+
+    @orders.lifespan
+    async def lifespan():
+        addon.instrument_loop()
+        yield
+
+    @orders.on("paid")
+    async def paid(event, session):
+        await wallets.deposit_async(sessions(session), event.payload)
 
     @orders.on("placed")
     async def placed(event, session):
@@ -68,6 +88,10 @@ if CODE in ("asyncpg", "own_async"):
         await session.execute(text(SQL), await asyncio.to_thread(effect, "invoiced", job.payload))
 
 else:
+
+    @orders.on("paid")
+    def paid(event, session):
+        wallets.deposit(sessions(session), event.payload)
 
     @orders.on("placed")
     def placed(event, session):

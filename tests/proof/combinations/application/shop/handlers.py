@@ -9,14 +9,15 @@ from effects import SQL, effect
 
 from consumer import Consumer
 from outbox import Job, record
+from shop import wallets
 
 orders = Consumer("orders", topics=["orders"], database="default")
 
 
 def write(step, order):
     values = effect(step, order)  # before a task without a transaction connects, since its connection is not watched
-    with connection.cursor() as cursor:
-        cursor.execute(re.sub(r":(\w+)", r"%(\1)s", SQL), values)
+    with wallets.audited(), connection.cursor() as cursor:
+        cursor.execute(re.sub(r":\w+", "%s", SQL), list(values.values()))  # pgtrigger.ignore breaks named parameters
 
 
 if os.environ["CODE"] == "django":
@@ -45,3 +46,15 @@ else:
     @task
     def invoice(order):
         write("invoiced", order)
+
+    @task
+    def deposit(request):
+        wallets.deposit(request)
+
+
+@orders.on("paid")
+def paid(event):
+    if os.environ["CODE"] == "django_task":
+        deposit.enqueue(event.payload)
+    else:
+        wallets.deposit(event.payload)
