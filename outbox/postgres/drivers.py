@@ -246,7 +246,11 @@ def flush(session: Session | scoped_session[Any]) -> None:
 
 def is_async_driver(session: object) -> bool:
     """Return whether `session` is a psycopg 3 AsyncConnection or an asyncpg connection."""
-    return isinstance(session, psycopg.AsyncConnection) or is_instance(session, "asyncpg", "Connection")
+    if isinstance(session, psycopg.AsyncConnection):
+        return True
+    asyncpg_class = getattr(sys.modules.get("asyncpg"), "Connection", ())
+    # asyncpg's instance check accepts its pool's proxy, but ignores the class that any other proxy reports.
+    return isinstance(session, asyncpg_class) or issubclass(session.__class__, asyncpg_class)
 
 
 async def run_sync(session: AsyncCaller, function: str, work: Callable[[Any], _T]) -> _T:
