@@ -19,9 +19,11 @@ import secrets
 import shutil
 import sys
 import tempfile
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, LiteralString, NoReturn, TypeVar
@@ -47,6 +49,18 @@ _LOOPBACK = "127.0.0.1"
 _IMAGES = {"postgres": ("postgres:18", 5432), "redis": ("valkey/valkey:9", 6379)}
 _CONTAINER_SECONDS = 60.0  # container startup timeout
 _CONNECT_SECONDS = 10
+_CLOCK_ERROR_SECONDS = 2.0  # the system reports its boot time in whole seconds
+#: The waiting retries, and the times of jobs that have passed by only one of the test's clock and the server's.
+_CLOCK_DEPENDENT: LiteralString = """
+    SELECT 'the ' || option || ' of job ' || type
+    FROM (SELECT type, headers FROM {outbox}.outbox UNION ALL SELECT type, headers FROM {outbox}.outbox_delayed) job,
+        (VALUES ('run_at', %(run_at)s), ('expires', %(expires)s)) AS options (option, header)
+    WHERE ((headers ->> header)::timestamptz <= %(now)s) <> ((headers ->> header)::timestamptz <= now())
+    UNION
+    SELECT 'a retry of consumer ' || consumer FROM {consumer}.message_failures
+    WHERE reason = 'failed' AND next_attempt_at > now()
+    ORDER BY 1
+"""
 
 
 # --- public fixtures -----------------------------------------------------------------------------------------------
@@ -104,6 +118,9 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
     It returns counts per outcome, such as ``{"applied": 2, "duplicate": 1}``. Call it again for events that become due
     later. Settings other than the URLs, key prefix and blocking time come from the environment. In an async test,
     call it without ``await``. Schedules add no jobs, because the outcome would depend on the clock.
+
+    The servers' clocks decide what is due. If the test has set another time, and that could change the outcome, the
+    call issues a `RuntimeWarning`.
     """
 
     def run(*consumers: Consumer) -> Counter[str]:
@@ -112,6 +129,7 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
 
         from consumer.handlers.enqueueing import running_loop
 
+        _warn_about_test_clock(outbox_database_url)
         if running_loop():  # async handlers need their own event loop, and Django's ORM refuses to run inside one
             with ThreadPoolExecutor(1) as pool:
                 return pool.submit(copy_context().run, process, consumers).result()
@@ -140,6 +158,35 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
         return ended
 
     return run
+
+
+def _warn_about_test_clock(url: str) -> None:
+    """Warn if the test has changed this process's time, and has recorded work that depends on the time."""
+    import psutil
+    import psycopg
+    from psycopg import sql
+
+    from consumer.ledger.admission import EXPIRES
+    from outbox import clock
+    from outbox.envelope.validation import RUN_AT
+
+    system_seconds = psutil.boot_time() + clock.since_boot()
+    now = datetime.now(UTC)
+    if abs(now.timestamp() - system_seconds) < _CLOCK_ERROR_SECONDS:
+        return
+    query = sql.SQL(_CLOCK_DEPENDENT).format(
+        outbox=sql.Identifier(os.environ.get("OUTBOX_SCHEMA", "public")),
+        consumer=sql.Identifier(os.environ.get("CONSUMER_SCHEMA", "public")),
+    )
+    with psycopg.connect(url) as connection:
+        affected = [text for (text,) in connection.execute(query, {"now": now, "run_at": RUN_AT, "expires": EXPIRES})]
+    if affected:
+        warnings.warn(
+            f"the test's time is {now:%Y-%m-%d %H:%M:%S} UTC, but the servers use the real time for "
+            f"{', '.join(affected)}; use the real time in this test, or a Rehearsal, which does not wait",
+            RuntimeWarning,
+            stacklevel=3,
+        )
 
 
 # --- servers -------------------------------------------------------------------------------------------------------

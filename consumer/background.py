@@ -25,6 +25,7 @@ from consumer.runtime.monkey_patching import check_monkey_patching
 from consumer.runtime.shutdown import RELEASE_SECONDS, drain, join_all
 from consumer.runtime.slots import check_distinct
 from consumer.settings import ConsumerSettings
+from outbox import clock
 from outbox.doctor import Finding, examine
 from outbox.doctor.preflight import startup_checks
 from outbox.errors import DatabaseUnavailable, OutboxError, SettingsError
@@ -199,12 +200,12 @@ class _ServiceThreads:
             for service in filter(None, (self._relay, *self._workers)):
                 service.stop()
             workers, seconds = [hosted.worker for hosted in self._workers], self._settings.drain_seconds
-            deadline = time.monotonic() + seconds + RELEASE_SECONDS
+            deadline = clock.monotonic() + seconds + RELEASE_SECONDS
             if drain(workers, seconds, partial(join_all, self._threads), _log):
                 return
             # A worker whose handlers were cancelled now ends its lifespan, which may need the application's loop.
             if any(consumer.asynchronous and consumer.lifespan_function for consumer in self._consumers):
-                join_all(self._threads, deadline - time.monotonic())
+                join_all(self._threads, deadline - clock.monotonic())
 
     def is_healthy(self) -> bool:
         if self.stopping.is_set() or self.errors or any(hosted.is_blocked for hosted in self._workers):
@@ -237,9 +238,9 @@ class _ServiceThreads:
             self._workers.append(hosted := HostedWorker(consumer, self._settings, self._observer, suspect_lock))
             self._spawn(f"consumer {consumer.name}", hosted.run)
         started = [hosted.worker.started for hosted in self._workers] + ([self._relay_started] if self._relay else [])
-        deadline = time.monotonic() + _START_SECONDS
+        deadline = clock.monotonic() + _START_SECONDS
         while not (all(event.is_set() for event in started) or self.errors or self.stopping.is_set()):
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 break
             time.sleep(_POLL_SECONDS)
         if self.errors:

@@ -7,13 +7,13 @@ import logging
 import os
 import queue
 import random
-import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 import psycopg
 import tenacity
 
+from outbox import clock
 from outbox.text.formatting import one_line
 
 T = TypeVar("T")
@@ -101,7 +101,7 @@ def retry_until_done(
         error = state.outcome.exception() if state.outcome else None
         assert error is not None
         nonlocal began, logged_at
-        now = time.monotonic()
+        now = clock.monotonic()
         began, notable = began or now, state.attempt_number == 1 or now - logged_at >= _REMIND_SECONDS
         logged_at = now if notable else logged_at
         log.log(
@@ -128,6 +128,6 @@ def retry_until_done(
         return None
     if began and not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
         log.warning(
-            "%s resumed after %.1f s", component, time.monotonic() - began, extra={"action": f"{action}_goes_on"}
+            "%s resumed after %.1f s", component, clock.monotonic() - began, extra={"action": f"{action}_goes_on"}
         )  # fmt: skip
     return result

@@ -1,14 +1,15 @@
 """Timers and periodic tasks for the relay and worker loops.
 
 Nothing here starts a thread or sleeps. A loop checks its timers or calls `Scheduler.run_due` between units of work, so
-tasks can share its connections. All times are `time.monotonic` seconds.
+tasks can share its connections. All times are `clock.monotonic` seconds.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
+
+from outbox import clock
 
 #: Returns the seconds until its next run, or None for its regular interval.
 Task = Callable[[], float | None]
@@ -26,22 +27,22 @@ class Timer:
     due_at: float = 0.0
 
     def is_due(self) -> bool:
-        return time.monotonic() >= self.due_at
+        return clock.monotonic() >= self.due_at
 
     def reset(self, seconds: float) -> None:
         """Become due `seconds` from now."""
-        self.due_at = time.monotonic() + seconds
+        self.due_at = clock.monotonic() + seconds
 
     def trigger(self, within_seconds: float = 0.0) -> None:
         """Become due at most `within_seconds` from now. An earlier time is kept."""
-        self.due_at = min(self.due_at, time.monotonic() + within_seconds)
+        self.due_at = min(self.due_at, clock.monotonic() + within_seconds)
 
 
 class Pace:
     """Slows down a loop's periodic checks while it has no work, because hosted servers bill for them."""
 
     def __init__(self) -> None:
-        self._rest = Timer(time.monotonic() + QUIET_SECONDS)
+        self._rest = Timer(clock.monotonic() + QUIET_SECONDS)
         self._timers: list[Timer] = []
 
     @property

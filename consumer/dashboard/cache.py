@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Final, Generic, TypeVar
 
 import psycopg
 
+from outbox import clock
 from outbox.errors import OutboxError
 from outbox.text.formatting import one_line
 
@@ -60,12 +60,12 @@ class CachedQuery(Generic[T]):
         with self._changed:
             if self._is_expired:  # a running refresh may have read the data before it changed
                 self._wait(wait_seconds)
-            now = time.monotonic()
+            now = clock.monotonic()
             if self._started_at is None and (self._is_expired or now - self._finished_at >= self._max_age_seconds):
                 self._started_at, self._is_expired = now, False
                 threading.Thread(target=self._refresh, name="dashboard-query", daemon=True).start()
             self._wait(wait_seconds)
-            now = time.monotonic()
+            now = clock.monotonic()
             error = self._error
             if self._started_at is not None and now - self._started_at >= WAIT_SECONDS:
                 error = error or f"no response for {now - self._started_at:.0f} s"
@@ -84,7 +84,7 @@ class CachedQuery(Generic[T]):
 
     def _wait(self, seconds: float) -> None:
         if self._started_at is not None:
-            self._changed.wait_for(lambda: self._started_at is None, self._started_at + seconds - time.monotonic())
+            self._changed.wait_for(lambda: self._started_at is None, self._started_at + seconds - clock.monotonic())
 
     def _refresh(self) -> None:
         value, error = None, None
@@ -98,7 +98,7 @@ class CachedQuery(Generic[T]):
             )
             error = "the query failed; see the dashboard log for details"
         with self._changed:
-            self._finished_at, self._started_at, self._error = time.monotonic(), None, error
+            self._finished_at, self._started_at, self._error = clock.monotonic(), None, error
             if error is None:
                 self._value, self._succeeded_at = value, self._finished_at
             self._changed.notify_all()
@@ -113,7 +113,7 @@ class History:
 
     def add(self, values: Mapping[str, float], at: float | None = None) -> None:
         """Record a value per series name. `at` is monotonic time in seconds."""
-        now = time.monotonic() if at is None else at
+        now = clock.monotonic() if at is None else at
         with self._lock:
             if len(self._samples) > 1 and now - self._samples[-2][0] < _SAMPLE_SECONDS:
                 self._samples.pop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -21,6 +20,7 @@ from consumer.operations.filters import parse_selection
 from consumer.operations.jobs import open_queues
 from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
 from consumer.operations.waiting import give_up, retry, skip_gap, without_blocked
+from outbox import clock
 from outbox.envelope import is_queue
 from outbox.postgres.connections import response_timeout
 from outbox.settings import Settings
@@ -230,9 +230,9 @@ def _apply(
 
 def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:
     """Run steps until `seconds` have passed, and return the latest progress."""
-    deadline = time.monotonic() + seconds
+    deadline = clock.monotonic() + seconds
     progress = next(steps, Progress())
-    while time.monotonic() < deadline and (step := next(steps, None)):
+    while clock.monotonic() < deadline and (step := next(steps, None)):
         progress = step
     return progress
 

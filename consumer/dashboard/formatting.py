@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -13,6 +12,7 @@ from flask import Flask, request
 from markupsafe import Markup, escape
 
 from consumer.operations.views import describe_attempts
+from outbox import clock
 from outbox.operations.failures import describe_reason
 from outbox.text.formatting import format_duration, plain
 
@@ -129,7 +129,7 @@ _MAX_SPAN_SECONDS, _MIN_SPAN_SECONDS = 600.0, 60.0
 
 def sparkline_points(points: list[tuple[float, float]]) -> str:
     """Return SVG polyline points, or an empty string for fewer than two samples."""
-    points = [(at, number) for at, number in points if at >= time.monotonic() - _MAX_SPAN_SECONDS]
+    points = [(at, number) for at, number in points if at >= clock.monotonic() - _MAX_SPAN_SECONDS]
     if len(points) < 2:
         return ""
     last, peak = points[-1][0], max(1.0, *(number for _, number in points))

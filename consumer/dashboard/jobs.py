@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -34,6 +33,7 @@ from consumer.operations.jobs.by_task import (
 )
 from consumer.operations.jobs.lookup import STORED
 from consumer.operations.views import describe_cancellations, field_records, job_arguments, job_fields, job_summary
+from outbox import clock
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import OutboxError, SettingsError
 from outbox.operations.rates import StatusSnapshot
@@ -144,10 +144,10 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             abort(400, "Nothing was changed. Open the queue's page and select the jobs again.")
         with _open_queue(databases, queue, needs_consumer=True) as (admin, _):
             selected, recorded_by = _select(databases, admin, queue, wanted)
-            deadline = time.monotonic() + _ACTION_SECONDS
+            deadline = clock.monotonic() + _ACTION_SECONDS
             for batch in cancel_selected(admin, selected):
                 results += batch
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     break
         _report(results)
         if results.total() < len(selected):

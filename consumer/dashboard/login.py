@@ -10,7 +10,6 @@ import hmac
 import ipaddress
 import secrets
 import threading
-import time
 from collections import OrderedDict
 from datetime import timedelta
 from urllib.parse import urlsplit
@@ -18,6 +17,7 @@ from urllib.parse import urlsplit
 from flask import Flask, abort, g, redirect, render_template, request, session, url_for
 from flask.typing import ResponseReturnValue
 
+from outbox import clock
 from outbox.settings import DashboardSettings
 
 #: Endpoints that need no login.
@@ -46,7 +46,7 @@ class LoginRateLimiter:
         with self._lock:
             recent = self._recent(address)
             return (
-                recent[-self._max_failures] + self._window_seconds - time.monotonic()
+                recent[-self._max_failures] + self._window_seconds - clock.monotonic()
                 if len(recent) >= self._max_failures
                 else 0
             )
@@ -54,13 +54,13 @@ class LoginRateLimiter:
     def record_failure(self, address: str) -> None:
         """Record a failed attempt."""
         with self._lock:
-            self._failures[address] = [*self._recent(address), time.monotonic()]
+            self._failures[address] = [*self._recent(address), clock.monotonic()]
             self._failures.move_to_end(address)
             if len(self._failures) > self._max_addresses:
                 self._failures.popitem(last=False)
 
     def _recent(self, address: str) -> list[float]:
-        since = time.monotonic() - self._window_seconds
+        since = clock.monotonic() - self._window_seconds
         return [at for at in self._failures.get(address, ()) if at > since]
 
 

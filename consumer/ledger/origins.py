@@ -33,7 +33,7 @@ class Origin(NamedTuple):
     def of(cls, event: Envelope, stream_id: str) -> Origin:
         """Prefer the time in a UUIDv7 ID, because the application may set `Envelope.time` to any value."""
         event_id = event.id.hex
-        if event_id[12] == "7" and event_id[16] in "89ab":  # the version and variant; `UUID.version` is slower
+        if _is_uuid7(event_id):
             microseconds = (event.id.int >> 80) * 1000
         elif event.time:
             microseconds = round(event.time.timestamp() * 1_000_000)
@@ -51,6 +51,8 @@ class Origin(NamedTuple):
         """Whether this event was recorded later. If clock skew could explain that, the stream must confirm it."""
         if self.event_id == other.event_id or self < other:
             return False
+        if self.microseconds == other.microseconds and not (_is_uuid7(self.event_id) and _is_uuid7(other.event_id)):
+            return False  # the clock is coarse or frozen, and other IDs have no order
         if self.microseconds - other.microseconds > _MAX_SKEW_MICROSECONDS:
             return True
         position = _position(self.stream_id)
@@ -58,6 +60,11 @@ class Origin(NamedTuple):
         if position is None or other_position is None:
             return True
         return position >= other_position
+
+
+def _is_uuid7(event_id: str) -> bool:
+    """Check the version and the variant. `UUID.version` is slower."""
+    return event_id[12:13] == "7" and event_id[16] in "89ab"
 
 
 def _position(stream_id: str) -> tuple[int, int] | None:

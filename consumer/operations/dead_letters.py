@@ -22,6 +22,7 @@ import psycopg
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.sequences import SequenceActions
 from consumer.ledger.session import read_committed, read_only_snapshot
+from outbox import clock
 from outbox.retry import Stop
 
 #: Dead letters per transaction.
@@ -297,10 +298,10 @@ def run_pages(
             return
         results = attempt(numbers, first)
         while seconds_left > 0 and (running := [number for number in numbers if results[number] is SkipReason.RUNNING]):
-            started = time.monotonic()
+            started = clock.monotonic()
             time.sleep(_POLL_SECONDS)
             results |= attempt(running, first)
-            seconds_left -= time.monotonic() - started
+            seconds_left -= clock.monotonic() - started
         progress._add(results)
         yield progress
 

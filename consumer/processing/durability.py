@@ -7,10 +7,10 @@ harmless. One flush then serves many events.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Mapping
 
 from consumer.processing.outcomes import APPLIED, CALLED, DUPLICATE, STALE, Item, Outcome
+from outbox import clock
 
 #: A commit waits for the disk if the last flush is this old. It bounds the work repeated after a PostgreSQL crash.
 _FLUSH_SECONDS = 0.05
@@ -37,7 +37,7 @@ class Durability:
             self._long_call_seconds = 0.0
         elif durable is None and has_jobs:
             self._long_call_seconds = _SHORT_JOB_SECONDS
-        self._flushed_at = time.monotonic()
+        self._flushed_at = clock.monotonic()
         self.unflushed: list[Item] = []
         self.needs_barrier = False
 
@@ -58,12 +58,12 @@ class Durability:
                 return True  # the job ran without a transaction, and would run again
             if outcome not in _VERIFIABLE or item.leased_retry or item.reverted:
                 return True  # the barrier could not tell that the commit was lost
-        return time.monotonic() - self._flushed_at >= _FLUSH_SECONDS
+        return clock.monotonic() - self._flushed_at >= _FLUSH_SECONDS
 
     def record_commit(self, outcomes: Mapping[Item, Outcome], *, waited: bool, called_handler: bool) -> None:
         """Note the items that a barrier must check before they are acknowledged."""
         if waited and called_handler:
-            self._flushed_at = time.monotonic()
+            self._flushed_at = clock.monotonic()
         for item, outcome in outcomes.items():
             # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
             if not waited or (outcome is DUPLICATE and not item.leased_retry):
@@ -72,6 +72,6 @@ class Durability:
 
     def record_barrier(self, *, checked_all: bool) -> None:
         """Note that every commit is on disk. A barrier that checked only some items does not replace the last one."""
-        self._flushed_at = time.monotonic()
+        self._flushed_at = clock.monotonic()
         self.unflushed = []
         self.needs_barrier = not checked_all

@@ -15,7 +15,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -23,6 +22,7 @@ from consumer.processing.calls.lifespan import end_lifespans
 from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
+from outbox import clock
 
 _log = logging.getLogger("consumer.drain")
 
@@ -135,9 +135,9 @@ def run_exit_handlers() -> None:
 
 def join_all(threads: Sequence[threading.Thread], seconds: float) -> bool:
     """Wait up to `seconds` in total, and return whether all threads have finished."""
-    deadline = time.monotonic() + seconds
+    deadline = clock.monotonic() + seconds
     for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
+        thread.join(max(0.0, deadline - clock.monotonic()))
     return not any(thread.is_alive() for thread in threads)
 
 

@@ -12,7 +12,6 @@ import logging
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, record_crash
 from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.shared_state import WorkerState
+from outbox import clock
 from outbox.postgres import schema as schemas
 from outbox.retry import is_supervised
 from outbox.telemetry.endpoint import MetricsRenderer
@@ -114,7 +114,7 @@ class Supervisor:
                 self._wait()
                 self._reap()
                 for slot in self._slots:
-                    if slot.pid is None and not self._stop_requests and time.monotonic() >= slot.due:
+                    if slot.pid is None and not self._stop_requests and clock.monotonic() >= slot.due:
                         self._start(slot)
         return self._exit_code
 
@@ -140,7 +140,7 @@ class Supervisor:
         if slot.started_at:  # a first worker is not ready, and cannot stall, while it imports the application
             for state in slot.states:
                 state.clear()
-        slot.started_at = time.monotonic()
+        slot.started_at = clock.monotonic()
         try:
             slot.pid = self._fork(
                 children.run_workers, self._load, self._description.settings, slot.consumers, self._forwarder
@@ -155,8 +155,8 @@ class Supervisor:
     def _ensure_monitor(self) -> None:
         """Start the health and metrics process if it is enabled and not running."""
         wanted = self._is_monitored and not self._stop_requests
-        if wanted and self._monitor is None and time.monotonic() >= self._monitor_due:
-            self._monitor_due = time.monotonic() + _RESTART_SECONDS
+        if wanted and self._monitor is None and clock.monotonic() >= self._monitor_due:
+            self._monitor_due = clock.monotonic() + _RESTART_SECONDS
             loops = heartbeats([consumer for slot in self._slots for consumer in slot.consumers]) | self._other_loops
             try:
                 self._monitor = self._fork(
@@ -203,19 +203,19 @@ class Supervisor:
 
     def _wait(self, *descriptors: int) -> None:
         """Wait for a signal, a child's exit, a readable descriptor or the next deadline."""
-        now = time.monotonic()
+        now = clock.monotonic()
         restarts = [slot.due for slot in self._slots if slot.due and slot.pid is None and not self._stop_requests]
         timeout = max(0.0, min([*restarts, self._kill_at, now + _POLL_SECONDS]) - now)
         for number in self._forker.wait(timeout, *descriptors):
             if number in (signal.SIGTERM, signal.SIGINT) and not (self._stop_requests and is_supervised()):
                 self._stop()
-        if time.monotonic() >= self._kill_at:
+        if clock.monotonic() >= self._kill_at:
             self._stop()
 
     def _stop(self) -> None:
         """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
         self._stop_requests += 1
-        self._kill_at = time.monotonic() + self._drain_seconds + _GRACE_SECONDS
+        self._kill_at = clock.monotonic() + self._drain_seconds + _GRACE_SECONDS
         pids = [slot.pid for slot in self._slots] + [self._preflight_pid]
         for pid in filter(None, pids):
             os.kill(pid, signal.SIGTERM if self._stop_requests == 1 else signal.SIGKILL)
@@ -279,7 +279,7 @@ class Supervisor:
     @staticmethod
     def _schedule_restart(slot: _Slot, *, counted_crash: bool = False) -> None:
         """Schedule the replacement, with backoff if the child made no progress. Counting a crash is progress."""
-        now = time.monotonic()
+        now = clock.monotonic()
         progressed = now - slot.started_at >= _STABLE_SECONDS or any(state.has_progressed for state in slot.states)
         progressed = progressed or counted_crash
         slot.delay = 0.0 if progressed else min(max(_RESTART_SECONDS, 2 * slot.delay), _MAX_RESTART_SECONDS)

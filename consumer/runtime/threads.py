@@ -8,7 +8,6 @@ import queue
 import secrets
 import socket
 import threading
-import time
 from collections.abc import Sequence
 from contextvars import copy_context
 
@@ -17,6 +16,7 @@ from consumer.processing.wrapper import thread_context
 from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox import clock
 from outbox.telemetry import Observer
 
 _log = logging.getLogger("consumer")
@@ -87,11 +87,11 @@ class WorkerPool:
         failure, deadline = None, float("inf")
         for _ in self.workers:
             try:
-                error = results.get(timeout=None if failure is None else max(0.0, deadline - time.monotonic()))
+                error = results.get(timeout=None if failure is None else max(0.0, deadline - clock.monotonic()))
             except queue.Empty:
                 break
             if error and not failure:
-                failure, deadline = error, time.monotonic() + self._settings.drain_seconds
+                failure, deadline = error, clock.monotonic() + self._settings.drain_seconds
                 self.stop()
         if failure:
             raise failure

@@ -97,7 +97,8 @@ class Rehearsal:
         events = self._own(events, strict)
         result = Result(random.SystemRandom().randrange(_SEEDS) if seed is None else seed)
         rng = random.Random(result.seed)
-        left = [self._delivery(event, outbox) for _ in range(times) for event in events]
+        entries = [(event.topic, stream_fields(event)) for event in events]  # each copy has the same default time
+        left = [self._delivery(topic, fields, outbox) for topic, fields in entries * times]
         if shuffled:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, rng)
@@ -138,9 +139,9 @@ class Rehearsal:
                 warnings.warn(problem, stacklevel=3)
         return own
 
-    def _delivery(self, event: Event, outbox: str | None) -> Delivery:
+    def _delivery(self, topic: str, fields: dict[bytes, bytes], outbox: str | None) -> Delivery:
         self._receipts += 1
-        return Delivery(qualified(event.topic, outbox), str(self._receipts), stream_fields(event))
+        return Delivery(qualified(topic, outbox), str(self._receipts), fields)
 
     def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
         """Shuffle, then put the `Order.KEY` deliveries of each key back in order, in the places that they received."""

@@ -5,12 +5,12 @@ A fetch is a set of deliveries that are acknowledged together. Each handler call
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final
 
 from consumer.processing.outcomes import Item
+from outbox import clock
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
 
@@ -87,7 +87,7 @@ class BatchSizer:
     def handler_started(self, items: Sequence[Item]) -> None:
         """Start the timer at the fetch's first single-event handler call."""
         if self._first_call_at is None and items and items[0].is_single:
-            self._first_call_at = time.monotonic()
+            self._first_call_at = clock.monotonic()
 
     def transaction_finished(self) -> None:
         """Record that a transaction has finished."""
@@ -98,7 +98,7 @@ class BatchSizer:
         """Whether to end the fetch early, so that acknowledgements and unstarted jobs are not delayed."""
         if self._first_call_at is None or not self._has_finished_transaction or self._ignore_overrun:
             return False
-        return time.monotonic() >= self._first_call_at + _OVERRUN_SECONDS
+        return clock.monotonic() >= self._first_call_at + _OVERRUN_SECONDS
 
     def end(self, items: Sequence[Item], handler_seconds: float) -> None:
         """Update the sizes from a fetch's outcomes and the time spent on single-event handlers.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import time
 from collections.abc import Iterable, Iterator
 
 import psycopg
@@ -19,6 +18,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
 from consumer.worker.subscription import Subscription, retention_days_needed
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
@@ -59,7 +59,7 @@ class Maintenance:
         """Check the tables, and create the next ledger partitions."""
         with self._new_connection() as raw:
             self._create_partitions(raw)
-        self._context.state.maintenance_due = time.monotonic() + INTERVAL_SECONDS
+        self._context.state.maintenance_due = clock.monotonic() + INTERVAL_SECONDS
 
     def clean_streams(self) -> None:
         """Remove abandoned worker names, and trim this consumer's replay streams, which no relay trims."""

@@ -20,6 +20,7 @@ from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.gaps import record_start
 from consumer.worker.subscription import Subscription
+from outbox import clock
 from outbox.errors import NodeUnavailable, StreamUnusable, TransportError
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
@@ -231,8 +232,8 @@ class OutboxTracker:
         """
         if key not in self._signs or (sign is not None and sign != self._signs[key][0]):
             self._forget_signs(key)
-            self._signs[key] = sign, time.monotonic()
-        elif time.monotonic() - self._signs[key][1] >= _ABSENT_SECONDS:
+            self._signs[key] = sign, clock.monotonic()
+        elif clock.monotonic() - self._signs[key][1] >= _ABSENT_SECONDS:
             self._absent.add(key)
             if self._absence_log.allows(key):
                 absent = AbsentOutbox(key[0], key[1] or None)

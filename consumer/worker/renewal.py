@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import RUNNING, UNSTARTED, Deliveries
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.scheduler import Scheduler
 
@@ -151,7 +151,7 @@ class _Tasks:
                 self._thread = thread
 
     def _run(self) -> None:
-        while not self.closed.wait(self._scheduler.due_at - time.monotonic()):
+        while not self.closed.wait(self._scheduler.due_at - clock.monotonic()):
             with self._lock:
                 if not self._deliveries.has(RUNNING, *UNSTARTED):
                     self._thread = None

@@ -14,7 +14,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -24,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from outbox import clock
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
 from outbox.settings import check_schema
 from outbox.settings.env_file import load_environment
@@ -141,11 +141,11 @@ def confirmed(question: str) -> bool:
 @contextmanager
 def report_elapsed(what: str) -> Iterator[None]:
     """Periodically print the elapsed time to standard error while the block runs."""
-    started_at, done = time.monotonic(), threading.Event()
+    started_at, done = clock.monotonic(), threading.Event()
 
     def print_elapsed() -> None:
         while not done.wait(_LINE_SECONDS / 2):
-            typer.echo(f"{what} ({time.monotonic() - started_at:.0f} s elapsed) …", err=True)
+            typer.echo(f"{what} ({clock.monotonic() - started_at:.0f} s elapsed) …", err=True)
 
     threading.Thread(target=print_elapsed, daemon=True).start()
     try:
@@ -175,10 +175,10 @@ def with_progress(
                 before = done(step)
                 yield step
         return
-    due = time.monotonic() + _LINE_SECONDS
+    due = clock.monotonic() + _LINE_SECONDS
     for step in steps:
-        if time.monotonic() >= due:
-            due = time.monotonic() + _LINE_SECONDS
+        if clock.monotonic() >= due:
+            due = clock.monotonic() + _LINE_SECONDS
             typer.echo(f"{label}: {done(step):,} of {total:,}{where(step)}", err=True)
         yield step
 

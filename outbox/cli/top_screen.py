@@ -22,6 +22,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from outbox import clock
 from outbox.doctor.findings import Level
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
@@ -52,7 +53,7 @@ class Screen:
         self.schema = schema
         self.snapshots: list[StatusSnapshot] = []  # never changed in place: another thread reads it
         self.error: str | None = None
-        self._started_at = time.monotonic()
+        self._started_at = clock.monotonic()
 
     def refresh(self, settings: RelaySettings, consumer_schema: str) -> None:
         """Take a snapshot. Server errors are displayed instead of raised."""
@@ -69,7 +70,7 @@ class Screen:
     def render(self, width: int, height: int) -> Group:
         """Render as much as fits, in order of importance."""
         last = self.snapshots[-1] if self.snapshots else None
-        age = time.monotonic() - (last.at if last else self._started_at)
+        age = clock.monotonic() - (last.at if last else self._started_at)
         alerts = (
             [f"refresh failed; showing data from {format_duration(age)} ago: {self.error}" if last else self.error]
             if self.error
@@ -286,8 +287,8 @@ def _keys() -> Iterator[Callable[[float], bool]]:
         return
 
     def wait(seconds: float) -> bool:
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0:
+        end = clock.monotonic() + seconds
+        while (left := end - clock.monotonic()) > 0:
             if select.select([sys.stdin], [], [], left)[0] and os.read(sys.stdin.fileno(), 1) in (b"q", b""):
                 return True
         return False

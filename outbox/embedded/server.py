@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, Self
 
+from outbox import clock
 from outbox.embedded.errors import EmbeddedServerError
 from outbox.embedded.system import (
     HOST,
@@ -176,7 +177,7 @@ class EmbeddedServer(ABC):
         self.close()
 
     def _launch(self, port: int) -> None:
-        data, deadline = self.data_dir / "data", time.monotonic() + _TIMEOUT_SECONDS
+        data, deadline = self.data_dir / "data", clock.monotonic() + _TIMEOUT_SECONDS
         try:
             with self._lock() as log:
                 self._prepare(data, log)
@@ -204,7 +205,7 @@ class EmbeddedServer(ABC):
         _running.add(self)
         while not self._serves(data, self.pid, port):
             status = self._process.poll()
-            if status is not None or time.monotonic() > deadline:
+            if status is not None or clock.monotonic() > deadline:
                 self.kill()
                 outcome = "timed out during startup" if status is None else f"exited with status {status}"
                 raise EmbeddedServerError(f"{self._program} {outcome}; {self._log_tail()}")
@@ -238,13 +239,13 @@ class EmbeddedServer(ABC):
     def _lock(self) -> IO[bytes]:
         """Open and lock the log, waiting for all processes of an earlier server to exit."""
         log = open(self.data_dir / "server.log", "ab")  # noqa: SIM115 - the caller closes it
-        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        deadline = clock.monotonic() + _TIMEOUT_SECONDS
         while True:
             try:
                 fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 return log
             except BlockingIOError:
-                if time.monotonic() > deadline:
+                if clock.monotonic() > deadline:
                     log.close()
                     raise EmbeddedServerError(
                         f"another server still runs on {self.data_dir}; stop it or use another directory"

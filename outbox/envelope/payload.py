@@ -174,7 +174,8 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         budget.spend_on_object(value)
         try:
             value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth, budget=budget))
-            fields = msgspec.to_builtins(value, builtin_types=_LEAVES)
+            encode_other = partial(_date_subclass_to_json, path, depth, budget)
+            fields = msgspec.to_builtins(value, builtin_types=_LEAVES, enc_hook=encode_other)
         except InvalidEvent:
             raise
         except (TypeError, ValueError, RecursionError) as error:
@@ -187,6 +188,13 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         budget.has_objects = True
         return _to_json(value.model_dump(by_alias=True), path, depth + 1, budget)
     raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
+
+
+def _date_subclass_to_json(path: str, depth: int, budget: Budget, value: object) -> Any:
+    """msgspec refuses subclasses of date and datetime, which a test's frozen clock may return."""
+    if not isinstance(value, date):
+        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+    return _to_json(value, path, depth + 1, budget)
 
 
 def _pydantic_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import importlib.metadata
 import threading
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
+from outbox import clock
 from outbox.metrics.definitions import METRICS, Metric
 from outbox.metrics.gauges import Gauges, GaugeValues, Series
 from outbox.settings import RelaySettings, Settings
@@ -154,7 +154,7 @@ class Metrics(Collector):
 
     def _add(self, name: str, labels: tuple[str, ...], amount: float) -> None:
         if labels and _BY_NAME[name].labels[0] == "stream" and labels[0]:
-            self._last_active[labels[0]] = time.monotonic()
+            self._last_active[labels[0]] = clock.monotonic()
         series, labels = self._series.setdefault(name, {}), self._limit_labels(name, labels)
         series[labels] = series.get(labels, 0.0) + amount
 
@@ -211,7 +211,7 @@ class Metrics(Collector):
     def _prune(self, gauges: GaugeValues) -> None:
         """Drop the series of deleted streams and release unused label values."""
         if gauges.streams is not None:
-            cutoff = time.monotonic() - _STREAM_GRACE_SECONDS
+            cutoff = clock.monotonic() - _STREAM_GRACE_SECONDS
             deleted = {stream for stream, active_at in self._last_active.items() if active_at < cutoff} - gauges.streams
             self._last_active = {
                 stream: active_at for stream, active_at in self._last_active.items() if stream not in deleted

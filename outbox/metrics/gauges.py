@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
 import psycopg
 
-from outbox import operations
+from outbox import clock, operations
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.operations.failures import describe_pause
@@ -78,13 +77,13 @@ class Gauges:
     def latest(self) -> GaugeValues:
         """Return the cached result, refreshing it if it is older than five seconds."""
         with self._lock:
-            collection, now = self._current, time.monotonic()
+            collection, now = self._current, clock.monotonic()
             if collection is None or (collection.done.is_set() and now >= collection.started_at + CACHE_SECONDS):
                 self._previous, collection = collection, _Collection(now)
                 self._current = collection
                 threading.Thread(target=self._collect, args=(collection,), name="gauges", daemon=True).start()
             previous = self._previous
-        done = collection.done.wait(max(0.0, collection.started_at + SCRAPE_WAIT_SECONDS - time.monotonic()))
+        done = collection.done.wait(max(0.0, collection.started_at + SCRAPE_WAIT_SECONDS - clock.monotonic()))
         if (
             not done
             and previous
@@ -113,7 +112,7 @@ class Gauges:
         except (OutboxError, psycopg.Error) as error:
             problem = one_line(error)
         finally:
-            collection.duration = time.monotonic() - collection.started_at
+            collection.duration = clock.monotonic() - collection.started_at
             collection.done.set()
         if problem and problem != self._logged_problem:
             _log.warning(

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
+from outbox import clock
 from outbox.operations import Overview, overview
 from outbox.settings import RelaySettings
 
@@ -51,7 +52,7 @@ def take_snapshot(
     """
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
     found = overview(settings, consumer_schema, RESPONSE_TIMEOUT_SECONDS, since)
-    at = time.monotonic()
+    at = clock.monotonic()
     return StatusSnapshot(at, found, _rates(before.found, found, at - before.at) if before else None)
 
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from itertools import islice
 
+from outbox import clock
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
 from outbox.envelope import is_queue, wire
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
@@ -232,11 +232,11 @@ class _ReplayPublisher:
             events = 0
             try:
                 for rows in pages():
-                    if self._stopping.wait(max(0.0, self._due - time.monotonic())) or not self._publish(rows):
+                    if self._stopping.wait(max(0.0, self._due - clock.monotonic())) or not self._publish(rows):
                         return
                     events += len(rows)
                     if self._rate:  # no burst to compensate for time spent waiting
-                        self._due = max(self._due, time.monotonic()) + len(rows) / self._rate
+                        self._due = max(self._due, clock.monotonic()) + len(rows) / self._rate
                     yield Step(events, int(rows[-1][POSITION]))
                 self._with_retries(self._check)
                 return
@@ -346,11 +346,11 @@ class _ReplayPublisher:
         if self._waiting:
             limit -= limit // 10
         length, read_at = self._lengths.get(stream, (limit + 1, 0.0))
-        if length > limit or time.monotonic() - read_at > _LENGTH_SECONDS:
+        if length > limit or clock.monotonic() - read_at > _LENGTH_SECONDS:
             length = self._transport.inspect(stream).length
             if length > limit:  # trim fully acknowledged entries, which do not count
                 length = self._transport.inspect(stream, groups=self._groups(stream), keep_seconds=0).length
-            self._lengths[stream] = length, time.monotonic()
+            self._lengths[stream] = length, clock.monotonic()
         if length > limit:
             return f"stream {stream} has more than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries"
         return None

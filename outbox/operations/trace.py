@@ -7,7 +7,6 @@ backwards from the newest event for a limited time.
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -16,6 +15,7 @@ from typing import Final, Protocol, TypeVar
 
 import psycopg
 
+from outbox import clock
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, consumer_extension
@@ -293,7 +293,7 @@ def newest_events(
 
 def _newest(store: Store, connection: Connection, topic: str | None, key: str | None, seconds: float) -> Newest:
     found: list[OutboxRow] = []
-    deadline = time.monotonic() + seconds
+    deadline = clock.monotonic() + seconds
     try:
         with read_only_transaction(connection, max(seconds, 1.0)):
             for last in _pages_newest_first(store, connection, deadline):
@@ -307,7 +307,7 @@ def _newest(store: Store, connection: Connection, topic: str | None, key: str | 
 
 def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: float) -> tuple[OutboxRow | None, bool]:
     """Return the event's row, if any, and whether the search finished in time."""
-    deadline = time.monotonic() + seconds
+    deadline = clock.monotonic() + seconds
     try:
         with read_only_transaction(connection, max(seconds, 1.0)):
             if created := creation_time(event_id):
@@ -335,7 +335,7 @@ def _pages_newest_first(store: Store, connection: Connection, deadline: float) -
     """
     lowest, highest = store.events.positions(connection)
     for last in range(highest, max(lowest, 1) - 1, -_PAGE):
-        if last < highest and time.monotonic() > deadline:
+        if last < highest and clock.monotonic() > deadline:
             raise TimeoutError
         yield last
 

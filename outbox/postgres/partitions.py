@@ -6,13 +6,13 @@ Meanwhile, rows of the affected range go to the default partition and processing
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 import psycopg
 from psycopg import sql
 
+from outbox import clock
 from outbox.postgres.partition_log import MaintenanceLog
 from outbox.postgres.partitioned_table import Connection, NeedsLock, Partition, PartitionedTable
 from outbox.retry import is_database_unavailable
@@ -58,7 +58,7 @@ class Partitions:
         default = next((found for found in present if found.default), None)
         if default is None:
             self._log.default_missing()
-        if time.monotonic() < self._due:
+        if clock.monotonic() < self._due:
             return 0
         created, failed, longest = 0, False, _LONGEST_PAUSE_SECONDS
         for start, end in _gaps(present, low, last, width):
@@ -84,7 +84,7 @@ class Partitions:
                 self._log.creation_failed(name, error)
         self._failures = 0 if not failed else 1 if created else self._failures + 1
         if failed:
-            self._due = time.monotonic() + min(_FIRST_PAUSE_SECONDS * 2 ** min(self._failures - 1, 10), longest)
+            self._due = clock.monotonic() + min(_FIRST_PAUSE_SECONDS * 2 ** min(self._failures - 1, 10), longest)
         return created
 
     def _name_exists(self, connection: Connection, name: str) -> bool:

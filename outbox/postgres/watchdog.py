@@ -19,7 +19,6 @@ import os
 import select
 import socket
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -30,6 +29,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 from psycopg.pq import TransactionStatus
 
+from outbox import clock
 from outbox.postgres.connections import connect, response_timeout
 from outbox.postgres.poolers import is_pooled
 from outbox.postgres.traffic import Traffic, read_traffic
@@ -93,7 +93,7 @@ class Watch:
             before, now = self._traffic_before, self.traffic()
             if not (before and now and now.received == before.received):  # a pipeline sends in several waits
                 self._traffic_before = now
-        _watchdog.waiting[self] = time.monotonic()
+        _watchdog.waiting[self] = clock.monotonic()
         if _watchdog.running.acquire(blocking=False):
             _watchdog.start()
 
@@ -186,7 +186,7 @@ class _Silence:
     def tick(self) -> None:
         self._ticks += 1
         earlier, self._traffic = self._traffic, self._watch.traffic()
-        is_alert = time.monotonic() - _watchdog.dropped_at < _ALERT_TICKS * TICK_SECONDS
+        is_alert = clock.monotonic() - _watchdog.dropped_at < _ALERT_TICKS * TICK_SECONDS
         is_overdue = self._ticks - self._alive_at >= _DEADLINE_TICKS
         if self._ticks < _EARLY_ASK_TICKS or earlier != self._traffic or not self._is_silent():
             self._alive_at = self._ticks
@@ -223,7 +223,7 @@ class _Silence:
     def _check_backend(self, other: psycopg.Connection[Any]) -> None:
         pid, pooled = self._watch.backend_pid(), is_pooled(other)
         other.execute("SET LOCAL ROLE NONE")  # a default role may not see the sessions of the login role
-        waited = time.monotonic() - self._since
+        waited = clock.monotonic() - self._since
         self._max_queued_seconds = self._max_queued_seconds or waited
         times = {"waited": waited, "queued": self._max_queued_seconds, "transit": _TRANSIT_TICKS * TICK_SECONDS}
         values = {"pid": pid, "is_pooled": pooled, "has_deadline": self._watch.has_deadline, **times}
@@ -253,10 +253,10 @@ class _Silence:
         with socket.socket(fileno=os.dup(self._watch.fileno())) as duplicate:
             if not self._is_silent():  # checked after duplicating, because the descriptor may have been reused
                 return False
-            self._is_dropped, _watchdog.dropped_at = True, time.monotonic()
+            self._is_dropped, _watchdog.dropped_at = True, clock.monotonic()
             _log.warning(
                 "dropping a PostgreSQL connection that has not answered for %.0f s: %s",
-                time.monotonic() - self._since,
+                clock.monotonic() - self._since,
                 reason,
                 extra={"action": "connection_dropped"},
             )

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import time
 from dataclasses import dataclass
 from functools import partial
 
+from outbox import clock
 from outbox.errors import SettingsError
 from outbox.postgres import connections, watchdog
 from outbox.postgres.restores import RestoreGuard
@@ -73,7 +73,7 @@ class RelayContext:
 
     def slice_deadline(self) -> float:
         """Return the monotonic time at which a time slice that starts now ends."""
-        return time.monotonic() + _TIME_SLICE_SECONDS
+        return clock.monotonic() + _TIME_SLICE_SECONDS
 
     def drop_results(self) -> None:
         """Make room in Redis for new events. Job results are best-effort, and no consumer would free them."""

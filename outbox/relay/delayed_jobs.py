@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 import uuid
 from collections.abc import Collection
 from contextlib import suppress
 
 import psycopg
 
+from outbox import clock
 from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
@@ -196,7 +196,7 @@ class DelayedJobs:
 
     def _is_out_of_time(self, until: float) -> bool:
         """Return whether to leave the remaining work to the next pass, and if so, request that pass."""
-        expired = time.monotonic() >= until or self._context.stopping.is_set()
+        expired = clock.monotonic() >= until or self._context.stopping.is_set()
         self.has_backlog |= expired
         return expired
 

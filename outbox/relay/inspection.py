@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from outbox import clock
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
@@ -54,7 +53,7 @@ class StreamInspector:
         self._streams.load_groups(connection)  # on every call, because a new stream has no groups loaded
         while self._pending:
             self._inspect(connection, self._pending.pop(), counts)
-            if time.monotonic() >= until or self._context.stopping.is_set():
+            if clock.monotonic() >= until or self._context.stopping.is_set():
                 break
         if not self._pending:
             self.timer.reset(0 if self._delayed.has_backlog else self._context.settings.trim_seconds)

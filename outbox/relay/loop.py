@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import psycopg
 
+from outbox import clock
 from outbox.errors import (
     AlreadySealed,
     NotYetSafe,
@@ -92,7 +92,7 @@ class Relay:
             SettingsError: A topic's lane count or the outbox's name has changed, another database has the name, the
                 database was recreated, a pooler is in statement mode, or Redis does not support WAITAOF.
         """
-        activity = Activity(self._context.settings, time.monotonic())
+        activity = Activity(self._context.settings, clock.monotonic())
         self._context.heartbeat.start()
         try:
             while not self._context.stopping.is_set():
@@ -108,7 +108,7 @@ class Relay:
                 if counts is None:
                     break
                 self._update_heartbeat()
-                pause = activity.pause_after(counts, time.monotonic())
+                pause = activity.pause_after(counts, clock.monotonic())
                 if self._loaded and pause.notified_seconds is not None:
                     self._sleep(pause.seconds, pause.notified_seconds)
                 else:
@@ -234,7 +234,7 @@ class Relay:
             counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
-            last = sealed[-1].batch.done or self._context.stopping.is_set() or time.monotonic() >= until
+            last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
             ahead = None if last else self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
             try:
                 self._publisher.publish(sealed, counts)

@@ -6,9 +6,9 @@ This runs while the sealing thread uses the PostgreSQL connection, so it must no
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Sequence
 
+from outbox import clock
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
@@ -51,7 +51,7 @@ class Publisher:
         """
         parts: list[Part] = []
         expected: dict[str, Marker] = {}
-        started = time.monotonic()
+        started = clock.monotonic()
         for encoded in sealed:
             marker = self._epochs.marker(encoded.batch)
             for share, runs in encoded.parts:
@@ -83,7 +83,7 @@ class Publisher:
                         extra={"action": "first_published", "stream": part.stream, "events": part.events},
                     )
                 self._context.observe(
-                    Published(part.stream, part.marker.seq, part.events, False, time.monotonic() - started)
+                    Published(part.stream, part.marker.seq, part.events, False, clock.monotonic() - started)
                 )
                 continue
             stream.current = False

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import math
 import selectors
-import time
 from dataclasses import dataclass
 
 from psycopg import Notify
 
+from outbox import clock
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.sealer import Sealer
 from outbox.settings import RelaySettings
@@ -45,7 +45,7 @@ class Pause:
 
 
 class Activity:
-    """Chooses each pause from the idle time and the recent event rate. Times are `time.monotonic` seconds."""
+    """Chooses each pause from the idle time and the recent event rate. Times are `clock.monotonic` seconds."""
 
     def __init__(self, settings: RelaySettings, now: float) -> None:
         self._settings = settings
@@ -91,13 +91,13 @@ class Sleeper:
 
     def sleep(self, connection: Connection, seconds: float, notified_seconds: float) -> None:
         """Wait as `Pause` describes, or until a stop request."""
-        next_poll = time.monotonic() + seconds
+        next_poll = clock.monotonic() + seconds
         if connection is not self._connection:
             self._key = wakeups.prepare_session(connection, self._context.store.schema)
             connection.add_notify_handler(self._on_notification)
             self._connection = connection
         if self._key is None or not self._wait_for_commit(connection, self._key, notified_seconds):
-            self._context.stopping.wait(max(next_poll - time.monotonic(), 0))
+            self._context.stopping.wait(max(next_poll - clock.monotonic(), 0))
 
     def _wait_for_commit(self, connection: Connection, key: int, seconds: float) -> bool:
         """Wait up to `seconds` for a commit. Return False at once if producers would not notify."""
@@ -116,9 +116,9 @@ class Sleeper:
 
     def _wait_for_input(self, connection: Connection, seconds: float) -> None:
         """Wait for a notification or a disconnection. The next statement reads it."""
-        deadline = time.monotonic() + seconds
+        deadline = clock.monotonic() + seconds
         with selectors.DefaultSelector() as selector:
             selector.register(connection.fileno(), selectors.EVENT_READ)
-            while not self._context.stopping.is_set() and (remaining := deadline - time.monotonic()) > 0:
+            while not self._context.stopping.is_set() and (remaining := deadline - clock.monotonic()) > 0:
                 if selector.select(min(remaining, _STOP_CHECK_SECONDS)):
                     return

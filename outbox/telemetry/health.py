@@ -11,17 +11,17 @@ Heartbeats are written without locking to memory that another process may read (
 from __future__ import annotations
 
 import struct
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import Final, Literal
 
+from outbox import clock
 from outbox.errors import StaleConsumer, StaleRelay, TransportError
 
 #: Size of a heartbeat record.
 HEARTBEAT_BYTES: Final = 512
-#: Offsets of the `time.monotonic` timestamps.
+#: Offsets of the `clock.monotonic` timestamps.
 _PROGRESS, _LAST_FAILURE, _OPERATION_START, _OPERATION_DEADLINE = 0, 8, 16, 24
 #: Offsets of two flags and two length-prefixed strings.
 _STOPPING, _BLOCKED, _FAILURE_REASON, _OPERATION = 32, 271, 33, 272
@@ -82,22 +82,22 @@ class Heartbeat:
 
     def record_progress(self) -> None:
         """Record progress within an iteration."""
-        struct.pack_into("d", self._memory, _PROGRESS, time.monotonic())
+        struct.pack_into("d", self._memory, _PROGRESS, clock.monotonic())
 
     def record_failure(self, reason: str) -> None:
         """Record a failed attempt that will be retried. Call after every attempt until the next `record_success`."""
-        struct.pack_into("d", self._memory, _LAST_FAILURE, time.monotonic())
+        struct.pack_into("d", self._memory, _LAST_FAILURE, clock.monotonic())
         self._write(_FAILURE_REASON, reason)
 
     def enter_operation(self, operation: str, timeout_seconds: float) -> None:
         """Enter an operation that may run for `timeout_seconds` or the stall timeout, whichever is longer."""
-        now = time.monotonic()
+        now = clock.monotonic()
         struct.pack_into("dd", self._memory, _OPERATION_START, now, now + timeout_seconds)
         self._write(_OPERATION, operation)
 
     def extend_operation(self, seconds: float) -> None:
         """From another thread: allow the operation at least `seconds` from now."""
-        deadline = max(self._timestamp(_OPERATION_DEADLINE), time.monotonic() + seconds)
+        deadline = max(self._timestamp(_OPERATION_DEADLINE), clock.monotonic() + seconds)
         struct.pack_into("d", self._memory, _OPERATION_DEADLINE, deadline)
 
     def record_blocked(self, is_blocked: bool) -> None:
@@ -127,7 +127,7 @@ class Heartbeat:
 
     def check(self, name: str, standstill_seconds: float) -> LoopHealth:
         """Return the loop's health, using `standstill_seconds` as the stall timeout."""
-        now, progress, waiting_for = time.monotonic(), self._timestamp(_PROGRESS), self._read(_FAILURE_REASON)
+        now, progress, waiting_for = clock.monotonic(), self._timestamp(_PROGRESS), self._read(_FAILURE_REASON)
         if not progress:
             return LoopHealth(name, "waits", 0.0, "not started yet")
         seconds = max(0.0, now - progress)
@@ -149,7 +149,7 @@ class Heartbeat:
     @property
     def operation_seconds(self) -> float:
         """The duration of the current operation so far, or 0."""
-        return max(0.0, time.monotonic() - self._timestamp(_OPERATION_START)) if self._memory[_OPERATION] else 0.0
+        return max(0.0, clock.monotonic() - self._timestamp(_OPERATION_START)) if self._memory[_OPERATION] else 0.0
 
     def _timestamp(self, offset: int) -> float:
         return float(struct.unpack_from("d", self._memory, offset)[0])

@@ -21,6 +21,7 @@ from typing import Any, Final, TextIO
 
 import typer
 
+from outbox import clock
 from outbox.envelope import rfc3339
 from outbox.text.exceptions import SafeError, shorten, trim_traceback
 from outbox.text.formatting import plain
@@ -160,12 +161,12 @@ class _ProcessSafeHandler(logging.StreamHandler[TextIO]):
 
         A frozen process may hold the lock, or an event handler may have closed its file descriptor.
         """
-        deadline = time.monotonic() + self._timeout_seconds
+        deadline = clock.monotonic() + self._timeout_seconds
         while True:
             try:
                 fcntl.lockf(self._lock_file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                if time.monotonic() < deadline:
+                if clock.monotonic() < deadline:
                     time.sleep(0.001)
                     continue
                 self._timeout_seconds = 0.0

@@ -7,10 +7,11 @@ followed by one count per minute.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Container, Hashable
 from dataclasses import dataclass
 from typing import Final
+
+from outbox import clock
 
 #: The grouping key. Its names must come from code, not from data.
 RepeatKey = tuple[str, str]
@@ -31,7 +32,7 @@ class Throttle:
 
     def allows(self, condition: Hashable = None) -> bool:
         """Return whether to log the condition now, and if so, start its next period."""
-        now = time.monotonic()
+        now = clock.monotonic()
         is_due = now - self._logged_at.get(condition, -math.inf) >= self._seconds
         if is_due:
             self._logged_at[condition] = now
@@ -58,7 +59,7 @@ class RepeatLimiter:
         clock: Returns seconds.
     """
 
-    def __init__(self, limit: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, limit: float, clock: Callable[[], float] = clock.monotonic) -> None:
         self._limit, self._clock = limit, clock
         self._occurrences: dict[RepeatKey, _Occurrences] = {}
 

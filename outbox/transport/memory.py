@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+from outbox import clock
 from outbox.envelope import Run
 from outbox.errors import GroupLost, TransportError
 from outbox.transport.capabilities import Capabilities
@@ -51,12 +51,12 @@ class _Group:
         numbers = [number for number in self.entries if number > self.last_delivered][:count]
         for number in numbers:
             self.last_delivered = number
-            self.pending[number] = _Pending(consumer, time.monotonic(), 1)
+            self.pending[number] = _Pending(consumer, clock.monotonic(), 1)
         return [self._delivery(number) for number in numbers]
 
     def claim(self, consumer: str, idle_seconds: float, count: int, cursor: str | None) -> Claim:
         """Take over one page of idle deliveries. Those whose entry was deleted are dropped and reported."""
-        now, start = time.monotonic(), int(cursor or 0)
+        now, start = clock.monotonic(), int(cursor or 0)
         due = sorted(n for n, p in self.pending.items() if n > start and now - p.delivered_at >= idle_seconds)
         page = due[:count]
         deliveries, missing = [], []
@@ -282,11 +282,11 @@ class MemoryTransport:
     def read(
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
-        deadline = time.monotonic() + block_seconds
+        deadline = clock.monotonic() + block_seconds
         with self._changed:
             while True:
                 found = [d for stream in streams for d in self._group(group, stream).deliver_new(consumer, count)]
-                remaining = deadline - time.monotonic()
+                remaining = deadline - clock.monotonic()
                 if found or remaining <= 0:
                     return found
                 self._changed.wait(remaining)
@@ -339,14 +339,14 @@ class MemoryTransport:
         with self._changed:
             owned = self._owned_by(group, late, deliveries)
             for pending, delivery in owned:
-                pending.consumer, pending.delivered_at, pending.count = consumer, time.monotonic(), delivery.count
+                pending.consumer, pending.delivered_at, pending.count = consumer, clock.monotonic(), delivery.count
             return [delivery for _, delivery in owned]
 
     def renew(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[Delivery]:
         with self._changed:
             owned = self._owned_by(group, consumer, deliveries)
             for pending, _ in owned:
-                pending.delivered_at = time.monotonic()
+                pending.delivered_at = clock.monotonic()
             return [delivery for _, delivery in owned]
 
     def _owned_by(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> list[tuple[_Pending, Delivery]]:

@@ -10,7 +10,7 @@ from outbox.scheduler import Scheduler, Timer
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now=100)
-    monkeypatch.setattr("outbox.scheduler.time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr("outbox.scheduler.clock", SimpleNamespace(monotonic=lambda: clock.now))
     return clock
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -25,18 +24,16 @@ _SCHEDULING = scheduler, fetcher, maintenance, outboxes, reclaim, renewal, retri
 @contextmanager
 def clock_ahead(seconds: float, thread_name: str) -> Iterator[None]:
     """Move the clock of the timers forward, for the threads of that name."""
-    previous = vars(scheduler)["time"]
+    previous = vars(scheduler)["clock"]
 
     class Clock:
-        time = staticmethod(time.time)
-
         @staticmethod
         def monotonic() -> float:
             return float(previous.monotonic() + (seconds if threading.current_thread().name == thread_name else 0))
 
     with ExitStack() as stack:
         for module in _SCHEDULING:
-            stack.enter_context(mock.patch.object(module, "time", Clock))
+            stack.enter_context(mock.patch.object(module, "clock", Clock))
         yield
 
 

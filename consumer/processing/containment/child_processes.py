@@ -10,13 +10,14 @@ import logging
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, NoReturn, TypeVar
 
 import psutil
+
+from outbox import clock
 
 _log = logging.getLogger("consumer.timeouts")
 _T = TypeVar("_T")
@@ -31,7 +32,7 @@ class ChildProcesses:
     """The processes of one call. They keep running unless `kill` is called."""
 
     def __init__(self) -> None:
-        self._started_at = time.time()
+        self._started_at = clock.since_boot()
         self._processes: set[psutil.Process] = set()  # these objects recognize a reused process ID
         #: For each part of the call that is in progress, its thread's ID and the children that the thread had before.
         self._runs: dict[object, tuple[int, set[int] | None]] = {}
@@ -86,7 +87,7 @@ class ChildProcesses:
                     self._processes.add(process)
 
     def _is_new(self, process: psutil.Process) -> bool:
-        return process.create_time() > self._started_at - _START_ERROR_SECONDS
+        return process.create_time() - psutil.boot_time() > self._started_at - _START_ERROR_SECONDS
 
 
 def exit_now(code: int) -> NoReturn:

@@ -43,6 +43,7 @@ from psycopg.pq import TransactionStatus
 from consumer.processing.containment import child_processes
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.errors import chain
+from outbox import clock
 from outbox.errors import HandlerTimeout
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
@@ -96,7 +97,7 @@ class _TimedCall:
     """The timeout state of one call.
 
     Attributes:
-        deadline: The deadline, by `time.monotonic`.
+        deadline: The deadline, by `clock.monotonic`.
         winner: Its ``first`` key holds the winner of the race: ``end`` (the worker) or ``time`` (the watchdog).
         ended: Set by the worker when the call has finished.
         released: Set by the watchdog when it has stopped interrupting.
@@ -137,7 +138,7 @@ class HandlerWatchdog:
             seconds: The timeout.
             raw: The connection that `work` uses.
             overdue: Called by the watchdog if `work` continues for another `grace_seconds`.
-            deadline: By `time.monotonic`, if part of `seconds` has already been used.
+            deadline: By `clock.monotonic`, if part of `seconds` has already been used.
 
         Raises:
             HandlerTimeout: The deadline passed, regardless of what `work` then returned or raised.
@@ -146,7 +147,7 @@ class HandlerWatchdog:
         if self._thread is None or not self._thread.is_alive():  # first use, or after a fork
             self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
             self._thread.start()
-        call = _TimedCall(seconds, deadline or time.monotonic() + seconds, raw, overdue)
+        call = _TimedCall(seconds, deadline or clock.monotonic() + seconds, raw, overdue)
         call_processes.set(call.processes)
         try:
             return call.processes.run(lambda: self._run(work, call))
@@ -213,7 +214,7 @@ class HandlerWatchdog:
             self._wakes_at = call.deadline if call else math.inf
             if self._call is not call:
                 continue  # the worker may have compared its deadline with a stale _wakes_at
-            remaining = call.deadline - time.monotonic() if call else None
+            remaining = call.deadline - clock.monotonic() if call else None
             if remaining is None or remaining > 0:
                 if not self._sleep(remaining):
                     return
@@ -233,19 +234,19 @@ class HandlerWatchdog:
         if call.winner.setdefault("first", "time") == "end":
             return
         try:
-            overdue_at = time.monotonic() + grace_seconds(call.seconds)
+            overdue_at = clock.monotonic() + grace_seconds(call.seconds)
             interrupt_at = 0.0  # the first attempt is immediate
             has_killed = False
             while not call.ended:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
-                if time.monotonic() >= interrupt_at and interrupt(self._worker):
-                    interrupt_at = time.monotonic() + REPEAT_SECONDS
+                if clock.monotonic() >= interrupt_at and interrupt(self._worker):
+                    interrupt_at = clock.monotonic() + REPEAT_SECONDS
                 if not (has_killed and _is_handling_interrupt(self._worker)):  # its cleanup may start processes
                     has_killed = True
                     call.processes.kill()
                 cancel_statement(call.raw)
                 self._sleep(TICK_SECONDS)
-                if time.monotonic() >= overdue_at and not call.ended:
+                if clock.monotonic() >= overdue_at and not call.ended:
                     overdue_at = math.inf
                     call_hook(call.overdue)
             call.processes.kill()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import queue
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
@@ -14,6 +13,7 @@ from typing import Any, TypeVar
 import sqlalchemy
 
 from consumer.processing.aio.event_loop import handler_loop, is_on_loop, run_on_loop
+from outbox import clock
 
 _T = TypeVar("_T")
 
@@ -53,7 +53,7 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
     """Call `work` for a short time, while it returns True. Each call has its own task and a copy of this context."""
     loop = handler_loop()
     context = contextvars.copy_context()
-    deadline = time.monotonic() + _REPEAT_SECONDS
+    deadline = clock.monotonic() + _REPEAT_SECONDS
     requests: _Requests = queue.SimpleQueue()
     context.run(_requests.set, requests)
     tasks: list[asyncio.Task[None]] = []
@@ -63,7 +63,7 @@ def repeat_on_loop(work: Callable[[], bool]) -> None:
         tasks[-1].add_done_callback(end_if_last)
 
     async def call() -> None:
-        if await sqlalchemy.util.greenlet_spawn(work) and time.monotonic() < deadline:
+        if await sqlalchemy.util.greenlet_spawn(work) and clock.monotonic() < deadline:
             start()
 
     def end_if_last(task: asyncio.Task[None]) -> None:

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 import sqlalchemy
 
 from consumer.processing.joined.drivers import Driver
+from outbox import clock
 
 #: The longest wait for one other transaction, whose task may itself be waiting for this one.
 _WAIT_SECONDS = 30.0
@@ -53,8 +54,8 @@ class Turns:
         while view not in self._turns and (other := self._try(view)):
             if other is not waiting_for:
                 waiting_for = other
-                deadline = time.monotonic() + _WAIT_SECONDS
-            elif time.monotonic() > deadline:
+                deadline = clock.monotonic() + _WAIT_SECONDS
+            elif clock.monotonic() > deadline:
                 return False
             if self._driver.is_async:
                 sqlalchemy.util.await_only(asyncio.sleep(_POLL_SECONDS))

@@ -7,7 +7,6 @@ reply to that insert, and `begin` uses the reply instead of sending the insert a
 from __future__ import annotations
 
 import select
-import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -31,6 +30,7 @@ from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.pipeline import Pipeline, Statement
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
+from outbox import clock
 from outbox.errors import DatabaseUnavailable
 from outbox.postgres import watchdog
 from outbox.postgres.connections import shut_down
@@ -308,10 +308,10 @@ class OwnTransactions(Transactions):
 def _cancel(request: PGcancelConn) -> None:
     """Send a cancel request with a deadline. The blocking call would stop every thread while the server hangs."""
     events = {PollingStatus.READING: select.POLLIN, PollingStatus.WRITING: select.POLLOUT}
-    deadline = time.monotonic() + _CANCEL_SECONDS
+    deadline = clock.monotonic() + _CANCEL_SECONDS
     request.start()
     while wanted := events.get(PollingStatus(request.poll())):
-        remaining_seconds = deadline - time.monotonic()
+        remaining_seconds = deadline - clock.monotonic()
         if remaining_seconds <= 0:
             break
         poll = select.poll()

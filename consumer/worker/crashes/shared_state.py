@@ -111,7 +111,7 @@ class WorkerState:
 
     @property
     def maintenance_due(self) -> float:
-        """The `time.monotonic` time of the next per-minute maintenance. It survives worker restarts."""
+        """The `clock.monotonic` time of the next per-minute maintenance. It survives worker restarts."""
         return float(struct.unpack_from("d", self._memory, _MAINTENANCE)[0])
 
     @maintenance_due.setter

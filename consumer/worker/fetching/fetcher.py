@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -22,6 +21,7 @@ from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.subscription import Subscription
+from outbox import clock
 from outbox.transport import Delivery
 
 #: Maximum blocking time per read, so that a stop request is noticed.
@@ -169,13 +169,13 @@ class Fetcher:
             return []
         due = min(self._retries.due_at, self._ticker.due_at)
         if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
-            due = min(due, time.monotonic() + self._settings.claim_seconds / 4)
+            due = min(due, clock.monotonic() + self._settings.claim_seconds / 4)
         else:
             due = min(due, self._limits.due_at, self._gaps.due_at)
             if not self._limits.too_many_retries:  # otherwise reclaiming is paused too
                 reclaim_at = 0.0 if self._deliveries.has(SUSPECT) else self._scanner.due_at  # a suspect is due now
                 due = min(reclaim_at, due)
-        wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - time.monotonic()))
+        wait = min(self._settings.block_seconds, _STOP_SECONDS, max_wait_seconds, max(0.0, due - clock.monotonic()))
         if self._limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []

@@ -5,7 +5,6 @@ A claim expires when it is not renewed for ``CONSUMER_CLAIM_SECONDS``, by the Re
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -14,6 +13,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.isolation import SUSPECT_AFTER
 from consumer.worker.deliveries import SUSPECT, Deliveries
 from consumer.worker.subscription import Subscription
+from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
@@ -94,7 +94,7 @@ class Reclaimer:
         """Claim a page of each stream that the scan has not completed, up to READ_BYTES."""
         found = list[Delivery]()
         size = 0
-        started = time.monotonic()
+        started = clock.monotonic()
         streams = [stream for stream in self._available() if self._cursors.get(stream, "") is not None]
         for stream in streams:
             if size < READ_BYTES:
@@ -107,7 +107,7 @@ class Reclaimer:
         if found:
             self._scan_seconds = 0.0
         else:
-            self._scan_seconds = self._scan_seconds + time.monotonic() - started
+            self._scan_seconds = self._scan_seconds + clock.monotonic() - started
         if all(self._cursors.get(stream, "") is None for stream in streams):
             longest = max(self._settings.check_seconds, self._settings.claim_seconds / 4)
             delay = min(max(self._settings.check_seconds, self._scan_seconds * _SCAN_DELAY_FACTOR), longest)

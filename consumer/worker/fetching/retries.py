@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 
 from consumer.ledger import KEY_BLOCKED, LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
 
@@ -46,7 +46,7 @@ class RetryPoller:
         self._ledger = context.gateway.ledger
         self._has_key_order = context.consumer.has_key_order
         self._sweep_timer = Timer()
-        self._suspects_timer = Timer(time.monotonic() + _SUSPECTS_SECONDS)
+        self._suspects_timer = Timer(clock.monotonic() + _SUSPECTS_SECONDS)
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
         longest = context.consumer.longest_timeout_seconds
         self._lease_seconds = context.settings.claim_seconds
@@ -87,7 +87,7 @@ class RetryPoller:
             if found[0].starts > 1:
                 self._suspects_timer.reset(_SUSPECTS_SECONDS)
         if not found:
-            now = time.monotonic()
+            now = clock.monotonic()
             interval = self._settings.check_seconds
             next_poll = now + interval
             if now < next_scan <= next_poll:  # share one wake-up with the scan
@@ -111,11 +111,11 @@ class RetryPoller:
         """Release the keys whose first event is gone, if that is due. Return whether it was."""
         if not self._sweep_timer.is_due():
             return False
-        started = time.monotonic()
+        started = clock.monotonic()
         any_blocked = self._gateway.query(self._ledger.key_backlog.sweep)
         # Without Order.KEY handlers, only another release of the consumer can have blocked a key.
         if self._has_key_order or any_blocked:
-            self._sweep_timer.reset((time.monotonic() - started) * _SWEEP_DELAY_FACTOR)
+            self._sweep_timer.reset((clock.monotonic() - started) * _SWEEP_DELAY_FACTOR)
         else:
             self._sweep_timer.reset(_UNUSED_SWEEP_SECONDS)
         return True

@@ -6,7 +6,6 @@ Any worker may act on any gap: the row in ``consumer_gaps`` is the only durable 
 from __future__ import annotations
 
 import logging
-import time
 import uuid
 from collections import Counter
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.pending_gaps import PendingGapReporter
 from consumer.worker.subscription import Subscription
+from outbox import clock
 from outbox.errors import NodeUnavailable, StreamUnusable
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
@@ -76,7 +76,7 @@ def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
 
 @dataclass(slots=True)
 class _Request:
-    seen_at: float = field(default_factory=time.monotonic)
+    seen_at: float = field(default_factory=clock.monotonic)
     resend: Timer = field(default_factory=Timer)
     lock_timeouts: int = 0
 
@@ -178,7 +178,7 @@ class GapTracker:
         """Apply the reply or send the request. Return the next poll delay, and whether a relay seems to be serving."""
         name = self._consumer.name
         request = self._requests.setdefault(gap.request, _Request())
-        waited = time.monotonic() - request.seen_at
+        waited = clock.monotonic() - request.seen_at
         delay = min(max(waited * _POLL_FRACTION, _BUSY_SECONDS), _IDLE_SECONDS)
         reply = channel.reply_to(name, gap.stream, gap.request)
         if reply:

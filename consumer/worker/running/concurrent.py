@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 import uuid
 from collections import Counter
 from contextlib import suppress
@@ -17,6 +16,7 @@ from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, leased
 from consumer.worker.running.base import Dispatcher
 from consumer.worker.running.pool import HandlerPool
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
@@ -49,7 +49,7 @@ class ConcurrentDispatcher(Dispatcher):
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
         self._suspect: Delivery | None = None  # the suspected poison message among the owned deliveries
         self._suspect_lock = self._context.suspect_lock
-        self._settled_at = time.monotonic()
+        self._settled_at = clock.monotonic()
 
     def step(self) -> Counter[Outcome]:
         """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
@@ -81,10 +81,10 @@ class ConcurrentDispatcher(Dispatcher):
 
     def drain(self, seconds: float = math.inf) -> None:
         """Wait up to `seconds` for the running handlers, and record each outcome as soon as possible."""
-        deadline = time.monotonic() + seconds
+        deadline = clock.monotonic() + seconds
         self.stop_starting()
         while True:
-            is_last = self._pool.is_idle or time.monotonic() >= deadline
+            is_last = self._pool.is_idle or clock.monotonic() >= deadline
             try:
                 self._collect()
             except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
@@ -208,7 +208,7 @@ class ConcurrentDispatcher(Dispatcher):
             self._finished = []
             self._forget(items)
             started = self._settled_at
-            self._settled_at = time.monotonic()
+            self._settled_at = clock.monotonic()
             seconds = min(self._settled_at - started, self._pool.item_seconds * len(items))  # excludes idle time
             counts = self._settle(items, seconds)
         error = self._pool.take_error()

@@ -6,12 +6,12 @@ import logging
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall
+from outbox import clock
 from outbox.errors import TransportError
 from outbox.scheduler import Timer
 from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport
@@ -52,7 +52,7 @@ class WorkerListing:
             self._thread.join(_CLOSE_SECONDS)
 
     def _run(self, registry: WorkerRegistry) -> None:
-        started = time.monotonic()
+        started = clock.monotonic()
         next_report = Timer()
         next_purge = Timer()
         while not self._closed.is_set():
@@ -73,7 +73,7 @@ class WorkerListing:
 
     def _report(self, calls: list[HandlerCall], started: float) -> WorkerReport:
         context = self._context
-        now = time.monotonic()
+        now = clock.monotonic()
         longest = sorted(calls, key=lambda call: call.started)[:_MAX_CALLS]
         return WorkerReport(
             consumer=context.consumer.name,

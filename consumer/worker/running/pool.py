@@ -27,6 +27,7 @@ from consumer.worker.running.parallelism import Parallelism
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.threads import HandlerThreads
 from consumer.worker.running.waiting import Entry, WaitingItems
+from outbox import clock
 from outbox.transport import Delivery
 from outbox.transport.types import bytes_of
 
@@ -74,7 +75,7 @@ class HandlerPool:
         # Calls start from the worker's context, because the task that starts one has often just run another.
         self._context = contextvars.Context()
         self._chunks: dict[Processor, list[Entry]] = {}
-        self._progressed_at: dict[Processor, float] = {}  # per running chunk, by `time.monotonic`
+        self._progressed_at: dict[Processor, float] = {}  # per running chunk, by `clock.monotonic`
         self._running_load = 0  # see `_load_of`
         self._running = 0  # chunks and direct calls
         self._busy_threads = 0  # those of them that occupy a thread
@@ -83,7 +84,7 @@ class HandlerPool:
         self._is_suspended = True  # nothing starts until the next `submit`
         self._is_closed = False  # the suspension is permanent
         self._is_isolating = False  # a suspected poison message is running, so nothing else starts
-        self._last_start = 0.0  # of a chunk, by `time.monotonic`; may be in the future
+        self._last_start = 0.0  # of a chunk, by `clock.monotonic`; may be in the future
         self.item_seconds = math.inf
         self.parallelism = Parallelism(self._connections)
 
@@ -106,7 +107,7 @@ class HandlerPool:
         """The age of the oldest ready item."""
         with self._changed:
             heads = [heap[0].added_at for heap in (self._waiting.transactional, self._waiting.direct) if heap]
-        return time.monotonic() - min(heads) if heads else 0.0
+        return clock.monotonic() - min(heads) if heads else 0.0
 
     def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
         """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone."""
@@ -228,7 +229,7 @@ class HandlerPool:
             if heap is waiting.transactional:
                 processor = self._take_processor()
                 self._chunks[processor] = entries
-                self._progressed_at[processor] = time.monotonic()
+                self._progressed_at[processor] = clock.monotonic()
                 self._threads.submit(partial(self._run_chunk, entries, processor, self._start_delay()))
             elif needs_thread:
                 self._threads.submit(partial(self._call, entries[0]))
@@ -241,7 +242,7 @@ class HandlerPool:
         """Return whether a connection is free, and the running chunks leave Python time for another."""
         if len(self._chunks) >= self._connections:
             return False
-        since = time.monotonic() - _WAITING_SECONDS
+        since = clock.monotonic() - _WAITING_SECONDS
         limit = self.parallelism.limit
         waiting = sum(at <= since for at in self._progressed_at.values())
         is_outdated = waiting >= limit  # the handlers are no longer fast
@@ -281,7 +282,7 @@ class HandlerPool:
     def _start_delay(self) -> float:
         """Reserve the next chunk's start time, and return the seconds until then."""
         spacing = min(_SPACING_SHARE * self.item_seconds / self._connections, _MAX_SPACING_SECONDS)
-        now = time.monotonic()
+        now = clock.monotonic()
         self._last_start = max(now, self._last_start + spacing)
         return self._last_start - now
 
@@ -323,19 +324,19 @@ class HandlerPool:
         if delay:
             threading.Event().wait(delay)  # time.sleep fails under libfaketime
         deadline = math.inf
-        started = time.monotonic()
+        started = clock.monotonic()
         cpu_started = time.thread_time()
 
         def after_unit() -> None:  # the first unit always runs, however long the connection takes
             nonlocal deadline
             deadline = started + _MAX_CHUNK_SECONDS * self.parallelism.stretch
-            self._progressed_at[processor] = time.monotonic()
+            self._progressed_at[processor] = clock.monotonic()
 
         def should_stop() -> bool:
-            return self._is_suspended or time.monotonic() > deadline
+            return self._is_suspended or clock.monotonic() > deadline
 
         error = _error_of(processor.run_items, [entry.item for entry in entries], should_stop, after_unit)
-        seconds = time.monotonic() - started
+        seconds = clock.monotonic() - started
         cpu_seconds = time.thread_time() - cpu_started
         with self._changed:
             del self._chunks[processor], self._progressed_at[processor]
@@ -345,11 +346,11 @@ class HandlerPool:
             self._finish(entries, processor.handler_seconds, error)
 
     def _call(self, entry: Entry) -> None:
-        started = time.monotonic()
+        started = clock.monotonic()
         error = _error_of(self._processor.direct.call, entry.item, self._progress.concurrent_handler())
         with self._changed:
             self._busy_threads -= 1
-            self._finish([entry], time.monotonic() - started, error)
+            self._finish([entry], clock.monotonic() - started, error)
 
     def _create_tasks(self, entries: list[Entry]) -> None:
         for entry in entries:
@@ -358,14 +359,14 @@ class HandlerPool:
             task.add_done_callback(self._tasks.discard)
 
     async def _call_async(self, entry: Entry) -> None:
-        started = time.monotonic()
+        started = clock.monotonic()
         error = None
         try:
             await self._processor.direct.call_async(entry.item, self._progress.concurrent_handler())
         except BaseException as caught:
             error = caught
         with self._changed:
-            self._finish([entry], time.monotonic() - started, error)
+            self._finish([entry], clock.monotonic() - started, error)
 
 
 def _error_of(call: Callable[..., None], *arguments: object) -> BaseException | None:

@@ -12,6 +12,7 @@ from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall, SlowHandlerLog
+from outbox import clock
 from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
 from outbox.transport import Delivery
@@ -105,7 +106,7 @@ class ProgressReporter:
             self._slow_handlers.end(previous)
         if not (items and (event := items[0].event) and (handler := items[0].handler)):
             return None
-        call = HandlerCall(handler, event, len(items), time.monotonic())
+        call = HandlerCall(handler, event, len(items), clock.monotonic())
         self._slow_handlers.begin(call)
         return call
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 
 from consumer.ledger import LeasedRetry
@@ -14,6 +13,7 @@ from consumer.worker.crashes.isolation import SUSPECT_AFTER
 from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, leased
 from consumer.worker.pausing.operator import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
+from outbox import clock
 from outbox.transport import Delivery
 
 #: After this time, a fetch checks for an operator's pause between handler calls, which takes a second connection.
@@ -51,7 +51,7 @@ class SerialDispatcher(Dispatcher):
             self._put_back_unfinished(running, finished)
         is_overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
-        counts = self._settle(finished, time.monotonic() - self._started)
+        counts = self._settle(finished, clock.monotonic() - self._started)
         if is_overrun and counts and not self._stopping.is_set():  # slow handlers delay the rest, and all other work
             self._deliveries.release(FETCHED, only=lambda each: self._shares_work or isinstance(each, LeasedRetry))
         self._settle_detached()
@@ -84,7 +84,7 @@ class SerialDispatcher(Dispatcher):
 
     def _start(self, fetched: list[Delivery]) -> list[Delivery]:
         """Mark as many deliveries as fit in one fetch as running, and read the next ones meanwhile."""
-        self._started = time.monotonic()
+        self._started = clock.monotonic()
         size = self._sizer.fetch_size(fetched)
         self._renewal.start()
         self._sizer.begin()
@@ -102,7 +102,7 @@ class SerialDispatcher(Dispatcher):
         """Return whether to start no further delivery of this fetch. It must not block the event loop."""
         if self._stopping.is_set() or self._sizer.is_overrun:
             return True
-        is_long = time.monotonic() >= self._started + _LONG_FETCH_SECONDS
+        is_long = clock.monotonic() >= self._started + _LONG_FETCH_SECONDS
         return is_long and not is_on_loop() and self._limits.is_paused_by_operator()
 
     def _relieve(self) -> None:

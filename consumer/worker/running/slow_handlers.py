@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from consumer.handlers import Registered
+from outbox import clock
 from outbox.envelope import Envelope
 
 _log = logging.getLogger("consumer.worker")
@@ -25,7 +25,7 @@ class HandlerCall:
 
     Attributes:
         event: The first of the call's `events`.
-        started: By `time.monotonic`.
+        started: By `clock.monotonic`.
         reported_seconds: Its duration when it was last logged.
     """
 
@@ -85,7 +85,7 @@ class SlowHandlerLog:
         with self._lock:
             self._calls.discard(call)
         # Also covers a call that held the GIL, and so kept the thread from logging it.
-        seconds = time.monotonic() - call.started
+        seconds = clock.monotonic() - call.started
         if seconds >= self._limit(call) / 2:
             level = logging.INFO if call.reported_seconds else logging.WARNING
             self._report(level, "handler_slow_ended", "ended after", call, seconds)
@@ -106,9 +106,9 @@ class SlowHandlerLog:
                 if not calls:
                     self._polling = False
                     return
-            self._responding(sum(time.monotonic() - call.started > self._limit(call) for call in calls))
+            self._responding(sum(clock.monotonic() - call.started > self._limit(call) for call in calls))
             for call in calls:
-                seconds = time.monotonic() - call.started
+                seconds = clock.monotonic() - call.started
                 warn_after = 2 * call.reported_seconds or self._limit(call) / 2
                 if seconds >= warn_after:
                     call.reported_seconds = seconds

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import heapq
 import logging
-import time
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
@@ -19,6 +18,7 @@ from itertools import count, takewhile
 
 from consumer.processing.key_order import set_aside
 from consumer.processing.outcomes import LOCKED, PARKED, Item
+from outbox import clock
 from outbox.telemetry.repeats import Throttle
 
 _log = logging.getLogger("consumer.worker")
@@ -33,7 +33,7 @@ class Entry:
     Attributes:
         key: Entries with the same key run one at a time, in order. None if the item is unordered.
         is_isolated: It may have crashed a process, so nothing else runs at the same time.
-        added_at: By `time.monotonic`.
+        added_at: By `clock.monotonic`.
     """
 
     number: int
@@ -72,7 +72,7 @@ class WaitingItems:
             key = (item.ordering_key, is_new)
         else:
             key = item.entity
-        entry = Entry(next(self._numbers), item, key, is_isolated, time.monotonic())
+        entry = Entry(next(self._numbers), item, key, is_isolated, clock.monotonic())
         if key in self._successors:
             self._successors[key].append(entry)
             return
@@ -111,7 +111,7 @@ class WaitingItems:
 
     def set_aside_hot_keys(self, seconds: float) -> None:
         """Set aside the waiting items of each `Order.KEY` key whose next item has waited for `seconds`."""
-        since = time.monotonic() - seconds
+        since = clock.monotonic() - seconds
         for successors in self._successors.values():
             if not successors or successors[0].added_at > since:
                 continue

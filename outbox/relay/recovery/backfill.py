@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 
+from outbox import clock
 from outbox.envelope import ROW, RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
 from outbox.relay.context import RelayContext
@@ -56,7 +56,7 @@ class BackfillServer:
         requests = self._channel.requests(streams)
         until = self._context.slice_deadline()
         for consumer, stream in sorted(requests, key=lambda key: self._served_at.get(key, 0.0)):
-            if time.monotonic() >= until or self._context.stopping.is_set():
+            if clock.monotonic() >= until or self._context.stopping.is_set():
                 self._full_poll.trigger()
                 break
             try:
@@ -67,7 +67,7 @@ class BackfillServer:
         self._active_poll.reset(_POLL_SECONDS)
 
     def _streams_due(self) -> list[str]:
-        since = time.monotonic() - _ACTIVE_SECONDS
+        since = clock.monotonic() - _ACTIVE_SECONDS
         if self._full_poll.is_due():
             self._full_poll.reset(self._context.settings.check_seconds)
             self._served_at = {key: at for key, at in self._served_at.items() if at > since}
@@ -82,7 +82,7 @@ class BackfillServer:
         if not channel.take(consumer, stream) or channel.reply_to(consumer, stream, request.id):
             return
         self._context.pace.wake()
-        self._served_at[consumer, stream] = time.monotonic()
+        self._served_at[consumer, stream] = clock.monotonic()
         span = BackfillRange.resolve(self._context, self._streams, self._epochs, consumer, stream, request)
         if span is None:
             return

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import time
 import uuid
 from collections.abc import Iterator
 from typing import Any, Literal
 
+from outbox import clock
 from outbox.relay.context import RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sealer import group_by_stream
@@ -159,7 +159,7 @@ class BackfillRange:
                 events -= len(rows)
                 if size_bytes is not None:
                     size_bytes -= sum(len(row[0]) for row in rows)
-                full = events <= 0 or (size_bytes is not None and size_bytes <= 0) or time.monotonic() >= until
+                full = events <= 0 or (size_bytes is not None and size_bytes <= 0) or clock.monotonic() >= until
         self.after = max(self.after, self.through)
 
     def _advance(self, after: int, basis: Batch) -> None:

@@ -8,8 +8,8 @@ were sealed but never published. Consumers deduplicate by event ID.
 from __future__ import annotations
 
 import logging
-import time
 
+from outbox import clock
 from outbox.envelope import wire
 from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
@@ -70,9 +70,9 @@ class CatchUp:
             stream.current = not behind and not stream.paused
             stream.marker = found if current or stream.paused else stream.marker
             failed_marker, retry_at = stream.backoff
-            if stream.paused or not behind or (found == failed_marker and time.monotonic() < retry_at):
+            if stream.paused or not behind or (found == failed_marker and clock.monotonic() < retry_at):
                 continue
-            if time.monotonic() >= until or self._context.stopping.is_set():
+            if clock.monotonic() >= until or self._context.stopping.is_set():
                 stream.current = False
                 self._context.marker_check.trigger()
                 continue
@@ -99,7 +99,7 @@ class CatchUp:
         On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
         data again.
         """
-        connection, started, repaired = self._context.connect(), time.monotonic(), 0
+        connection, started, repaired = self._context.connect(), clock.monotonic(), 0
         until = self._context.slice_deadline()
         stream.current = False  # prevents new batches from being published after a gap
         if after is None:
@@ -111,7 +111,7 @@ class CatchUp:
             if not batches:
                 break
             for batch, share in batches:
-                began = time.monotonic()
+                began = clock.monotonic()
                 rows = self._context.store.windows.read_batch(connection, batch, topic_of(name))
                 rows = group_by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
                 marker = self._epochs.marker(batch)
@@ -126,7 +126,7 @@ class CatchUp:
                     if isinstance(reply, TransportUnavailable):
                         raise reply
                     if isinstance(reply, TooLarge):
-                        now = time.monotonic()
+                        now = clock.monotonic()
                         stream.backoff = found, now + min(_BACKOFF_FACTOR * (now - began), _MAX_BACKOFF_SECONDS)
                     return
                 if reply != marker:
@@ -139,9 +139,9 @@ class CatchUp:
                 self._backpressure.count(part)
                 if len(rows) != share.events:
                     self._log_missing_rows(connection, name, batch.seq, share.events - len(rows))
-                self._context.observe(Published(name, batch.seq, len(rows), True, time.monotonic() - started))
+                self._context.observe(Published(name, batch.seq, len(rows), True, clock.monotonic() - started))
                 self._backpressure.check_length(connection, name)
-                if time.monotonic() >= until or stream.paused or self._context.stopping.is_set():
+                if clock.monotonic() >= until or stream.paused or self._context.stopping.is_set():
                     # Yield to the other streams and continue in the next iteration.
                     self._context.marker_check.trigger()
                     counts.repaired += repaired

@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Sequence
 
+from outbox import clock
 from outbox.errors import TransportError
 from outbox.transport.redis.servers import Listener, Servers
 
@@ -47,11 +48,11 @@ class ListenerPool:
                 _log.warning(
                     "cannot subscribe to job notifications; polling instead: %s", error, extra={"action": "deaf"}
                 )
-        started = time.monotonic()
+        started = clock.monotonic()
         try:
             listener.wait(seconds)
         except TransportError:  # the next poll reports a persistent error
-            time.sleep(max(0.0, seconds - (time.monotonic() - started)))
+            time.sleep(max(0.0, seconds - (clock.monotonic() - started)))
 
     def close(self) -> None:
         """Close the idle listeners."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Callable, Sequence
 
+from outbox import clock
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.transport.queue.codec import parse_deliveries
 from outbox.transport.queue.listeners import ListenerPool
@@ -40,14 +40,14 @@ class QueueReader:
         self, group: str, consumer: str, streams: Sequence[str], count: int, block_seconds: float
     ) -> list[Delivery]:
         """Claim up to `count` jobs per queue, waiting up to `block_seconds` for the first."""
-        deadline = time.monotonic() + block_seconds
+        deadline = clock.monotonic() + block_seconds
         deliveries, delay = self._poll(group, consumer, streams, count)
         if deliveries or block_seconds <= 0:
             return deliveries
         channels = [f"{self._key(stream)}:wake" for stream in streams]
         listener = self._listeners.acquire()
         try:
-            while not deliveries and (remaining := deadline - time.monotonic()) > 0:
+            while not deliveries and (remaining := deadline - clock.monotonic()) > 0:
                 self._listeners.wait(listener, channels, min(remaining, delay, _POLL_SECONDS))
                 deliveries, delay = self._poll(group, consumer, streams, count)
         finally:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Sequence
 
+from outbox import clock
 from outbox.envelope import is_queue
 from outbox.transport.queue.codec import decode_text
 from outbox.transport.redis.servers import Servers, run_command
@@ -25,11 +25,11 @@ class QueueRegistry:
         """Register the queues. A rejected write is ignored, because registration is repeated periodically."""
         if streams:
             self._servers.run([(self._key, (b"SADD", self._key, *streams))])
-            self._due |= dict.fromkeys(streams, time.monotonic() + _REGISTER_SECONDS)
+            self._due |= dict.fromkeys(streams, clock.monotonic() + _REGISTER_SECONDS)
 
     def register_if_due(self, streams: Iterable[str]) -> None:
         """Register the queues that this instance has not registered recently."""
-        self.register([stream for stream in streams if time.monotonic() >= self._due.get(stream, 0.0)])
+        self.register([stream for stream in streams if clock.monotonic() >= self._due.get(stream, 0.0)])
 
     def streams(self) -> list[str]:
         """Return the stream names of all registered queues, sorted."""

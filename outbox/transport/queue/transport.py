@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import heapq
 import logging
-import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -37,6 +36,7 @@ from typing import Final
 
 import redis
 
+from outbox import clock
 from outbox.envelope import QUEUE_PREFIX, Event, wire
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.transport.capabilities import Capabilities
@@ -221,7 +221,7 @@ class ListTransport(RelayedTransport):
         Raises:
             TransportError: Reclaiming failed. A later call retries it.
         """
-        if time.monotonic() >= self._reclaim_due:
+        if clock.monotonic() >= self._reclaim_due:
             delay = self._claim_seconds / 4
             try:
                 if self.reclaim() >= RECLAIM_LIMIT:
@@ -232,7 +232,7 @@ class ListTransport(RelayedTransport):
                 delay = _RECLAIM_RETRY_SECONDS
                 raise
             finally:
-                self._reclaim_due = time.monotonic() + delay
+                self._reclaim_due = clock.monotonic() + delay
 
     def hand_back(self, group: str, consumer: str, deliveries: Sequence[Delivery]) -> None:
         self._claims.update("back", consumer, consumer, [(d, d.count - 1) for d in deliveries])

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 import weakref
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from typing import Any
 import redis
 from redis.crc import key_slot
 
+from outbox import clock
 from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.settings.redis_url import Host
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
@@ -203,13 +203,13 @@ class _Node(Server):
     _cooldown_until = 0.0
 
     def run(self, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
-        if time.monotonic() < self._cooldown_until:
+        if clock.monotonic() < self._cooldown_until:
             raise TransportUnavailable("Redis: node skipped after a recent timeout", "TimeoutError")
         try:
             return super().run(calls, then)
         except TransportUnavailable as error:
             if error.code == "TimeoutError":
-                self._cooldown_until = time.monotonic() + _COOLDOWN_SECONDS
+                self._cooldown_until = clock.monotonic() + _COOLDOWN_SECONDS
             raise
 
 

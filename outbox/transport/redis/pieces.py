@@ -13,13 +13,13 @@ Invariants:
 from __future__ import annotations
 
 import hashlib
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
+from outbox import clock
 from outbox.envelope import Run
 from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.transport.redis.scripts import packed
@@ -70,7 +70,7 @@ class PiecePublisher:
     @property
     def limit(self) -> float:
         """The size in bytes above which a request is expected to fail."""
-        return self._limit if time.monotonic() < self._limit_until else float("inf")
+        return self._limit if clock.monotonic() < self._limit_until else float("inf")
 
     def publish(self, part: Part) -> Result:
         """Publish a part, continuing after any pieces that the stream already has. See `Transport.publish`.
@@ -103,7 +103,7 @@ class PiecePublisher:
             if isinstance(state, TransportError) or state[:2] != before[:2]:
                 continue  # Redis rejects all writes, or only the reply was lost
             if end - start > 1:
-                self._limit, self._limit_until = max(len(payload) // 2, SMALL_BYTES), time.monotonic() + _LIMIT_SECONDS
+                self._limit, self._limit_until = max(len(payload) // 2, SMALL_BYTES), clock.monotonic() + _LIMIT_SECONDS
             elif failed_alone == start:  # one failure may be a coincidence
                 return TooLarge(
                     f"Redis accepts small writes but not event {events.ids[start]} ({len(payload)} bytes): raise "

@@ -7,12 +7,12 @@ has at most one read in flight, which preserves its order.
 from __future__ import annotations
 
 import os
-import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import Any
 
+from outbox import clock
 from outbox.errors import TransportError
 
 #: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
@@ -50,7 +50,7 @@ class ParallelReads:
         """See `outbox.transport.redis.servers.Servers.read`."""
         if self._failures:
             raise self._failures.pop()
-        deadline = time.monotonic() + block_seconds + _LATE_SECONDS
+        deadline = clock.monotonic() + block_seconds + _LATE_SECONDS
         self._reads_deadline = max(self._reads_deadline, deadline)
         started = [self._start_read(reader, key, command([key])) for key in keys if (reader, key) not in self._reads]
         if not block_seconds:
@@ -58,9 +58,9 @@ class ParallelReads:
         while True:
             replies = self._collect(reader)
             in_flight = [future for key in keys if (future := self._reads.get((reader, key)))]
-            if replies or self._failures or not in_flight or time.monotonic() >= deadline:
+            if replies or self._failures or not in_flight or clock.monotonic() >= deadline:
                 break
-            wait(in_flight, max(0.0, deadline - time.monotonic()), FIRST_COMPLETED)
+            wait(in_flight, max(0.0, deadline - clock.monotonic()), FIRST_COMPLETED)
         if self._failures and not replies:
             raise self._failures.pop()
         return replies
@@ -86,7 +86,7 @@ class ParallelReads:
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         """See `outbox.transport.redis.servers.Servers.unread`."""
-        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_deadline - time.monotonic())))
+        wait(self._reads.values(), min(_CLOSE_SECONDS, max(0.0, self._reads_deadline - clock.monotonic())))
         return {reader: self._collect(reader) for reader in {reader for reader, _ in self._reads}}
 
     def close(self) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -20,6 +19,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import OutOfMemoryError, RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from outbox import clock
 from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportError, TransportUnavailable, WrongKeyType
 from outbox.scheduler import Timer
 from outbox.text.redaction import redact
@@ -150,10 +150,10 @@ class Listener:
             if self._pubsub is None:
                 self._pubsub = random.choice(list(self._servers.nodes().values())).channels()
             self._pubsub.subscribe(*channels)
-            unconfirmed, deadline = len(channels), time.monotonic() + _SUBSCRIBE_SECONDS
+            unconfirmed, deadline = len(channels), clock.monotonic() + _SUBSCRIBE_SECONDS
             while unconfirmed:
-                message = self._pubsub.get_message(timeout=max(0.0, deadline - time.monotonic()))
-                if message is None and time.monotonic() >= deadline:
+                message = self._pubsub.get_message(timeout=max(0.0, deadline - clock.monotonic()))
+                if message is None and clock.monotonic() >= deadline:
                     raise RedisTimeoutError("SUBSCRIBE timed out")
                 unconfirmed -= message is not None and message["type"] == "subscribe"
         self._channels = frozenset(channels)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
 from itertools import chain
 
+from outbox import clock
 from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.redis.servers import Servers, run_command
 from outbox.transport.stream.replies import decode_name, entry_order, parse_deliveries
@@ -59,14 +59,14 @@ def find_entry(
     run_script: ScriptRunner, stream: str, event_id: uuid.UUID, batch: int, since: datetime, limit_seconds: float
 ) -> tuple[str | None, bool]:
     """Return the event's entry ID, if found, and whether the search finished in time."""
-    deadline = time.monotonic() + limit_seconds
+    deadline = clock.monotonic() + limit_seconds
     for start in (f"{max(0, round(since.timestamp() * 1000) - _CLOCK_SKEW_MS)}", "0"):
         while start:
             (reply,) = run_script(_FIND, [(stream, (event_id, start, batch, _FIND_PAGE))])
             found, start = (part.decode() for part in or_raise(reply))
             if found:
                 return found, True
-            if time.monotonic() > deadline:
+            if clock.monotonic() > deadline:
                 return None, False
     return None, True
 

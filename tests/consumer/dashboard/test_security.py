@@ -87,7 +87,7 @@ def test_rate_limit_blocks_even_the_correct_token() -> None:
 
 def test_rate_limiter_expires_failures_and_bounds_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr("consumer.dashboard.login.time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr("consumer.dashboard.login.clock", SimpleNamespace(monotonic=lambda: now))
     limiter = LoginRateLimiter(max_failures=1, window_seconds=60, max_addresses=2)
     for address in ("a", "b", "c"):
         limiter.record_failure(address)

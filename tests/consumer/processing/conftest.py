@@ -20,7 +20,7 @@ def _load_independent_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
     """The clock of synchronous handlers' timeouts. None expires before the test starts it."""
-    monkeypatch.setattr(timeouts, "time", stopped := HandlerClock())
+    monkeypatch.setattr(timeouts, "clock", stopped := HandlerClock())
     return stopped
 
 

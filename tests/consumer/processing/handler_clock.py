@@ -6,9 +6,7 @@ import time
 
 
 class HandlerClock:
-    """Replaces the `time` module in `containment.timeouts`. It is stopped until `start` is called."""
-
-    sleep = staticmethod(time.sleep)
+    """Replaces the `clock` module in `containment.timeouts`. It is stopped until `start` is called."""
 
     def __init__(self) -> None:
         self._stopped_at = time.monotonic()

@@ -244,7 +244,7 @@ def test_respects_the_rate_limit(harness: RelayHarness) -> None:
 @pytest.mark.long
 def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, stopping = SimpleNamespace(monotonic=lambda: 0.0), RecordedWaits()
-    monkeypatch.setattr("outbox.operations.replay.time", clock)
+    monkeypatch.setattr("outbox.operations.replay.clock", clock)
     harness.write(1000)
     harness.write(1000)
     drain(harness.relay())

@@ -186,7 +186,7 @@ def test_attach_timeouts_back_off(
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
     monkeypatch.setattr("outbox.postgres.partitioned_table._STATEMENT_TIMEOUT_SECONDS", 0.3)
-    monkeypatch.setattr("outbox.postgres.partitions.time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr("outbox.postgres.partitions.clock", SimpleNamespace(monotonic=lambda: 0.0))
     store, attempts, add = Store(), list[object](), PartitionedTable.add
     monkeypatch.setattr(PartitionedTable, "add", lambda *arguments: attempts.append(arguments) or add(*arguments))
     for _ in range(3):

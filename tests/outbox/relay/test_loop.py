@@ -57,7 +57,7 @@ def test_poll_interval_depends_on_activity(
         relay.stop()
         return True
 
-    monkeypatch.setattr("outbox.relay.loop.time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr("outbox.relay.loop.clock", SimpleNamespace(monotonic=lambda: next(clock)))
     monkeypatch.setattr(relay, "run_once", lambda: counts)
     monkeypatch.setattr(relay._context.stopping, "wait", wait)
     relay.run()

@@ -17,7 +17,7 @@ from outbox.telemetry.health import HEARTBEAT_BYTES, Health, Heartbeat, outage_r
 def _clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Advance the clock by one millisecond per reading."""
     ticks = itertools.count(1, 0.001)
-    monkeypatch.setattr("outbox.telemetry.health.time", SimpleNamespace(monotonic=lambda: next(ticks)))
+    monkeypatch.setattr("outbox.telemetry.health.clock", SimpleNamespace(monotonic=lambda: next(ticks)))
 
 
 def status(heartbeat: Heartbeat, standstill_seconds: float = 0.0) -> tuple[str, str]:

@@ -7,7 +7,7 @@ from outbox.telemetry import repeats
 
 def test_condition_is_logged_once_per_period_and_again_when_it_recurs(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr(repeats, "time", clock)
+    monkeypatch.setattr(repeats, "clock", clock)
     throttle, once, now = repeats.Throttle(60), repeats.Throttle(), 0.0
     assert [throttle.allows("a"), throttle.allows("a"), throttle.allows("b"), once.allows()] == [
         True,

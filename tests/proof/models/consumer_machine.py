@@ -72,7 +72,7 @@ class ConsumerMachine(FaultMachine):
         self.clock = Clock()
         self._stack = ExitStack()
         for module in (scheduler, fetcher, maintenance, progress, reclaim, retries, serial):
-            self._stack.enter_context(mock.patch.object(module, "time", self.clock))
+            self._stack.enter_context(mock.patch.object(module, "clock", self.clock))
         # With the default intervals, maintenance would run at almost every step.
         self._stack.enter_context(mock.patch.object(loop, "INTERVAL_SECONDS", 3600.0))
         self._stack.enter_context(mock.patch.object(durability, "_FLUSH_SECONDS", math.inf))

@@ -62,7 +62,7 @@ class RelayMachine(FaultMachine):
         super().__init__()
         self.clock = Clock()
         modules = (scheduler, catch_up, context, repeats, inspection, loop, publisher, partitions)
-        self._patches: list[Any] = [mock.patch.object(module, "time", self.clock) for module in modules]
+        self._patches: list[Any] = [mock.patch.object(module, "clock", self.clock) for module in modules]
         # The lease expires by the Redis clock, which the model does not control.
         self._patches.append(mock.patch.object(succession, "EXPIRY_SECONDS", 0))
         for patch in self._patches:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -14,6 +13,7 @@ from unittest import mock
 import psycopg
 import redis
 
+from outbox import clock
 from outbox.embedded import EmbeddedServerError, PostgresServer, ValkeyServer, postgres_servers
 from outbox.postgres import schema as schemas
 from pytest_outbox import _with_database, started
@@ -22,7 +22,7 @@ from tests.support.wal import LAZY_WAL, crash
 
 
 class Clock:
-    """Replaces the `time` module to make examples deterministic. Each reading advances it by `slow` seconds."""
+    """Replaces the `clock` module to make examples deterministic. Each reading advances it by `slow` seconds."""
 
     def __init__(self) -> None:
         self.now, self.slow = 1000.0, 0.0
@@ -32,15 +32,15 @@ class Clock:
         return self.now
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(time, name)
+        return getattr(clock, name)
 
     @contextmanager
     def installed(self, *packages: str) -> Iterator[None]:
-        """Replace `time` in every imported module of the packages."""
+        """Replace `clock` in every imported module of the packages."""
         with ExitStack() as stack:
             for name, module in list(sys.modules.items()):
-                if name.startswith(packages) and vars(module).get("time") is time:
-                    stack.enter_context(mock.patch.object(module, "time", self))
+                if name.startswith(packages) and vars(module).get("clock") is clock:
+                    stack.enter_context(mock.patch.object(module, "clock", self))
             yield
 
 

@@ -27,7 +27,7 @@ from consumer.processing.containment import timeouts
 from outbox import schema
 from outbox.transport import Delivery
 from tests.consumer.processing.handler_clock import HandlerClock
-timeouts._GRACE_SECONDS, timeouts.time = 0.2, HandlerClock()
+timeouts._GRACE_SECONDS, timeouts.clock = 0.2, HandlerClock()
 processor._EXIT_SECONDS = 0.2 if "log" in sys.argv else 90
 logging.basicConfig(format="%(levelname)s %(action)s %(event_id)s")
 consumer = Consumer("kinds", topics=["accounts"])
@@ -41,7 +41,7 @@ def hang(event, session):
     for handler in logging.getLogger().handlers:
         if "log" in sys.argv:
             handler.acquire()  # blocks all logging
-    timeouts.time.start()
+    timeouts.clock.start()
     os.read(held[0], 1)
 
 if "batch" in sys.argv:

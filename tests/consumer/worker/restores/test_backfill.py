@@ -473,9 +473,9 @@ def test_slow_preparation_does_not_shorten_a_page(site, monkeypatch):
     site.lose(ids)
     pages, resolve = [], BackfillRange.resolve
     clock = SimpleNamespace(monotonic=lambda: 10.0 * len(pages))  # each preparation takes 10 s, and nothing else does
-    monkeypatch.setattr("outbox.relay.context.time", clock)
+    monkeypatch.setattr("outbox.relay.context.clock", clock)
     for module in ("backfill", "backfill_range"):
-        monkeypatch.setattr(f"outbox.relay.recovery.{module}.time", clock)
+        monkeypatch.setattr(f"outbox.relay.recovery.{module}.clock", clock)
     monkeypatch.setattr(BackfillRange, "resolve", lambda *arguments: pages.append(1) or resolve(*arguments))
     site.open_gap(None, "restored")
     site.start_worker(handlers())

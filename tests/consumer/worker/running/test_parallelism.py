@@ -80,8 +80,8 @@ def test_the_limit_holds_while_handlers_make_progress(harness, limited, monkeypa
 
 @pytest.mark.long
 def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, limited, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 0.0, thread_time=time.thread_time)
-    monkeypatch.setattr("consumer.worker.running.pool.time", clock)
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("consumer.worker.running.pool.clock", clock)
     gate = harness.gate()
     harness.events(8)
     harness.start(crediting(gate), concurrency=8)
