@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.joined.drivers import Driver
-from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.loan import Hook, Loan
 
 #: The lock timeout in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
 SEPARATE_LOCK_SECONDS = 5
@@ -81,6 +81,10 @@ class Scope(AbstractContextManager[None]):
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         """Await an async handler."""
         return await call()
+
+    def rollback_hooks(self) -> Sequence[Hook]:
+        """Return the hooks that replace `Loan.hooks` if the event's transaction is rolled back."""
+        return ()
 
     @abstractmethod
     def close(self, *, committed: bool | None) -> None:

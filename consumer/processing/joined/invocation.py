@@ -80,11 +80,14 @@ class JoinedInvocation:
         return encode_result(result) if is_job and result is not None else NO_RESULT
 
     def close(self, *, committed: bool | None) -> list[Exception]:
-        """Run the deferred hooks if the event was committed, and return their errors."""
+        """Run the hooks of the commit or the rollback, and return their errors. A commit in doubt runs neither."""
         self._attempt.settle(is_committed=bool(committed))
-        steps: list[Callable[[], object]] = []
-        if committed and self.loan.hooks:
-            steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in self.loan.hooks]
+        hooks: Sequence[Hook] = ()
+        if committed:
+            hooks = self.loan.hooks
+        elif committed is False:
+            hooks = self._scope.rollback_hooks()
+        steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
         return call_each([*steps, partial(self._scope.close, committed=committed)])
 
     def _call_in_scope(self, events: Sequence[Envelope]) -> object:

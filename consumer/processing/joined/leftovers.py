@@ -34,6 +34,10 @@ _REMEDY = (
     "Wait for it in the handler, as a TaskGroup does, or start it in the consumer's lifespan. If its work is "
     "independent of the event, put that in `with separate_transaction():`"
 )
+STILL_IN_USE = (
+    "the handler returned while one of its tasks or threads was still using the event's transaction. Wait for it in "
+    "the handler, as a TaskGroup does, or start it in the consumer's lifespan"
+)
 
 current_attempt: ContextVar[Attempt | None] = ContextVar("joined_attempt", default=None)
 #: The event types whose leftovers have been logged.

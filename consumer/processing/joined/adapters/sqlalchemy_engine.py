@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import copy_context
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
@@ -23,7 +24,7 @@ from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSessi
 from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
-from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.joined.loan import Hook, Loan, is_separate
 from consumer.processing.other_connections import has_unflushed_work
 from consumer.processing.sql_text import Effect, parse
 from outbox.errors import SettingsError
@@ -174,6 +175,9 @@ class _EngineScope(Scope):
         for session, tracked in self.sessions.items():
             if tracked.is_ours and has_unflushed_work(session):
                 self.unflushed.add(session)
+            # A Session is inactive after a failed flush, which has already called its rollback listeners.
+            if error is not None and tracked.is_joined and session.in_transaction() and session.is_active:
+                tracked.abandon()
         self.loan.is_closing = True
         try:
             if self._context:
@@ -218,6 +222,9 @@ class _EngineScope(Scope):
             tracked = self.sessions.get(scoped()) if scoped and not self.owner.is_async else None
             if tracked and not (has_unflushed_work(scoped()) or any(each.is_active for each in self.separate_writes)):
                 tracked.release()
+
+    def rollback_hooks(self) -> list[Hook]:
+        return [hook for tracked in self.sessions.values() for hook in tracked.rollback_hooks]
 
     def close(self, *, committed: bool | None) -> None:
         for session, tracked in self.sessions.items():
@@ -275,10 +282,14 @@ class _AfterCommit(_ListenerCollection[Session]):
     __slots__ = ()
 
     def __call__(self, session: Session) -> None:
-        if self and (tracked := _joined(session)):
-            tracked.defer_after_commit(list(self))
-        else:
+        tracked = _joined(session)
+        if tracked is None:
             super().__call__(session)
+            return
+        if self:
+            tracked.defer_after_commit(list(self))
+        if not session.in_nested_transaction():
+            tracked.defer_rollback()
 
 
 class _AfterTransactionEnd(_ListenerCollection[Session]):
@@ -298,6 +309,7 @@ def _on_begin(session: Session, _transaction: SessionTransaction, connection: Co
     if (scope := _scope()) is None:
         return
     tracked = scope.track(session)
+    tracked.context = copy_context()
     pooled: Any = connection.connection
     if not scope.uses(connection.engine.pool):
         tracked.is_foreign = True

@@ -13,6 +13,7 @@ from consumer.processing.errors import sqlstate
 from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.greenlets import in_greenlet
+from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Loan
 
 _IN_TRANSACTION = "25001"
@@ -105,10 +106,7 @@ class Checkouts:
         """Fail the event if another running task has a view. That task would lose its transaction and its locks."""
         for task in self._tasks.values():
             if task and not task.done() and task is not asyncio.current_task():
-                self._loan.fail(
-                    "the handler returned while one of its tasks was still using the event's transaction: await that "
-                    "task, use a TaskGroup, or start long-lived tasks in the consumer's lifespan"
-                )
+                self._loan.fail(STILL_IN_USE)
 
     def _reset(self, connection: LentConnection) -> None:
         state = PoolResetState(transaction_was_reset=True, terminate_only=False, asyncio_safe=True)

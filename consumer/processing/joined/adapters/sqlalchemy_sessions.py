@@ -1,17 +1,20 @@
-"""Follow the Sessions of a handler call: defer their after-commit hooks, and find work that they leave behind."""
+"""Follow the Sessions of a handler call: defer their hooks, and find work that they leave behind."""
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from contextvars import copy_context
 from functools import cached_property, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
 from consumer.processing.joined.hook_state import AttributeHistory, is_container
+from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Hook, Loan
 
 _SESSION_ATTRIBUTES = frozenset({*vars(Session()), *dir(Session)} - {"info"})
@@ -28,6 +31,8 @@ class TrackedSession:
         is_separate: It was first used inside `separate_transaction`.
         is_foreign: It uses only another database.
         is_lent: It has used the event's transaction.
+        context: Where it last began a transaction.
+        rollback_hooks: The calls of its rollback listeners, in case the event fails.
     """
 
     def __init__(
@@ -39,6 +44,9 @@ class TrackedSession:
         self.is_separate = is_separate
         self.is_foreign = False
         self.is_lent = False
+        self.context = copy_context()
+        self.rollback_hooks: list[Hook] = []
+        self._restores: list[Callable[[], None]] = []  # of the commit hooks since the last rollback hook
         self.history = AttributeHistory(session, lambda name: name not in _SESSION_ATTRIBUTES)
         self._keys_before_commit: set[object] = set()
         self._committed: SessionTransaction | None = None
@@ -75,27 +83,50 @@ class TrackedSession:
             self._defer(listeners, (transaction,), self._session.get_nested_transaction(), {})
         return transaction is self._committed
 
+    def defer_rollback(self) -> None:
+        """Prepare to tell the listeners that the event's failure has undone the Session's current transaction."""
+        dispatch = self._session.dispatch
+        if not (dispatch.after_rollback or dispatch.after_soft_rollback):
+            return
+        transaction = self._session.get_transaction()
+        soft_listeners = list(dispatch.after_soft_rollback)
+
+        def after_soft_rollback(session: Session) -> None:
+            for listener in soft_listeners:
+                listener(session, transaction)
+
+        call = partial(self._call, [*dispatch.after_rollback, after_soft_rollback], (), None, self._restores)
+        self._restores = []
+        self.rollback_hooks.append(Hook(call, self.context))
+
+    def abandon(self) -> None:
+        """Note that the handler has failed while the Session's transaction was open."""
+        self._restores.append(self.history.record())
+        self.defer_rollback()
+
     def release(self) -> None:
         """Return the Session's connections, so that it can be used after the call. Its objects stay loaded."""
-        while transaction := self._session.get_nested_transaction() or self._session.get_transaction():
-            transaction.close()
+        try:
+            while transaction := self._session.get_nested_transaction() or self._session.get_transaction():
+                transaction.close()
+        except IllegalStateChangeError:  # a leftover is in one of its methods; raising would hide the handler's error
+            self._loan.fail(STILL_IN_USE)
 
     def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
-        call = partial(self._call, listeners, arguments, savepoint, values, self.history.record())
-        self._loan.hooks.append(Hook(call))
+        restores = [self.history.record(), partial(_restore_values, values)]
+        self._restores += restores
+        self._loan.hooks.append(Hook(partial(self._call, listeners, arguments, savepoint, restores)))
 
     def _call(
         self,
         listeners: Listeners,
         arguments: tuple[object, ...],
         savepoint: SessionTransaction | None,
-        values: dict[InstanceState[Any], dict[str, Any]],
-        restore_state: Callable[[], None],
+        restores: list[Callable[[], None]],
     ) -> None:
         session = self._session
-        restore_state()
-        for state, loaded in values.items():
-            state.dict.update(loaded)
+        for restore in restores:
+            restore()
         session._nested_transaction = savepoint  # listeners ask in_nested_transaction()
         try:
             with self._hook_scope():
@@ -119,3 +150,8 @@ class TrackedSession:
             if not all(map(operator.is_, loaded.values(), map(known.get, loaded))):
                 changed[state] = self._values[state] = dict(loaded)
         return changed
+
+
+def _restore_values(values: dict[InstanceState[Any], dict[str, Any]]) -> None:
+    for state, loaded in values.items():
+        state.dict.update(loaded)

@@ -20,7 +20,7 @@ from consumer.processing.joined.transactions import JoinedTransactions
 from outbox.errors import HandlerMisuse
 from tests.consumer.processing.application import Application, error, run
 from tests.consumer.processing.joined.test_django import FIELDS, create, customers, new_consumer, totals
-from tests.support.bank import ADD_NOTE, ADD_ORPHAN
+from tests.support.bank import ADD_NOTE, ADD_ORPHAN, Note
 
 TRACER = """
 import asyncio
@@ -200,6 +200,37 @@ def test_task_that_would_lose_its_transaction_fails_the_event(async_app, bank, t
     assert run(bank, async_app.consumer(), handle, following) == ["retry", "applied"]
     assert "still using" in error(bank)
     assert bank.notes == []
+
+
+@pytest.mark.parametrize(
+    "step", ["after_transaction_create", "after_begin", "before_commit", "after_flush", "after_commit"]
+)
+def test_handlers_error_is_kept_while_a_leftover_is_busy(async_app, bank, tracer, step):
+    has_reached = asyncio.Event()
+
+    async def work():
+        while True:
+            async with async_app.database() as session:
+                sqlalchemy.event.listen(session.sync_session, step, lambda *_: has_reached.set())
+                session.add(Note(body="leftover"))
+                await session.commit()
+            has_reached.set()
+
+    async def handle(event):
+        leftover.start()
+        leftover.proceed.set()
+        await has_reached.wait()
+        raise ConnectionError
+
+    async def following(event):
+        await add_note(async_app, "following")
+
+    leftover = Leftover(work)
+    assert run(bank, async_app.consumer(), handle, following) == ["retry", "applied"]
+    assert bank.failures == [("ConnectionError", 1)]
+    with pytest.raises(HandlerMisuse):
+        run_on_loop(leftover.finish())
+    assert bank.notes == ["following"]
 
 
 def test_commit_hook_is_not_a_leftover(app, bank, tracer, caplog):
