@@ -33,7 +33,7 @@ from consumer.processing.wrapper import (
     refuse_unexecuted,
 )
 from outbox.envelope import Envelope
-from outbox.errors import HandlerMisuse
+from outbox.errors import HandlerMisuse, Reject
 
 _T = TypeVar("_T")
 _NO_SAVEPOINT = "3B001"
@@ -68,11 +68,15 @@ class JoinedInvocation:
         self._attempt.event_type = events[0].type
         driver = self.loan.driver
         in_own_context = driver.call if driver.is_async else own_context().run  # a task has its own context
-        if is_job:
-            with self._scope.watch_locks():
+        try:
+            if is_job:
+                with self._scope.watch_locks():
+                    result = in_own_context(self._call_in_scope, events)
+            else:
                 result = in_own_context(self._call_in_scope, events)
-        else:
-            result = in_own_context(self._call_in_scope, events)
+        except Exception as error:
+            if not self._hides_conflict(error):
+                raise
         if self.loan.failure:
             raise self.loan.failure
         if driver.is_closed:
@@ -89,6 +93,12 @@ class JoinedInvocation:
             hooks = self._scope.rollback_hooks()
         steps = [partial(outside_loop, hook.context.run, self._call_hook, hook) for hook in hooks]
         return call_each([*steps, partial(self._scope.close, committed=committed)])
+
+    def _hides_conflict(self, error: Exception) -> bool:
+        """Whether a serialization failure has doomed the transaction, but the handler's error does not show it."""
+        if self.loan.failure is None or isinstance(error, Reject):
+            return False
+        return errors.follows_conflict(self.loan.failure) and not errors.follows_conflict(error)
 
     def _call_in_scope(self, events: Sequence[Envelope]) -> object:
         handler = self._handler

@@ -82,7 +82,7 @@ class JoinCheck:
                     raise self._refusal("a session's commit ended that transaction") from failure
         finally:
             transactions.rollback()
-            invocation.close(committed=False)
+            invocation.close(committed=None)  # runs neither commit nor rollback hooks
         if not seen:
             return failure
         if seen != [mark.hex]:

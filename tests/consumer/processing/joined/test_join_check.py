@@ -47,6 +47,7 @@ def test_check_keeps_no_write_and_runs_no_commit_hook(sync_app, bank):
         calls.append("before")
 
     events.listen(sync_app.Session, "after_commit", lambda session: calls.append("after"))
+    events.listen(sync_app.Session, "after_rollback", lambda session: calls.append("rollback"))
     noting(sync_app).check_database()
     assert calls == ["before"]
     assert bank.notes == []
