@@ -17,6 +17,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 * `greenlets`: runs this code on the event loop for an async engine.
 * `turns`: orders the transactions of a handler's tasks and threads.
 * `leftovers`: decides whether a task or thread that has outlived its handler may use the database.
+* `replies`: the command tags and transaction status that each driver has received.
 * `separate`: `separate_transaction`.
 * `watches`: lets the watchdog observe each driver's connection.
 """

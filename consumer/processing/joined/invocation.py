@@ -56,7 +56,9 @@ class JoinedInvocation:
 
     @property
     def escaped(self) -> bool:
-        """Whether the handler ended the transaction through the driver's own connection, and so may have committed."""
+        """Whether the handler ended the transaction without a view's knowledge, and so may have committed."""
+        if self.loan.has_escaped:
+            return True
         return self.loan.failure is not None and errors.sqlstate(self.loan.failure) == _NO_SAVEPOINT
 
     @property
