@@ -10,10 +10,6 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import asyncio
 
 if sys.platform == "darwin":
     _MONOTONIC = time.CLOCK_UPTIME_RAW
@@ -33,11 +29,3 @@ def _reader(clock_id: int | None) -> Callable[[], float]:
 monotonic = _reader(_MONOTONIC)
 #: Returns the seconds since the system started, including any time for which it was suspended.
 since_boot = _reader(_SINCE_BOOT)
-
-
-def use_in_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Make the timers of an event loop use `monotonic`. The loop must be new, and not the application's."""
-    import asyncio  # slow to import, and the relay does not need it
-
-    if isinstance(loop, asyncio.BaseEventLoop):  # other loops read the system clock themselves
-        vars(loop)["time"] = monotonic

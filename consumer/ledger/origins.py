@@ -49,16 +49,18 @@ class Origin(NamedTuple):
 
     def is_after(self, other: Origin) -> bool:
         """Whether this event was recorded later. If clock skew could explain that, the stream must confirm it."""
-        if self.event_id == other.event_id or self < other:
+        if self.event_id == other.event_id:
             return False
-        if self.microseconds == other.microseconds and not (_is_uuid7(self.event_id) and _is_uuid7(other.event_id)):
-            return False  # the clock is coarse or frozen, and other IDs have no order
-        if self.microseconds - other.microseconds > _MAX_SKEW_MICROSECONDS:
+        lead = self.microseconds - other.microseconds
+        is_tie = lead == 0 and not (_is_uuid7(self.event_id) and _is_uuid7(other.event_id))  # other IDs have no order
+        if self < other and not is_tie:
+            return False
+        if lead > _MAX_SKEW_MICROSECONDS:
             return True
         position = _position(self.stream_id)
         other_position = _position(other.stream_id)
         if position is None or other_position is None:
-            return True
+            return not is_tie
         return position >= other_position
 
 

@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -31,6 +30,7 @@ from consumer.processing.planning import Unit, plan
 from consumer.processing.recovery import Recovery
 from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Invocation, Transactions
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
@@ -134,7 +134,7 @@ class UnitRunner:
     def _run_next(self) -> bool:
         """Run the next unit. Return whether another can follow at once, with no need for the barrier."""
         unit = self._queue.popleft()
-        started = time.monotonic()
+        started = clock.monotonic()
         if self._may_start(unit) and (replacements := self._run_transaction(unit)):
             self._queue.extendleft(reversed(replacements))
         first = unit[0]
@@ -145,7 +145,7 @@ class UnitRunner:
         if self._latest is not APPLIED:
             self._stop_key(unit)
         if first.is_single:
-            self.single_seconds += time.monotonic() - started
+            self.single_seconds += clock.monotonic() - started
         self._callbacks.progress()
         return self._latest is APPLIED and self._transactions.is_chained and self._has_work()
 
@@ -211,7 +211,7 @@ class UnitRunner:
             item.in_doubt = None  # its ledger row was inserted again, so the earlier transaction did not commit
         overdue = partial(self._callbacks.overdue, running)
         is_job = self._consumer.has_queues
-        started = time.monotonic()
+        started = clock.monotonic()
         self._calling = unit, started  # as in `_call_detachable`, without its frame
         try:
             if self._is_traced:
@@ -222,7 +222,7 @@ class UnitRunner:
         finally:
             with self._detaching:
                 self._calling = None
-        seconds = time.monotonic() - started
+        seconds = clock.monotonic() - started
         if unit[0].is_single:
             self.call_seconds += seconds
         return seconds
@@ -298,9 +298,9 @@ class UnitRunner:
     def _call_directly(self, call: Callable[[Item], None]) -> None:
         """Call a job's handler without a transaction, and leave its unit first in the queue to record the result."""
         unit = self._queue.popleft()
-        started = time.monotonic()
+        started = clock.monotonic()
         self._call_detachable(unit, partial(call, unit[0]))
-        self.single_seconds += time.monotonic() - started
+        self.single_seconds += clock.monotonic() - started
         if unit[0].outcome is None:
             self._queue.appendleft(unit)
 
@@ -376,7 +376,7 @@ class UnitRunner:
             if self._calling is None:
                 return None
             unit, started = self._calling
-            if time.monotonic() - started < seconds:
+            if clock.monotonic() - started < seconds:
                 return None
             staying = set(unit)
             others = [item for item in self._items if item not in staying]
@@ -390,7 +390,7 @@ class UnitRunner:
 
     def _call_detachable(self, unit: Unit, call: Callable[[], object]) -> None:
         """Call the application's code. Meanwhile, this thread touches no item outside `unit`, so `detach` may."""
-        self._calling = unit, time.monotonic()
+        self._calling = unit, clock.monotonic()
         try:
             call()
         finally:

@@ -21,7 +21,6 @@ from consumer.handlers import enqueueing, tasks
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing import django_requests
 from consumer.testing.events import envelope
-from outbox import clock
 from outbox.envelope import Event, Job
 from outbox.errors import NoTransaction
 from outbox.postgres import drivers
@@ -188,13 +187,7 @@ def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
             thread.submit(copy_context().run, _call, task, job, database).result()
     else:
         with _own_session(database):
-            _to_sync(_call_with_running_clock)(task, job, database)
-
-
-async def _call_with_running_clock(task: tasks.Task[..., Any], job: Job, database: object) -> None:
-    if len(asyncio.all_tasks()) == 1:  # otherwise asgiref has returned to the test's own loop
-        clock.use_in_loop(asyncio.get_running_loop())
-    await _call_async(task, job, database)
+            _to_sync(_call_async)(task, job, database)
 
 
 async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:

@@ -12,7 +12,6 @@ import math
 import os
 import queue
 import threading
-import time
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from typing import Any
@@ -21,6 +20,7 @@ from consumer.processing.aio.event_loop import selected_loop, task_factory
 from consumer.processing.containment import timeouts
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.wrapper import copy_decimal_context
+from outbox import clock
 
 #: A step that lasts this long after the deadline is blocking the loop. Shorter ones may be a shared client's cleanup.
 _BLOCKING_SECONDS = 0.1
@@ -98,7 +98,7 @@ class AsyncCall:
     def __init__(self, timeout_seconds: float | None, overdue: Callable[[], object]) -> None:
         self.timeout_seconds = timeout_seconds
         self.overdue = overdue
-        self.deadline = time.monotonic() + (timeout_seconds or math.inf)
+        self.deadline = clock.monotonic() + (timeout_seconds or math.inf)
         self.running: TrackedSteps | None = None
         self.thread = 0  # the thread that executed the latest step
         self.step_count = 0  # lets the watchdog tell one long step from many short ones
@@ -174,7 +174,7 @@ class _Enforcement:
 
     def __init__(self, call: AsyncCall) -> None:
         self._call = call
-        self._checked_at = time.monotonic()
+        self._checked_at = clock.monotonic()
         self._grace_remaining = timeouts.grace_seconds(call.timeout_seconds or 0.0)
         self._seen_step_count = -1  # the call's `step_count` at the last check
         self._interrupt_at = math.inf  # when to interrupt that step, if it is still running
@@ -182,7 +182,7 @@ class _Enforcement:
 
     def check(self) -> None:
         call = self._call
-        now = time.monotonic()
+        now = clock.monotonic()
         with call.lock:
             if call.ended:
                 return
@@ -236,7 +236,7 @@ class _Watchdog:
         while True:
             self._wakes_at = math.inf  # a call that is added during the scan causes another scan
             calls = self.calls.copy()
-            now = time.monotonic()
+            now = clock.monotonic()
             expired = {call: expired.get(call) or _Enforcement(call) for call in calls if call.deadline <= now}
             for enforcement in expired.values():
                 enforcement.check()
@@ -246,7 +246,7 @@ class _Watchdog:
             self._wakes_at = wakes_at
             del calls  # do not keep finished calls alive while sleeping
             with suppress(queue.Empty):
-                sleep_seconds = None if wakes_at == math.inf else max(0.0, wakes_at - time.monotonic())
+                sleep_seconds = None if wakes_at == math.inf else max(0.0, wakes_at - clock.monotonic())
                 self._wake.get(timeout=sleep_seconds)
 
 

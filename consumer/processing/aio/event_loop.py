@@ -8,7 +8,6 @@ import logging
 import os
 import queue
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing.containment.child_processes import call_processes
+from outbox import clock
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
@@ -65,8 +65,8 @@ class HandlerLoop:
     def cancel_calls(self) -> None:
         """From another thread: cancel the running calls, and wait briefly for them to end."""
         cancelled: set[_Call] = set()
-        deadline = time.monotonic() + _CANCEL_SECONDS
-        while (calls := self.calls.copy()) and time.monotonic() < deadline:
+        deadline = clock.monotonic() + _CANCEL_SECONDS
+        while (calls := self.calls.copy()) and clock.monotonic() < deadline:
             for call in calls - cancelled:
                 call.cancel()
             cancelled |= calls
@@ -85,9 +85,24 @@ class _Executor(ThreadPoolExecutor):
         return super().submit(function, *arguments, **options)
 
 
+class _SelectorLoop(asyncio.SelectorEventLoop):
+    """A loop whose timers, and so the handlers' timeouts, keep running when a test freezes time."""
+
+    def time(self) -> float:
+        return clock.monotonic()
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    if type(loop) is not asyncio.SelectorEventLoop:  # the application has chosen another, such as uvloop
+        return loop
+    loop.close()
+    return _SelectorLoop()
+
+
 class _LoopThread:
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop = _new_loop()
         self.loop.set_task_factory(partial(_create_task, None))
         self.loop.set_default_executor(_Executor(_EXECUTOR_THREADS, "asyncio"))
         self._borrowers: queue.SimpleQueue[tuple[threading.Event, threading.Event]] = queue.SimpleQueue()

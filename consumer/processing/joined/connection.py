@@ -509,13 +509,13 @@ class LentCursor(Proxy):
         for tag in loan.replies.tags(loan.driver, self._real, query):
             if tag in _CONTROL_TAGS:
                 raise loan.fail_unrecognized(statement.summary, str(tag))
-        return self if result is self._real else result
+        return self if self._real == result else result  # a proxy returns the cursor inside it, which it equals
 
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):
             return self
         result = self._repeatable(statement, partial(method, *arguments, **options))
-        return self if result is self._real else result
+        return self if self._real == result else result  # a proxy returns the cursor inside it, which it equals
 
     def _fetch(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         try:

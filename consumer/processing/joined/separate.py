@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from consumer.processing import errors, other_connections
 from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.loan import is_separate
+from outbox import clock
 from outbox.errors import HandlerMisuse
 
 
@@ -36,12 +36,12 @@ def separate_transaction() -> Iterator[None]:
     if scope is None or is_separate.get() or scope.loan.driver.is_in_test or not scope.loan.driver.is_postgresql:
         yield
         return
-    started = time.monotonic()
+    started = clock.monotonic()
     try:
         with _marked_separate(), scope.separate():
             yield
     except Exception as error:
-        has_waited = time.monotonic() - started >= database.SEPARATE_LOCK_SECONDS
+        has_waited = clock.monotonic() - started >= database.SEPARATE_LOCK_SECONDS
         if has_waited and errors.sqlstate(error) == errors.LOCK_TIMEOUT:  # which would be retried indefinitely
             raise HandlerMisuse(
                 "a statement in separate_transaction() timed out waiting for a lock. The event's transaction keeps its "

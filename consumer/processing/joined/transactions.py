@@ -9,7 +9,6 @@ because it proves that both connections still reach the same server.
 from __future__ import annotations
 
 import math
-import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -37,6 +36,7 @@ from consumer.processing.outcomes import READY
 from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
 
@@ -163,9 +163,9 @@ class JoinedTransactions(Transactions):
     def invocation(self, handler: Registered) -> JoinedInvocation:
         driver = self._driver
         assert driver is not None
-        if time.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
+        if clock.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
             self._catalog = read_catalog(self.raw)
-            self._catalog_read_at = time.monotonic()
+            self._catalog_read_at = clock.monotonic()
         limit = statement_limit(handler)
         if limit or not self._ends_with_savepoint:
             self._call(driver.send, *limit, FIRST_SAVEPOINT)

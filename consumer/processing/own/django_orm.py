@@ -8,7 +8,6 @@ Django is imported only if the application has configured it.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from consumer.processing.django_atomic import OuterBlocks
 from consumer.processing.django_requests import install_connections, is_configured, run_with_connections
 from consumer.processing.errors import brief
 from consumer.processing.own.guard import guarded_cursor
+from outbox import clock
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
 
 _log = logging.getLogger("consumer.django")
@@ -56,9 +56,9 @@ class AliasFinder:
         """Return the aliases, or None if Django is not configured. `raw` must be idle."""
         if not is_configured():
             return None
-        if self._aliases is None or (None in self._aliases.values() and time.monotonic() >= self._retry_at):
+        if self._aliases is None or (None in self._aliases.values() and clock.monotonic() >= self._retry_at):
             self._aliases = self._probe(raw)
-            self._retry_at = time.monotonic() + _RETRY_SECONDS
+            self._retry_at = clock.monotonic() + _RETRY_SECONDS
         return self._aliases
 
     @staticmethod

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -25,6 +24,7 @@ from django.db.backends.signals import connection_created
 
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.loan import Loan, current_loan, is_separate
+from outbox import clock
 
 _log = logging.getLogger("consumer.process")
 
@@ -66,7 +66,7 @@ def in_transaction(loan: Loan) -> Iterator[None]:
     connection_created.connect(_watch)  # Django ignores a repeated receiver
     for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
         _watch(connection)
-    _tasks[loan] = time.monotonic()
+    _tasks[loan] = clock.monotonic()
     try:
         yield
     finally:
@@ -96,7 +96,7 @@ def _execute(execute: Callable[..., Any], sql: Any, params: Any, many: bool, con
     monitor = threading.Thread(target=_monitor, name="task lock monitor", daemon=True)
     if _monitors.setdefault(os.getpid(), monitor) is monitor:
         monitor.start()
-    statement = _Statement(native.info.backend_pid, current_loan.get(), time.monotonic())
+    statement = _Statement(native.info.backend_pid, current_loan.get(), clock.monotonic())
     _statements.add(statement)
     try:
         return execute(sql, params, many, context)
@@ -109,7 +109,7 @@ def _monitor() -> None:
     while True:
         threading.Event().wait(_POLL_SECONDS)  # time.sleep fails under libfaketime
         reported &= _tasks.copy().keys()
-        slow = [each for each in _statements.copy() if time.monotonic() - each.started >= _WAIT_SECONDS]
+        slow = [each for each in _statements.copy() if clock.monotonic() - each.started >= _WAIT_SECONDS]
         for statement in slow:
             for loan, started in _tasks.copy().items():
                 if statement.loan in (loan, None) and started < statement.started:

@@ -232,3 +232,13 @@ def test_reuse_is_reported_if_redis_loses_the_earlier_events_during_its_retry(ca
     catalog.deliver(*map(republished, earlier))
     assert catalog.run_due() == ["stale"]
     assert catalog.reported_keys == ["lamp"]
+
+
+def test_stream_orders_events_that_have_one_time_and_random_ids(catalog):
+    catalog.deploy(SHARED)
+    now = datetime.now(UTC).isoformat()
+    late, newer, recreated = [change(version, id=uuid.uuid4(), time=now) for version in (1, 2, 1)]
+    catalog.deliver(newer, late)
+    assert catalog.reported_keys == []
+    catalog.deliver(recreated)
+    assert catalog.reported_keys == ["lamp"]

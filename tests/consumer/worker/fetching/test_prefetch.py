@@ -233,7 +233,7 @@ def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypa
     consumer.on("credited", raw=True)(lambda event, connection: calls.append(event.id))
     # After the first fetch, each call takes 1/16 s, so that eight fit in a fetch.
     clock = SimpleNamespace(monotonic=lambda: max(0, len(calls) - 16) / 16)
-    monkeypatch.setattr("consumer.processing.runner.time", clock)
+    monkeypatch.setattr("consumer.processing.runner.clock", clock)
     monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.5)
     transport = filled(MemoryTransport())
     worker = start(consumer, transport, claim_seconds=60)
