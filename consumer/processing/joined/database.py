@@ -82,6 +82,10 @@ class Scope(AbstractContextManager[None]):
         """Await an async handler."""
         return await call()
 
+    def wait_for_async(self, wait: Callable[[], object]) -> object:
+        """Call the function with which the worker waits for `run_async`."""
+        return wait()
+
     def rollback_hooks(self) -> Sequence[Hook]:
         """Return the hooks that replace `Loan.hooks` if the event's transaction is rolled back."""
         return ()

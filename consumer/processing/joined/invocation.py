@@ -154,7 +154,7 @@ class JoinedInvocation:
             return await self._from_task(partial(self._finish, result))
 
         try:
-            return self._wait(call, work)
+            return self._scope.wait_for_async(partial(self._wait, call, work))
         finally:
             call.stop_cancelling()
 
