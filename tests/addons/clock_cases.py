@@ -171,7 +171,6 @@ received = []
 
 @tasks.task
 async def remind(at: datetime, day: date, struct: Struct, model: Model, data: Data, untyped):
-    await asyncio.sleep(0.01)
     received.append((at, day, struct, model, data, untyped))
 
 

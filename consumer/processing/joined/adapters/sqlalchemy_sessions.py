@@ -113,7 +113,7 @@ class TrackedSession:
             self._loan.fail(STILL_IN_USE)
 
     def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
-        restores = [self.history.record(), partial(_restore_values, values)]
+        restores: list[Callable[[], None]] = [self.history.record(), partial(_restore_values, values)]
         self._restores += restores
         self._loan.hooks.append(Hook(partial(self._call, listeners, arguments, savepoint, restores)))
 

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextvars
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 
+import psycopg
 import pytest
 import sqlalchemy
 from asgiref.sync import sync_to_async
@@ -320,3 +322,37 @@ def test_async_orm_writes_nothing_while_the_attempt_is_ending(bank, tracer):
         run_on_loop(leftover.finish())
     assert customers(bank) == []
     assert connection.get_autocommit()
+
+
+@pytest.mark.parametrize("outcome", ["in doubt", "never known"])
+def test_leftover_is_refused_unless_the_commit_is_confirmed(bank, monkeypatch, outcome):
+    app = Application(bank, "psycopg")
+    contexts = []
+    commit = JoinedTransactions.commit
+
+    def lose_reply(self, *arguments, **options):
+        monkeypatch.setattr(JoinedTransactions, "commit", commit)
+        commit(self, *arguments, **options)
+        self.disconnect()
+        raise psycopg.OperationalError("the reply was lost")
+
+    if outcome == "in doubt":
+        monkeypatch.setattr(JoinedTransactions, "commit", lose_reply)
+    else:
+        monkeypatch.setattr(leftovers.Attempt, "settle", lambda *_, **__: None)
+        monkeypatch.setattr(leftovers, "_OUTCOME_SECONDS", 0.01)
+    assert app.run(lambda event: contexts.append(contextvars.copy_context())) == ["applied"]
+    with refused():
+        contexts[0].run(app.add_note, "late")
+
+
+def test_forked_child_does_not_inherit_a_failed_attempt(bank):
+    def fork():
+        child = os.fork()
+        if child == 0:
+            os._exit(leftovers.ended_attempt() is not None)
+        return os.waitpid(child, 0)[1]
+
+    failed, _ = contexts_of_attempts(bank, Application(bank, "psycopg").consumer())
+    assert failed.run(leftovers.ended_attempt) is not None
+    assert failed.run(fork) == 0
