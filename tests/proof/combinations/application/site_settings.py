@@ -37,7 +37,7 @@ elif addon.NAME == "cacheops":
     INSTALLED_APPS += ["cacheops"]
     CACHEOPS_REDIS = os.environ["CACHE_URL"]
     CACHEOPS_PREFIX = lambda _query: _CACHE_PREFIX  # noqa: E731 - a setting
-    CACHEOPS = {"*.*": {"ops": "all", "timeout": 3600}}
+    CACHEOPS = {"*.*": {"ops": "all", "timeout": 3600}, "migrations.*": None}  # those cannot be unpickled
 elif addon.NAME == "pghistory":
     INSTALLED_APPS += ["django.contrib.auth", "django.contrib.contenttypes", "pghistory", "pgtrigger"]
     PGTRIGGER_INSTALL_ON_MIGRATE = True  # the shop has no migrations
