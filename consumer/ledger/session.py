@@ -17,8 +17,8 @@ _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_tim
 _MAX_TIMEOUT_SECONDS = 2_000_000
 #: Identifies the running server and the database.
 _IDENTITY = "extract(epoch FROM pg_postmaster_start_time()) || ' ' || current_database()"
-#: Yields the value of `set_mark`, in the same transaction only.
-READ_MARK = "SELECT current_setting('consumer.mark', true)"
+#: Identifies the open transaction without assigning it an ID. Unlike a local setting, it survives RESET ALL.
+IDENTIFY_TRANSACTION = "SELECT pg_backend_pid() || ' ' || extract(epoch FROM transaction_timestamp())"
 
 
 @contextmanager
@@ -62,14 +62,9 @@ def set_local(connection: Connection, **settings: str) -> None:
     execute(connection, query, (list(settings), list(settings.values())))
 
 
-def set_mark(connection: Connection, mark: str) -> None:
-    """Mark the transaction, without writing anything."""
-    set_local(connection, **{"consumer.mark": mark})
-
-
-def read_mark(connection: Connection) -> str:
-    [(mark,)] = execute(connection, READ_MARK)
-    return str(mark)
+def identify_transaction(connection: Connection) -> str:
+    [(identity,)] = execute(connection, IDENTIFY_TRANSACTION)
+    return str(identity)
 
 
 def limit_statements(seconds: float) -> str:

@@ -1,8 +1,8 @@
 """Prove at startup that a handler's session joins the event's transaction.
 
-The adapters rely on private parts of other libraries, which a new version or an add-on may change. The check marks a
-transaction with a local setting, and calls a trial handler in it. That handler's session must see the mark, and the
-mark must outlast the session's commit. The transaction is then rolled back, and no commit hook runs.
+The adapters rely on private parts of other libraries, which a new version or an add-on may change. The check begins a
+transaction, and calls a trial handler in it. PostgreSQL must report that same transaction in the handler's session, and
+after the session's commit. The transaction is then rolled back, and no hook runs.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import psycopg
 
 from consumer.handlers import Consumer, Registered
 from consumer.handlers.session_config import SessionConfig
-from consumer.ledger.session import READ_MARK, read_mark, set_mark
+from consumer.ledger.session import IDENTIFY_TRANSACTION, identify_transaction
 from consumer.processing import errors
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.joined.database import Database, active_scope
@@ -61,31 +61,30 @@ class JoinCheck:
             self._consumer.name, errors.brief(session_error), extra={"action": "handler_advice"},
         )  # fmt: skip
 
-    def _try(self, read_and_commit: Callable[[], str]) -> Exception | None:
+    def _try(self, identify_and_commit: Callable[[], str]) -> Exception | None:
         """Call a function as a handler, and raise if it leaves the transaction. Return its error, if it has one."""
         transactions = self._transactions
-        mark = uuid.uuid4()
         seen: list[str] = []
         failure = None
         transactions.connect()
-        set_mark(transactions.raw, mark.hex)
-        invocation = transactions.trial_invocation(self._as_handler(lambda _event: seen.append(read_and_commit())))
+        ours = identify_transaction(transactions.raw)
+        invocation = transactions.trial_invocation(self._as_handler(lambda _event: seen.append(identify_and_commit())))
         try:
-            invocation.call([Envelope(mark, "", "startup check", b"", None)], overdue=lambda: None)
+            invocation.call([Envelope(uuid.uuid4(), "", "startup check", b"", None)], overdue=lambda: None)
         except Exception as error:
             failure = error
         try:
             if failure and (errors.is_transient(failure) or not transactions.is_connected):
                 raise errors.unavailable(failure) from failure
             with suppress(psycopg.errors.InFailedSqlTransaction):  # `failure` has aborted the transaction
-                if invocation.escaped or read_mark(transactions.raw) != mark.hex:
+                if invocation.escaped or identify_transaction(transactions.raw) != ours:
                     raise self._refusal("a session's commit ended that transaction") from failure
         finally:
             transactions.rollback()
             invocation.close(committed=None)  # runs neither commit nor rollback hooks
         if not seen:
             return failure
-        if seen != [mark.hex]:
+        if seen != [ours]:
             raise self._refusal("a session ran in another transaction")
         return None
 
@@ -102,15 +101,15 @@ class JoinCheck:
 
             alias = str(self._consumer.database)
             with transaction.atomic(alias):
-                return _read_mark(connections[alias])
+                return _identify(connections[alias])
         scope = active_scope()
         assert scope is not None
         scope.open_session(SessionConfig())
         # Name the engine, because the session may route reads to a replica.
         connection = scope.session.connection(bind_arguments={"bind": self._database.engine})
-        mark = _read_mark(connection.connection)
+        identity = _identify(connection.connection)
         scope.session.commit()
-        return mark
+        return identity
 
     def _through_connection(self) -> str:
         if isinstance(self._database, EngineDatabase):
@@ -120,9 +119,9 @@ class JoinCheck:
 
             connection = connections[str(self._consumer.database)].connection
         with closing(connection):
-            mark = _read_mark(connection)
+            identity = _identify(connection)
             connection.commit()
-        return mark
+        return identity
 
     def _refusal(self, cause: str) -> SettingsError:
         versions = []
@@ -136,8 +135,8 @@ class JoinCheck:
         )
 
 
-def _read_mark(connection: Any) -> str:
-    """Return the mark that a DB-API connection sees."""
+def _identify(connection: Any) -> str:
+    """Identify the transaction of a DB-API connection."""
     with closing(connection.cursor()) as cursor:
-        cursor.execute(READ_MARK)
+        cursor.execute(IDENTIFY_TRANSACTION)
         return str(cursor.fetchone()[0])

@@ -109,3 +109,17 @@ def test_django_starts_only_if_atomic_blocks_join(bank, monkeypatch, caplog, han
     monkeypatch.setattr(LentConnection, "commit", lambda self: self.loan.driver.commit())
     with pytest.raises(SettingsError, match="commit ended that transaction.* Django "):
         processor(bank, consumer).check_database()
+
+
+@pytest.mark.parametrize("statement", ["RESET ALL", "DISCARD ALL"])
+def test_pool_that_resets_its_connections_passes(sync_app, statement):
+    @events.listens_for(sync_app.engine, "reset")
+    def reset(connection, _record, _state):
+        connection.rollback()
+        connection.autocommit = True
+        connection.cursor().execute(statement)
+        connection.autocommit = False
+
+    started = noting(sync_app)
+    started.check_database()
+    assert started.process([delivery("e")]) == ["applied"]
