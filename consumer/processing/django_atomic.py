@@ -15,10 +15,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FunctionType
 from typing import Any
 
+from consumer.processing import errors
 from outbox.errors import HandlerMisuse, HandlerTimeout
 
-#: The most blocks that one error is expected to leave on an add-on's stack.
-_MAX_INTERRUPTED_BLOCKS = 8
+#: The most blocks that one call is expected to leave on an add-on's stack, whose depth no API reports.
+_MAX_INTERRUPTED_BLOCKS = 64
 
 
 def is_atomic_wrapped() -> bool:
@@ -80,12 +81,14 @@ class OuterBlocks:
             _leave(block, commit=True)
             _commit_and_reenter(joined.atomic_blocks)  # the handler may still roll these back
 
-    def end_call(self, open_blocks: Iterable[Any], error: object) -> None:
-        """Take over the blocks that the handler has left open."""
+    def end_call(self, open_blocks: Iterable[Any], error: object, *, is_doomed: bool = False) -> None:
+        """Take over the blocks that the handler has left open. `is_doomed` if its connection refuses statements."""
         from django.db import Error
 
         self._blocks += open_blocks
-        self._is_interrupted = isinstance(error, Error | HandlerMisuse | HandlerTimeout)
+        causes = errors.chain(error) if isinstance(error, BaseException) else ()
+        has_database_error = any(isinstance(cause, Error | HandlerMisuse | HandlerTimeout) for cause in causes)
+        self._is_interrupted = is_doomed or has_database_error
         if error is not None and not isinstance(error, Exception):  # the worker will not close this call
             self.leave(committed=False)
 
@@ -110,7 +113,7 @@ class OuterBlocks:
         for alias in self._aliases:
             if connections[alias].in_atomic_block:  # the remaining blocks are a TestCase's
                 continue
-            with suppress(Exception):  # the stack is empty, which no API reports
+            with suppress(IndexError):  # the stack is empty
                 for _ in range(_MAX_INTERRUPTED_BLOCKS):
                     _leave(transaction.atomic(alias), commit=commit)
 

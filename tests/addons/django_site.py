@@ -258,7 +258,18 @@ def after_fault(fault):
             abort()
             transaction.atomic().__enter__()
 
-    faults = {"open block": open_block, "failed entry": failed_entry, "failed exit": transaction.atomic(abort)}
+    def retried_conflict():
+        for _ in range(20):
+            with contextlib.suppress(Exception), transaction.atomic(), transaction.atomic():
+                connection.cursor().execute("DO $$ BEGIN RAISE serialization_failure; END $$")
+        raise RuntimeError("the wallet has changed")
+
+    faults = {
+        "retried conflict": retried_conflict,
+        "open block": open_block,
+        "failed entry": failed_entry,
+        "failed exit": transaction.atomic(abort),
+    }
     if fault == "timeout":
         in_worker(timeout, timeout_seconds=0.2)
     else:

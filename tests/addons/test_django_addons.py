@@ -177,7 +177,7 @@ def test_commits_wait_for_the_disk_only_if_atomic_is_wrapped(run, waits):
 
 
 @caches
-@pytest.mark.parametrize("fault", ["timeout", "open block", "failed entry", "failed exit"])
+@pytest.mark.parametrize("fault", ["timeout", "open block", "failed entry", "failed exit", "retried conflict"])
 def test_next_event_invalidates_after_a_fault_in_a_block(run, fault):
     assert run("after_fault", fault) == wallet(10)
 

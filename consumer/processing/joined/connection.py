@@ -234,13 +234,17 @@ class LentConnection(Proxy):
 
     def intercept(self, statement: ParsedSql) -> bool:
         """Perform a statement that controls the transaction, which the server must not see. Return whether it did."""
-        if not statement.control or self._refusal(statement):
+        if not statement.control:
             return False
         loan = self.loan
         name = statement.argument
         with loan.driver.lock:
-            if statement.unwinds and (loan.failure or loan.has_ended):
-                return True  # an error would hide the one that is being handled
+            # Nothing can be committed any more. An error would hide the one that is being handled, or leave a block
+            # of the application half entered.
+            if loan.failure or (statement.unwinds and loan.has_ended):
+                return True
+            if self._refusal(statement):
+                return False
             loan.check()
             if statement.control in ("begin", "isolation"):
                 loan.require_isolation(statement.argument)

@@ -209,7 +209,7 @@ class Loan:
 
     def fail_unrecognized(self, statement: str, command: str) -> HandlerMisuse:
         """Fail the event, because the savepoints on the server are no longer those of `savepoints`."""
-        self.has_escaped = command in ("COMMIT", "PREPARE TRANSACTION") or self.replies.is_idle(self.driver)
+        self.has_escaped |= command in ("COMMIT", "PREPARE TRANSACTION") or self.replies.is_idle(self.driver)
         return self.fail(
             f"PostgreSQL executed {command} in the event's transaction, from SQL in which the consumer could not "
             f"intercept it ({statement}): use commit() and rollback(), and pass each savepoint command to execute() "

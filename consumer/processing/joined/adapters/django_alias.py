@@ -150,7 +150,7 @@ class _DjangoScope(Scope):
                 del vars(wrapper)[name]
             vars(wrapper).update(self._original)
             if self._outer:
-                self._outer.end_call(open_blocks, error)
+                self._outer.end_call(open_blocks, error, is_doomed=self.loan.failure is not None)
             if self._leave_hook:
                 self.loan.hooks.insert(0, self._leave_hook)
 
