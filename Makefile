@@ -110,7 +110,7 @@ fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
 	@$(BIN)/python -m tests.proof.fuzz $(ARGS)
 
 combinations: export PYTHONDONTWRITEBYTECODE =
-combinations: $(READY)  ## run one application over every pair of stacks, launchers, routes and faults, resumably; see ARGS=--help
+combinations: $(READY)  ## run one application over every pair of stacks, launchers, add-ons, routes and faults, resumably; see ARGS=--help
 	@$(BIN)/python -m tests.proof.combinations $(ARGS)
 
 crash-points: $(READY)  ## crash each process at every server round trip (over an hour); see ARGS=--help

@@ -142,12 +142,17 @@ class Watch:
         return connect(ConnectionUrl.of(address, source_of(self.url)), "outbox watchdog", **options)
 
 
+def unproxied(connection: psycopg.Connection[Any]) -> psycopg.Connection[Any]:
+    """Return the connection inside any proxy, such as a tracer's."""
+    return cast("psycopg.Connection[Any]", connection.connection)
+
+
 def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
     """Watch every round trip of a connection, unless that is already done. See `Watch` for the options.
 
     Only this module replaces the undocumented ``Connection.wait``, through which psycopg performs all I/O.
     """
-    connection = connection.connection  # inside any proxy, such as a tracer's
+    connection = unproxied(connection)
     attributes = vars(connection)
     if "outbox_watch" not in attributes:
         weak, unwatched = weakref.proxy(connection), type(connection).wait  # a cycle would delay closing it
@@ -164,7 +169,7 @@ def watch(connection: psycopg.Connection[Any], **options: Any) -> Watch:
 @contextmanager
 def wrapping_waits(connection: psycopg.Connection[Any], wrapper: Callable[..., Any]) -> Iterator[None]:
     """A context in which each round trip of a watched connection calls `wrapper` with ``wait`` and its arguments."""
-    connection = connection.connection  # as in `watch`
+    connection = unproxied(connection)
     watched = connection.wait
     vars(connection)["wait"] = partial(wrapper, watched)
     try:

@@ -94,10 +94,9 @@ class _SelectorLoop(asyncio.SelectorEventLoop):
 
 def _new_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
-    if type(loop) is not asyncio.SelectorEventLoop:  # the application has chosen another, such as uvloop
-        return loop
-    loop.close()
-    return _SelectorLoop()
+    if type(loop) is asyncio.SelectorEventLoop:  # others, such as uvloop, read the system's clock themselves
+        loop.__class__ = _SelectorLoop  # keeps what the application's policy has configured
+    return loop
 
 
 class _LoopThread:

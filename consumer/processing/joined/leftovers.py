@@ -1,7 +1,7 @@
 """Decide whether a task or thread that has outlived its handler may use the application's database.
 
 `aio.tasks` cancels the tasks that it attributes to the handler, but a wrapper of ``create_task`` hides them, and a
-thread cannot be cancelled. All of them carry the attempt's context, so the attempt's outcome decides:
+thread cannot be cancelled. If a task or thread carries the attempt's context, the attempt's outcome decides:
 
 * Not known yet: the leftover waits for it.
 * Failed, or in doubt: the leftover is refused, because the retry would repeat its writes.

@@ -36,6 +36,7 @@ from consumer.processing.wrapper import (
     refuse_unexecuted,
 )
 from outbox.envelope import Envelope
+from outbox.postgres.watchdog import unproxied
 
 _T = TypeVar("_T")
 
@@ -62,7 +63,7 @@ class OwnInvocation:
         self._connection = connection
         self._raw = raw
         # Inside any proxy, because a cursor's `connection` bypasses it.
-        self._guard = Guard(raw.connection) if isinstance(raw, psycopg.Connection) else None
+        self._guard = Guard(unproxied(raw)) if isinstance(raw, psycopg.Connection) else None
         self._outer_blocks = OuterBlocks() if django is not None and is_atomic_wrapped() else None
         self._django = None if django is None else DjangoScope(raw, django, self._outer_blocks)
         self._session: sessions.HandlerSession | None = None
