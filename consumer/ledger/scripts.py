@@ -42,23 +42,30 @@ class InsertScripts:
         """Return the SQL that executes a statement in the current chain."""
         if not (self.may_prepare and self._length > _PREPARE_AFTER):
             return [with_literals(*insert)]
-        text, values_by_name = insert
-        statement, names = numbered(text)
-        values = [values_by_name[name] for name in names]
-        preparation = []
-        if statement not in self._prepared:
-            preparation.append(_prepare(statement))
-            self._prepared.add(statement)
-        arguments = with_literals(f"({', '.join(['%s'] * len(values))})", values) if values else ""
-        return [*preparation, f"EXECUTE {_name(statement)}{arguments}"]
+        statement, values = insert
+        execution = with_literals(_execute(statement), values)
+        if statement in self._prepared:
+            return [execution]
+        self._prepared.add(statement)
+        return [_prepare(statement), execution]
 
 
 @lru_cache(maxsize=64)
+def _execute(statement: str) -> str:
+    """Return the EXECUTE of a prepared statement, with the same named placeholders."""
+    _, names = numbered(statement)
+    if not names:
+        return f"EXECUTE {_name(statement)}"
+    arguments = ", ".join(f"%({name})s" for name in names)
+    return f"EXECUTE {_name(statement)}({arguments})"
+
+
 def _name(statement: str) -> str:
     return f"consumer_{hashlib.sha256(statement.encode()).hexdigest()[:16]}"
 
 
 def _prepare(statement: str) -> str:
     """Return SQL that prepares a statement unless the connection already has it."""
+    text, _ = numbered(statement)
     block = "BEGIN EXECUTE %s; EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END"
-    return with_literals("DO %s", [with_literals(block, [f"PREPARE {_name(statement)} AS {statement}"])])
+    return with_literals("DO %s", [with_literals(block, [f"PREPARE {_name(statement)} AS {text}"])])

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Any, Final
 
@@ -165,7 +165,7 @@ def numbered(query: str) -> tuple[str, list[Any]]:
 
 def with_literals(query: str, parameters: Any) -> str:
     """Replace ``%s`` or ``%(name)s`` with values that psycopg has quoted, independently of server settings."""
-    if isinstance(parameters, Mapping):
+    if isinstance(parameters, dict):
         return query % {name: _literal(value) for name, value in parameters.items()}
     return query % tuple(map(_literal, parameters))
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections.abc import Callable
-from concurrent import futures
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -24,12 +24,14 @@ import sqlalchemy
 
 from consumer.processing.joined.database import Scope
 from consumer.processing.joined.loan import is_separate
+from outbox import clock
 from outbox.errors import HandlerMisuse
 
 _log = logging.getLogger("consumer.process")
 
 #: The longest wait for an outcome. The event's commit may itself be waiting for a lock that the leftover holds.
 _OUTCOME_SECONDS = 30.0
+_POLL_SECONDS = 0.005
 _REMEDY = (
     "Wait for it in the handler, as a TaskGroup does, or start it in the consumer's lifespan. If its work is "
     "independent of the event, put that in `with separate_transaction():`"
@@ -56,7 +58,7 @@ class Attempt:
         self.scope = scope
         self.event_type = ""
         self.has_returned = False
-        self._is_committed: futures.Future[bool] = futures.Future()
+        self._is_committed: bool | None = None  # until the outcome is known
 
     def __enter__(self) -> None:
         self._token = current_attempt.set(self)
@@ -65,16 +67,16 @@ class Attempt:
         current_attempt.reset(self._token)  # with an async driver, the worker continues in the handler's task
 
     def settle(self, *, is_committed: bool) -> None:
-        self._is_committed.set_result(is_committed)
+        self._is_committed = is_committed
 
     def admit_leftover(self) -> None:
         """Wait for the outcome, and raise `HandlerMisuse` unless it is a commit."""
-        if not self._is_committed.done():
+        if self._is_committed is None:
             self._wait()
-        if not (self._is_committed.done() and self._is_committed.result()):
+        if not self._is_committed:
             raise HandlerMisuse(
                 f"a task or thread outlived the handler of {self.event_type!r} and cannot use the database: that "
-                f"attempt has failed or its commit is unconfirmed, so a retry would repeat the work. {_REMEDY}"
+                f"attempt has failed or its commit is in doubt, so a retry would repeat the work. {_REMEDY}"
             )
         if self.event_type in _reported:
             return
@@ -86,11 +88,13 @@ class Attempt:
         )  # fmt: skip
 
     def _wait(self) -> None:
-        if not self.scope.loan.driver.is_async:
-            futures.wait([self._is_committed], _OUTCOME_SECONDS)
-            return
-        outcome = asyncio.wrap_future(self._is_committed)  # the commit needs the event loop
-        sqlalchemy.util.await_only(asyncio.wait([outcome], timeout=_OUTCOME_SECONDS))
+        """Poll, because leftovers are rare, whereas every event would pay for a condition variable."""
+        deadline = clock.monotonic() + _OUTCOME_SECONDS
+        while self._is_committed is None and clock.monotonic() < deadline:
+            if self.scope.loan.driver.is_async:  # the commit needs the event loop
+                sqlalchemy.util.await_only(asyncio.sleep(_POLL_SECONDS))
+            else:
+                time.sleep(_POLL_SECONDS)
 
 
 def ended_attempt() -> Attempt | None:

@@ -228,7 +228,7 @@ class _EngineScope(Scope):
 
     def close(self, *, committed: bool | None) -> None:
         for session, tracked in self.sessions.items():
-            tracked.history.finish()
+            tracked.finish()
             if session is self.session:
                 session.close()
             elif tracked.is_joined and not committed:  # a long-lived Session must forget rows that do not exist

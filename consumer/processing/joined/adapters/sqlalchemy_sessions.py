@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import cached_property, partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -44,7 +44,7 @@ class TrackedSession:
         self.is_separate = is_separate
         self.is_foreign = False
         self.is_lent = False
-        self.context = copy_context()
+        self.context: Context | None = None
         self.rollback_hooks: list[Hook] = []
         self._restores: list[Callable[[], None]] = []  # of the commit hooks since the last rollback hook
         self.history = AttributeHistory(session, lambda name: name not in _SESSION_ATTRIBUTES)
@@ -97,7 +97,7 @@ class TrackedSession:
 
         call = partial(self._call, [*dispatch.after_rollback, after_soft_rollback], (), None, self._restores)
         self._restores = []
-        self.rollback_hooks.append(Hook(call, self.context))
+        self.rollback_hooks.append(Hook(call, self.context or copy_context()))
 
     def abandon(self) -> None:
         """Note that the handler has failed while the Session's transaction was open."""
@@ -111,6 +111,12 @@ class TrackedSession:
                 transaction.close()
         except IllegalStateChangeError:  # a leftover is in one of its methods; raising would hide the handler's error
             self._loan.fail(STILL_IN_USE)
+
+    def finish(self) -> None:
+        """Restore the Session's final state, and drop the contexts, whose reference cycles would keep it in memory."""
+        self.history.finish()
+        self.context = None
+        self.rollback_hooks.clear()
 
     def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
         restores: list[Callable[[], None]] = [self.history.record(), partial(_restore_values, values)]

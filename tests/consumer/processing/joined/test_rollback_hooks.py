@@ -1,5 +1,8 @@
 """A Session's rollback listeners learn that the event's failure has undone its transactions."""
 
+import gc
+import weakref
+
 import pytest
 from sqlalchemy.event import listen
 
@@ -46,3 +49,20 @@ def test_sessions_own_rollback_is_not_reported_again(app):
 
     assert app.run(handle) == ["retry"]
     assert len(calls) == 1
+
+
+def test_session_is_freed_without_the_garbage_collector(sync_app):
+    sessions = []
+
+    def handler(event):
+        with sync_app.Session() as session:
+            sessions.append(weakref.ref(session))
+            session.connection()
+            session.commit()
+
+    gc.disable()
+    try:
+        assert sync_app.run(handler) == ["applied"]
+        assert sessions[0]() is None
+    finally:
+        gc.enable()
