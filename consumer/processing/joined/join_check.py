@@ -55,7 +55,11 @@ class JoinCheck:
             return
         # The application's listeners may need a context, such as a tenant, that only a real event provides.
         if error := self._try(self._through_connection):
-            raise self._refusal(f"a trial call failed with {errors.brief(error)}") from error
+            cause = (
+                f"a trial call failed with {errors.brief(error)}. If your own code raised this, such as a scoped "
+                "session's scopefunc, make it work outside a request"
+            )
+            raise self._refusal(cause) from error
         _log.info(
             "consumer %s checked its database with a plain connection, because a session outside a handler failed: %s",
             self._consumer.name, errors.brief(session_error), extra={"action": "handler_advice"},
@@ -129,8 +133,8 @@ class JoinCheck:
             with suppress(metadata.PackageNotFoundError):
                 versions.append(f"{name} {metadata.version(name)}")
         return SettingsError(
-            f"consumer {self._consumer.name}: its handlers would not join the event's transaction, so a retry could "
-            f"repeat their writes: {cause}. Check for a recent upgrade of these libraries, or an add-on that replaces "
+            f"consumer {self._consumer.name}: cannot prove that its handlers join the event's transaction: {cause}. "
+            "Check for a recent upgrade of these libraries, or an add-on that replaces "
             f"their connections or transactions: {', '.join(versions)}"
         )
 
