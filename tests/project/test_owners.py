@@ -54,7 +54,7 @@ def test_every_use_of_a_private_api_is_listed_with_a_test():
     rows = [row for row in section.splitlines() if row.startswith("| `")]
     listed = {module for row in rows for module in re.findall(r"`(\S+\.py)`", row.split("|")[1])}
     assert {name for name, text in sources().items() if uses_private_api(text)} - listed == set()
-    assert listed <= sources().keys()
+    assert [name for name in listed if not (ROOT / name).exists()] == []
     tests = "".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))
     for row in rows:
         guards = re.findall(r"`(test_\w+)`", row)

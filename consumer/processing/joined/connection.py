@@ -4,57 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Self
 
 import psycopg
 from psycopg.pq import TransactionStatus
 
+from consumer.processing.joined.cursor import LentCursor, NeedsTurn
 from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of, with_parameters
+from consumer.processing.sql_text import Effect, ParsedSql
 
 #: These make the driver raise its own error for a statement that a connection of its own would refuse.
 _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING
     MESSAGE = 'current transaction is aborted, commands ignored until end of transaction block'; END $$"""
 _RAISE_NO_TRANSACTION = """DO $$ BEGIN RAISE no_active_sql_transaction USING
     MESSAGE = 'savepoints can only be used in transaction blocks'; END $$"""
-#: A view performs or refuses these commands itself, so the server must never report one for the handler's SQL.
-_CONTROL_TAGS = frozenset(
-    {"BEGIN", "START TRANSACTION", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT", "PREPARE TRANSACTION"}
-)
 #: Driver attributes that describe the next transaction. Those of the real connection must not change.
 _CHARACTERISTICS = ("autocommit", "isolation_level", "readonly", "read_only", "deferrable")
 _PSYCOPG2_LEVELS = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
-#: Cursor methods that execute SQL without passing it to ``execute``.
-_WRITING_METHODS = ("callproc", "copy_from")
-#: Methods with which a named cursor continues its query on the server, where it may write or lock rows.
-_FETCHING_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
-
-
-class _NeedsTurn(Exception):
-    """A query has written while another task had the turn, and was undone."""
-
-
-class Proxy:
-    """Passes attributes to `_real`, and is an instance of its class, because libraries dispatch on that."""
-
-    _real: Any
-
-    @property  # type: ignore[misc]  # read-only
-    def __class__(self) -> Any:
-        return self._real.__class__
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._real, name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        if name in self.__dict__:
-            self.__dict__[name] = value
-        else:
-            setattr(self._real, name, value)
 
 
 class _AbortedInfo(Proxy):
@@ -317,7 +287,7 @@ class LentConnection(Proxy):
                     self._rollback()
                 raise
             if is_contested and loan.savepoints.undo_if_written():
-                raise _NeedsTurn
+                raise NeedsTurn
             loan.savepoints.record(work, effect, statement.summary)
             if self._commits_each_statement:
                 self._commit()
@@ -403,137 +373,3 @@ class LentConnection(Proxy):
             self.loan.turns.end(self)
             self.__dict__["_state"] = _TransactionState()
             self.loan.end_transaction(work.root)
-
-
-class LentCursor(Proxy):
-    """A cursor that reports its statements to its `LentConnection`."""
-
-    connection: LentConnection
-    _effect: Effect
-
-    def __init__(self, connection: LentConnection, real: Any, *, is_named: bool) -> None:
-        # A rollback would close a named cursor.
-        effect = Effect.STATE if is_named else Effect.NONE
-        self.__dict__.update(_real=real, connection=connection, _effect=effect)
-
-    def __getattr__(self, name: str) -> Any:
-        value = getattr(self._real, name)
-        if self._effect and name in _FETCHING_METHODS:
-            return partial(self._fetch, value)
-        return partial(self._run, ParsedSql(name), value) if name in _WRITING_METHODS else value
-
-    def __iter__(self) -> Iterator[Any]:
-        if not self._effect:
-            yield from self._real
-            return
-        while rows := self.fetchmany(getattr(self._real, "itersize", 1)):
-            yield from rows
-
-    def __next__(self) -> Any:
-        return self._fetch(next, self._real) if self._effect else next(self._real)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._real.close()
-
-    def execute(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        statement = self._parse(query, *arguments[:1])
-        if statement.parts and self._accepts_scripts:
-            return self._execute_script(statement, query, *arguments, **options)
-        if self.connection.intercept(statement):
-            return self
-        return self._repeatable(statement, partial(self._execute_checked, statement, query, *arguments, **options))
-
-    def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        statement = self._parse(query)
-        if statement.parts and self._accepts_scripts and not options:
-            for parameters in arguments[0]:
-                self.execute(query, parameters)
-            return None
-        if statement.effect is Effect.NONE:  # wait for a turn first, because an iterator cannot be repeated
-            statement = replace(statement, effect=Effect.STATE)
-        return self._run(statement, self._real.executemany, query, *arguments, **options)
-
-    def copy_expert(self, query: Any, *arguments: Any, **options: Any) -> Any:
-        return self._run(self._parse(query), self._real.copy_expert, query, *arguments, **options)
-
-    @contextmanager
-    def copy(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
-        with self.connection.executing(self._parse(query)), self._real.copy(query, *arguments, **options) as copy:
-            self.connection.loan.is_copying = True
-            try:
-                yield copy
-            finally:
-                self.connection.loan.is_copying = False
-
-    def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
-        # Read at once, because the caller's loop may need the connection.
-        yield from self._repeatable(self._parse(query), lambda: list(self._real.stream(query, *arguments, **options)))
-
-    def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
-        loan = self.connection.loan
-        text = text_of(query, self._real)
-        backslash_escapes = "\\" in text and loan.replies.has_backslash_escapes(loan.driver)
-        statement = parse(text, parameters, backslash_escapes=backslash_escapes)
-        if statement.ends_transaction:
-            loan.refuse_ending(statement.ends_transaction)
-        return statement
-
-    @property
-    def _accepts_scripts(self) -> bool:
-        return self.connection.loan.replies.accepts_scripts and not self._effect
-
-    def _execute_script(self, script: ParsedSql, query: Any, params: Any = None, **options: Any) -> Any:
-        """Execute the statements of a string one by one, so that the view can perform its transaction control."""
-        loan = self.connection.loan
-        parameters = options.pop("vars", params)  # psycopg2's keyword
-        parts = with_parameters(script.parts, parameters)
-        if parts is None:  # the driver reports the error
-            return self._run(script, self._real.execute, query, parameters, **options)
-        if loan.failure and script.unwinds and script.effect is Effect.NONE:
-            return self  # an error would hide the one that is being handled
-        results = []
-        with self.connection.script():
-            for text, values in parts:
-                if self.connection.intercept(self._parse(text)):
-                    results += loan.replies.results(loan.driver, None)
-                    continue
-                part = text.encode(errors="surrogateescape") if isinstance(query, bytes) else text
-                self.execute(part, values, **options)
-                results += loan.replies.results(loan.driver, self._real)
-        loan.replies.set_results(self._real, results)
-        return self
-
-    def _execute_checked(self, statement: ParsedSql, query: Any, /, *arguments: Any, **options: Any) -> Any:
-        """Execute SQL that was read as having no transaction control, and check that the server agrees."""
-        loan = self.connection.loan
-        result = self._real.execute(query, *arguments, **options)
-        for tag in loan.replies.tags(loan.driver, self._real, query):
-            if tag in _CONTROL_TAGS:
-                raise loan.fail_unrecognized(statement.summary, str(tag))
-        return self if self._real == result else result  # a proxy returns the cursor inside it, which it equals
-
-    def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        if self.connection.intercept(statement):
-            return self
-        result = self._repeatable(statement, partial(method, *arguments, **options))
-        return self if self._real == result else result  # a proxy returns the cursor inside it, which it equals
-
-    def _fetch(self, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
-        try:
-            with self.connection.executing(ParsedSql("fetch", Effect.NONE)):
-                return method(*arguments, **options)
-        except _NeedsTurn:  # a rollback does not move the cursor back
-            raise self.connection.loan.fail(
-                "a streamed query wrote or locked rows while another task's transaction was open: commit that first"
-            ) from None
-
-    def _repeatable(self, statement: ParsedSql, execute: Callable[[], Any]) -> Any:
-        try:
-            with self.connection.executing(statement, self._effect), self.connection.loan.driver.handler_watch:
-                return execute()
-        except _NeedsTurn:
-            pass
-        return self._repeatable(replace(statement, effect=Effect.WRITE), execute)

@@ -12,7 +12,8 @@ from typing import Any
 import psycopg
 import sqlalchemy
 
-from consumer.processing.joined.connection import LentConnection, Proxy
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
 from consumer.processing.sql_text import Effect
 

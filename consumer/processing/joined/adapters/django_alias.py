@@ -28,7 +28,8 @@ from consumer.processing.django_requests import RequestCycle, run_with_connectio
 from consumer.processing.django_thread import serve_async_orm
 from consumer.processing.joined import database
 from consumer.processing.joined.adapters import django_locks
-from consumer.processing.joined.connection import LentConnection, LentCursor
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.cursor import LentCursor
 from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.joined.hook_state import AttributeHistory

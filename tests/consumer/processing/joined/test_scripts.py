@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from sqlalchemy.util import greenlet_spawn
 
-from consumer.processing.joined import connection as views
+from consumer.processing.joined import cursor as views
 from consumer.processing.sql_text import ParsedSql
 from outbox.errors import HandlerMisuse
 from tests.consumer.processing.application import Application, error
