@@ -166,10 +166,14 @@ def test_committed_event_applies_after_an_applied_lost_one(failover, order):
     failover.outbox.redis.xtrim(failover.outbox.key(), 0, approximate=False)
     committed = failover.publish(order, 2, 3)
     failover.run(worker)
-    failover.publish(order, 2)  # versions are compared again
+    letters = [(each, "lost_applied") for each in lost]
+    assert failover.letters() == letters
+    [repeated] = failover.publish(order, 2)  # versions are compared again
     failover.run(worker)
     assert failover.effects() == first + lost + committed
-    assert failover.letters() == [(each, "lost_applied") for each in lost]
+    if order is Order.NEXT:
+        letters.append((repeated, "version_reused"))
+    assert failover.letters() == letters
 
 
 @pytest.mark.long
