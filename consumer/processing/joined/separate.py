@@ -20,7 +20,7 @@ def separate_transaction() -> Iterator[None]:
     the handler's. It also applies to a scoped session, Flask's ``db.session`` and Django's ORM. It does nothing
     outside a handler's transaction, and in a `Rehearsal` on SQLite or inside a test's transaction.
 
-    A task or thread that has outlived a failed attempt can use the database only within this block.
+    After a failed attempt, a task or thread that has its context can use the database only within this block.
 
     Raises:
         HandlerMisuse: The consumer has no ``database``, or the block waited for a lock for 5 seconds.
