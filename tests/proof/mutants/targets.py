@@ -23,12 +23,15 @@ _SOURCES = {
     ),
     "outbox/{}.py": "inserts",
     "consumer/ledger/{}.py": (
-        "processed versions retries dead_letters retention session statements checkpoints gaps lost_events"
+        "processed versions retries dead_letters retention session statements checkpoints gaps lost_events "
+        "insert_settings origins missing_versions"
     ),
-    "consumer/ledger/operator/{}.py": "actions operations selection",
+    "consumer/ledger/operator/{}.py": "actions operations selection sequences",
     "consumer/worker/{}.py": "deliveries renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
-    "consumer/processing/{}.py": "runner durability recovery bookkeeping planning outcomes processor pipeline",
+    "consumer/processing/{}.py": (
+        "runner durability recovery bookkeeping version_rules planning outcomes processor pipeline"
+    ),
     "consumer/processing/own/{}.py": "transactions",
     "consumer/processing/joined/{}.py": "transactions savepoints",
     "outbox/transport/queue/{}.lua": (
