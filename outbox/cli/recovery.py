@@ -42,17 +42,23 @@ def drop_group(
         bool, typer.Option("--force", help="Drop the group even if it was active in the last minute.")
     ] = False,
     as_json: Json = False,
+    topic: Annotated[
+        str | None, typer.Option("--topic", metavar="TOPIC", help="Leave only this topic, or a queue as queue/NAME.")
+    ] = None,
 ) -> None:
-    """Drop a decommissioned consumer group. It stops holding back retention and loses its unacknowledged events.
+    """Drop the group of a consumer that was removed or has left a topic, so that no events are retained for it.
 
-    Example: outbox drop-group reports
+    If the consumer returns, it receives the missed events that the outbox still retains, and reports any others.
+
+    Example: outbox drop-group reports --topic clicks
     """
     from outbox import operations
 
     reject_json_prompt(as_json and not yes)
-    if not (yes or confirmed(f"Drop group {name} and its unacknowledged events?")):
+    source = "all its topics" if topic is None else topic
+    if not (yes or confirmed(f"Drop group {name} from {source}, and let its unacknowledged events expire?")):
         raise typer.Abort
-    streams = operations.drop_group(relay_settings(schema), name, force=force)
+    streams = operations.drop_group(relay_settings(schema), name, force=force, topic=topic)
     message = "\n".join(f"dropped group {name} from stream {stream}" for stream in streams)
     typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
 

@@ -24,11 +24,14 @@ _DROP_ATTEMPTS, _DROP_DELAY_SECONDS = 20, 0.25
 _ACTIVE_SECONDS = 60.0
 
 
-def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> list[str]:
+def drop_group(settings: RelaySettings, name: str, *, force: bool = False, topic: str | None = None) -> list[str]:
     """Drop a group from PostgreSQL and Redis, so that no events are retained for it. Return its streams.
 
+    If its consumer returns, it requests the events that it has missed from the outbox.
+
     Args:
-        force: Drop an active group too. Its consumer recreates it immediately, but loses its unacknowledged events.
+        force: Drop an active group too. Its consumer recreates it immediately.
+        topic: Drop the group from this topic only, or from a queue given as ``queue/NAME``.
 
     Raises:
         SettingsError: The group does not exist, has running workers, or polled within the last minute.
@@ -37,41 +40,54 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False) -> li
     streams: set[str] = set()
     with opened(settings) as (store, connection, transport):
         # Try every stream: relays may not have seen the group yet, and they do not persist invalid names.
-        candidates = {head.stream for head in store.batches.heads(connection)}
-        candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
+        known = {head.stream for head in store.batches.heads(connection)}
+        known |= {group.stream for group in store.groups.all(connection) if group.name == name}
+        candidates = {stream for stream in known if topic in (None, topic_of(stream))}
+        if topic is not None and not candidates:  # the consumer creates its group before anything is published
+            candidates = set(streams_of(topic, settings.lanes.get(topic, 1)))
         if not force:
             _require_inactive(transport, name, sorted(candidates))
         # First, because the relay of a named outbox declares a group for each report.
-        reported = transport.reports is not None and transport.reports.delete(name)
+        reported = _delete_report(transport, name, topic)
         for _ in range(_DROP_ATTEMPTS):
-            candidates |= {group.stream for group in store.groups.all(connection) if group.name == name}
             found = {stream for stream in sorted(candidates) if transport.drop_group(name, stream)}
-            found.update(store.groups.drop(connection, name))
+            found.update(store.groups.drop(connection, name, topic))
             if not found:
                 break
             streams |= found
             candidates = found
             time.sleep(_DROP_DELAY_SECONDS)  # a relay that has just seen the group may register it again
     if not streams and not reported:
-        raise SettingsError(f"group {name!r} does not exist; `outbox status` lists the groups")
+        where = "" if topic is None else f" in topic {topic!r}"
+        raise SettingsError(f"group {name!r} does not exist{where}; `outbox status` lists the groups")
     return sorted(streams)
+
+
+def _delete_report(transport: Router, name: str, topic: str | None) -> bool:
+    """Delete a consumer's report, unless it shows that the consumer has left `topic`. Return whether it was deleted."""
+    if transport.reports is None:
+        return False
+    if topic is not None:
+        report = transport.reports.read().get(name)
+        if report is None or topic not in report.topics:
+            return False
+    return transport.reports.delete(name)
 
 
 def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
     # A worker does not poll while it is paused, backfills or runs a slow handler.
     if count_workers(transport, [ConsumerStatus(name, [topic_of(stream) for stream in streams])]).get(name):
         raise SettingsError(
-            f"group {name!r} is active: its workers are running, and would lose its unacknowledged events. "
-            "Stop the consumer, or use --force"
+            f"group {name!r} is active: its workers are running, and would recreate it. "
+            "Stop the consumer, name a topic that it no longer reads with --topic, or use --force"
         )
     for stream in streams:
         with suppress(AccessDenied, WrongKeyType):
             for group in transport.inspect(stream).groups:
                 if group.name == name and group.idle_seconds is not None and group.idle_seconds < _ACTIVE_SECONDS:
                     raise SettingsError(
-                        f"group {name!r} is active: it polled stream {stream} {group.idle_seconds:.0f} s ago and "
-                        "would lose its unacknowledged events. Stop the consumer and retry in a minute, or use "
-                        "--force"
+                        f"group {name!r} is active: it polled stream {stream} {group.idle_seconds:.0f} s ago. "
+                        "Stop the consumer or remove the topic from it, and retry in a minute, or use --force"
                     )
 
 

@@ -329,7 +329,7 @@ def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:
         do = "Check its log and /livez for a hanging handler or an unavailable database."
         return error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
     if delay.cause == "unsubscribed":
-        do = "Subscribe it again. Its group can be removed safely only while it is stopped and has no other backlog."
+        do = f"Subscribe it again, or leave for good with `outbox drop-group {name} --topic {topic_of(stream)}`."
         return error("consumer-absent", f"consumer {name} no longer reads {_source(stream)}: {what}", do)
     seen = "is not running" if idle is None else f"was last seen {format_duration(idle)} ago"
     do = f"Start it, or check that it can reach its database.{drop}"

@@ -78,9 +78,16 @@ class GroupQueries(Queries):
             ([g.stream for g in ordered], [g.name for g in ordered], [g.acked for g in ordered]),
         )
 
-    def drop(self, connection: Connection, name: str) -> list[str]:
-        """Deregister a group and return the streams it was declared for."""
-        rows = connection.execute(self._sql("DELETE FROM {outbox_group} WHERE name = %s RETURNING stream"), (name,))
+    def drop(self, connection: Connection, name: str, topic: str | None = None) -> list[str]:
+        """Deregister a group from one topic or from all, and return the streams it was declared for."""
+        rows = connection.execute(
+            self._sql("""
+            DELETE FROM {outbox_group}
+            WHERE name = %(name)s AND (%(topic)s::text IS NULL OR split_part(stream, ':', 1) = %(topic)s)
+            RETURNING stream
+            """),
+            {"name": name, "topic": topic},
+        )
         return sorted(stream for (stream,) in rows)
 
     def ages(self, connection: Connection) -> dict[tuple[str, str], float]:

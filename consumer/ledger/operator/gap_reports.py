@@ -14,6 +14,8 @@ from outbox.transport.reports import GapSummary
 CONDITIONS: Final = ("backfilling", "stalled", "skipped", "expired")
 #: A backfill that has not advanced for this long is reported as stalled.
 STALLED_SECONDS = 120.0
+#: Both have the cause ``restored``, because workers of earlier releases accept no further cause.
+_RESTORED = "its database was restored or its group was dropped"
 
 
 def summarize_gap(gap: Gap) -> GapSummary | None:
@@ -25,9 +27,9 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
         return GapSummary(
             stream,
             "expired",
-            f"the database of consumer {name} was restored and may lack events of {stream} recorded before {since}, "
-            "which the outbox no longer retains",
-            f"Restore a newer backup or repair the data from the producer, then run: {dismiss}",
+            f"consumer {name} may lack events of {stream} recorded before {since}, which the outbox no longer "
+            f"retains, because {_RESTORED}",
+            f"Repair the data from the producer or from a newer backup, then run: {dismiss}",
         )
     if gap.state == "skipped":
         if not gap.events:
@@ -46,7 +48,7 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
     if gap.idle_seconds is None:
         return None
     reason = {
-        "restored": "its database was restored",
+        "restored": _RESTORED,
         "late": "the outbox is new to it" if outbox_of(stream) else 'it is new and has start="earliest"',
         "unverified": "a restore of its database could not be ruled out",
     }[gap.cause]

@@ -1,7 +1,7 @@
 """Apply the relay's replies to gaps. Each reply advances a gap by one page.
 
-* A stream's gap is republished to the replay stream if its cause is ``restored`` (the database lost commits) or
-  ``late`` (the consumer began to read after the stream was trimmed, and needs the earlier events).
+* A stream's gap is republished to the replay stream if its cause is ``restored`` (the database lost commits, or the
+  group was dropped) or ``late`` (the consumer began to read after the stream was trimmed, and needs earlier events).
 * An ``unverified`` gap is only compared with the ledger, and becomes ``restored`` if an event is missing.
 * A queue's gap is compared too. Missing jobs may have had outside effects, so they are dead-lettered instead of run.
 * A ``skipped`` gap is counted once.

@@ -242,6 +242,7 @@ class Checkpointer:
         else:
             lost = [name for name, stream in found.items() if not stream.is_complete]
             self._open_gaps([name for name in lost if name in stored.positions], stored, "unverified")
+        self._rejoin([name for name, stream in found.items() if stream.dropped], stored)
         if stored.refusal:
             self._gateway.query(self._queries.clear_refusal)
 
@@ -342,6 +343,21 @@ class Checkpointer:
             self._group,
             self._group,
             extra={"action": "database_restored"},
+        )
+
+    def _rejoin(self, streams: Collection[str], stored: StoredCheckpoints) -> None:
+        """Request the events that were trimmed from these streams while their group was dropped."""
+        if not streams:
+            return
+        self._subscription.open()  # first, so that nothing after the gaps can be trimmed
+        self._open_gaps(streams, stored, "restored")
+        _log.warning(
+            "consumer %s has returned after its group was dropped from %s; the events that it missed are requested "
+            "from the outbox. Follow the progress with: consumer gaps list %s",
+            self._group,
+            ", ".join(streams),
+            self._group,
+            extra={"action": "group_rejoined"},
         )
 
     def _open_gaps(self, streams: Collection[str], stored: StoredCheckpoints, cause: Cause) -> None:

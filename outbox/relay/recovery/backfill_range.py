@@ -89,8 +89,9 @@ class BackfillRange:
         oldest = self._batches.oldest_seq(self._connection) or 0
         if self.after < self.listable and (basis := self._batches.up_to(self._connection, max(self.listable, oldest))):
             self._acknowledged = _position(self.listable, basis)
-        # Retention deletes only batches that the group has finished.
-        if self.after < finished and self.after + 1 < oldest:
+        # Retention deletes only batches that the group has finished, or that it was absent for.
+        passed = finished if is_queue(self.stream) else max(finished, acked)
+        if self.after < passed and self.after + 1 < oldest:
             self._record_expiry(finished if finished < oldest else 0)
 
     def _starting_position(self) -> str | None:

@@ -4,10 +4,11 @@
 --            (writer UUID)  seq:joined:seen, with times in Unix milliseconds by this server's clock
 --            verified       run_id of the server on which a worker last compared the hash with its database
 --            changed        when a worker last joined, acknowledged, ran a slow handler, left or was refused
+--            dropped        when the group was dropped (see drop.lua), until a gap covers what it has missed
 -- ARGV[1]  'read', 'save', 'touch', 'leave' or 'rest'
 --
 -- 'read'   Returns {time, run_id, flat field list}.
--- 'save'   ARGV[2] writer, ARGV[3] seq, ARGV[4] new value of `verified` or ''. Then pairs of a writer and its value:
+-- 'save'   ARGV[2] writer, ARGV[3] seq, ARGV[4] new value of `verified` or ''. Then pairs of a field and its value:
 --          each is deleted if it still has that value.
 -- 'touch'  ARGV[2] writer. Updates `seen` if the writer exists.
 -- 'leave'  Like 'touch', but sets `seen` to 0.

@@ -53,11 +53,13 @@ class StreamCheckpoints:
         server: Identifies the current run of the Redis server.
         is_complete: Redis cannot have lost a checkpoint since a worker last verified them: the hash still exists, and
             the server has not restarted or failed over.
+        dropped: The note that `outbox drop-group` left, if no worker has acted on it yet.
     """
 
     checkpoints: Sequence[Checkpoint]
     server: str
     is_complete: bool
+    dropped: str = ""
 
 
 class CheckpointStore:
@@ -83,7 +85,7 @@ class CheckpointStore:
         A worker stays active while it is paused, backfills or runs a handler. A group is omitted if no worker is active
         and not all have stopped: they may have crashed, or have a long CONSUMER_TAKEOVER_SECONDS.
         """
-        keys = {self._key(group, stream): group for group, names in streams.items() for stream in names}
+        keys = {self.key(group, stream): group for group, names in streams.items() for stream in names}
         commands = [(key, (b"EVAL", _READ.text, 1, key, "read")) for key in keys]
         found: dict[str, list[Checkpoint]] = {}
         for group, reply in zip(keys.values(), self._servers.run(commands) if commands else [], strict=True):
@@ -100,11 +102,13 @@ class CheckpointStore:
     ) -> dict[str, TransportError]:
         """Save the writer's checkpoint, mark each stream as verified, and delete the `replaced` checkpoints.
 
-        A checkpoint that has changed since it was read is kept.
+        The note of a dropped group is deleted too. A checkpoint or note that has changed since it was read is kept.
         """
         calls = {}
         for stream, found in replaced.items():
             pairs = [(old.writer.hex, f"{old.seq}:{old.joined_ms}:{old.seen_ms}") for old in found.checkpoints]
+            if found.dropped:
+                pairs.append(("dropped", found.dropped))
             calls[stream] = ("save", writer.hex, seq, found.server, *(part for pair in pairs for part in pair))
         return self._write(group, calls)
 
@@ -127,11 +131,11 @@ class CheckpointStore:
 
     def _run(self, script: Script, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
         # The script is short, so it is sent with each call, which needs no handling of NOSCRIPT.
-        keys = {stream: self._key(group, stream) for stream in calls}
+        keys = {stream: self.key(group, stream) for stream in calls}
         commands = [(key, (b"EVAL", script.text, 1, key, *calls[stream])) for stream, key in keys.items()]
         return dict(zip(calls, self._servers.run(commands) if commands else [], strict=True))
 
-    def _key(self, group: str, stream: str) -> str:
+    def key(self, group: str, stream: str) -> str:
         return f"{self._prefix}{{{stream}}}:checkpoints:{group}"
 
 
@@ -152,4 +156,6 @@ def _parse(now: bytes, server: bytes, flat: Sequence[bytes]) -> StreamCheckpoint
             seq, joined, seen = map(int, found.groups()[1:])
             # After the clock was set back, a writer that has exited must not count as active until it catches up.
             checkpoints.append(Checkpoint(uuid.UUID(name.decode()), seq, joined, seen, abs(int(now) - seen) / 1000))
-    return StreamCheckpoints(checkpoints, server.decode(), fields.get(b"verified") == server)
+    is_complete = fields.get(b"verified") == server
+    dropped = fields.get(b"dropped", b"").decode(errors="replace")
+    return StreamCheckpoints(checkpoints, server.decode(), is_complete, dropped)

@@ -43,6 +43,7 @@ from outbox.transport.types import (
 
 _INSPECT = Script.of("stream/marker", "stream/inspect")
 _FORGET = Script.of("stream/forget")
+_DROP = Script.of("stream/drop", flags="allow-oom")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
 _LONG_IDLE_MS = 30 * 86_400_000
@@ -91,8 +92,9 @@ class StreamTransport(RelayedTransport):
         return [decode_name(name) for name in or_raise(reply)]
 
     def drop_group(self, group: str, stream: str) -> bool:
-        (reply,) = self._pipeline([(stream, (b"XGROUP", b"DESTROY", self._key(stream), group))])
-        if isinstance(reply, TransportError) and reply.code not in ("ERR", "WRONGTYPE"):  # both mean no such stream
+        checkpoints = self.checkpoints.key(group, self.namespace.qualify(stream))
+        (reply,) = self._pipeline([(stream, (b"EVAL", _DROP.text, 2, self._key(stream), checkpoints, group))])
+        if isinstance(reply, TransportError) and reply.code != "WRONGTYPE":  # it is not a stream, so it has no group
             raise reply
         return bool(reply == 1)
 
