@@ -150,9 +150,10 @@ def outbox_run(outbox_database_url: str, outbox_redis_url: str, outbox_key_prefi
             relay.run_once()
         ended: Counter[str] = Counter()
         for consumer in consumers:
-            with patch.object(consumer, "schedules", []):
+            start = None if consumer.start == "latest" else consumer.start  # the test has recorded its events already
+            with patch.multiple(consumer, schedules=[], start=start):
                 worker = Worker(consumer, ConsumerSettings(**where, block_seconds=0.01))
-            with closing(worker):
+            with closing(worker), patch.object(consumer, "start", start):
                 while counts := worker.run_once():
                     ended.update({str(outcome): number for outcome, number in counts.items()})
         return ended

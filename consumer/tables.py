@@ -122,6 +122,7 @@ def metadata(schema: str = "public") -> MetaData:
             Boolean,
             doc="whether the consumer has an `on_dead` callback or runs Django's tasks; NULL if unknown",
         ),
+        Column("start_time", time, doc='with `start="latest"`, its first start on the topic, by the Redis clock'),
         PrimaryKeyConstraint("consumer", "topic"),
         info={"doc": "Retention requirements per consumer, so that cleanup keeps rows that any of them needs."},
     )

@@ -57,7 +57,8 @@ class Consumer:
         topics: The topics to read.
         queues: The queues to read, instead of topics. A queue has one consumer.
         start: Where to begin in a topic that is new to this consumer. ``"earliest"`` backfills every event that the
-            outbox retains. By default it begins with the events still in Redis, and reports any that it skipped.
+            outbox retains, and ``"latest"`` skips those that were published before the consumer's first start.
+            By default it begins with the events still in Redis, and reports any that it skipped.
         retry: The default retry policy for its handlers.
         database: The application's SQLAlchemy engine, sessionmaker or scoped session, sync or async; Flask-SQLAlchemy's
             ``db``; or a Django alias. Everything that a handler does through it joins the event's transaction. It is
@@ -80,7 +81,7 @@ class Consumer:
         *,
         topics: Iterable[str] = (),
         queues: Iterable[str] = (),
-        start: Literal["earliest"] | None = None,
+        start: Literal["earliest", "latest"] | None = None,
         retry: Retry | None = None,
         database: object = None,
         session_factory: Callable[..., Any] | None = None,

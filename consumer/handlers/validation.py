@@ -56,8 +56,8 @@ def check_sources(consumer: str, topics: Iterable[str], queues: Iterable[str]) -
 
 
 def check_start(start: str | None, *, has_queues: bool) -> None:
-    if start not in (None, "earliest"):
-        raise SettingsError(f'start: must be "earliest" or None, got {start!r}')
+    if start not in (None, "earliest", "latest"):
+        raise SettingsError(f'start: must be "earliest", "latest" or None, got {start!r}')
     if start and has_queues:
         raise SettingsError("start: applies only to topics; a queue keeps its jobs until a consumer runs them")
 

@@ -71,6 +71,7 @@ class Retention(ConsumerQueries):
         oldest: Mapping[str, tuple[int | None, int]],
         has_on_dead: bool | None = None,
         schedules: Sequence[str] = (),
+        start_times: Mapping[str, int] | None = None,
     ) -> list[str]:
         """Record this consumer's retention requirements; see `needed_since`.
 
@@ -84,6 +85,7 @@ class Retention(ConsumerQueries):
             has_on_dead: Whether the consumer has that callback, which operators' commands cannot import.
             schedules: The types of its periodic jobs. Other schedules are marked as removed, and deleted once no
                 release has advanced them for a day.
+            start_times: Stored with the topics that are new; see `start_times`.
 
         Returns:
             The topics that are new to this consumer.
@@ -100,8 +102,10 @@ class Retention(ConsumerQueries):
                 WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[]) AND definition <> ''
                 AND checked_until >= clock_timestamp() - interval '1 day'
             )
-            INSERT INTO {consumer_retention} AS r (consumer, topic, retention_seconds, outbox_since, has_on_dead)
-            SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean
+            INSERT INTO {consumer_retention} AS r
+                (consumer, topic, retention_seconds, outbox_since, has_on_dead, start_time)
+            SELECT %(consumer)s, topic, %(retention)s, to_timestamp(since), %(has_on_dead)s::boolean,
+                   to_timestamp((%(start_times)s::jsonb ->> topic)::bigint / 1000.0)
             FROM unnest(%(topics)s::text[], %(since)s::bigint[]) AS found (topic, since) ORDER BY topic
             ON CONFLICT (consumer, topic) DO UPDATE SET
                 retention_seconds = excluded.retention_seconds,
@@ -127,12 +131,25 @@ class Retention(ConsumerQueries):
                 "retention": retention_seconds,
                 "has_on_dead": has_on_dead,
                 "schedules": list(schedules),
+                "start_times": json.dumps(start_times or {}),
                 "topics": list(oldest),
                 "since": [since for since, _ in oldest.values()],
                 "margins": json.dumps({topic: margin for topic, (_, margin) in oldest.items()}),
             },
         )
         return [topic for topic, new in rows if new]
+
+    def start_times(self, connection: Connection) -> dict[str, int]:
+        """Return when the consumer first read each topic with ``start="latest"``, in Unix milliseconds."""
+        statement = """
+            SELECT topic, (extract(epoch FROM start_time) * 1000)::bigint FROM {consumer_retention}
+            WHERE consumer = %s AND start_time IS NOT NULL
+        """
+        return dict(self._run(connection, statement, (self.consumer,)).fetchall())
+
+    def clear_start_time(self, connection: Connection, topic: str) -> None:
+        statement = "UPDATE {consumer_retention} SET start_time = NULL WHERE consumer = %s AND topic = %s"
+        self._run(connection, statement, (self.consumer, topic))
 
     def deregister(self, connection: Connection, unseen_seconds: float) -> tuple[int, float | None]:
         """Deregister this consumer unless it was active within `unseen_seconds`. Uses the primary key.

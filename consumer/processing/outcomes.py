@@ -55,7 +55,7 @@ class Outcome(enum.StrEnum):
     APPLIED = "applied"
     DUPLICATE = "duplicate"  # already in the ledger
     STALE = "stale"  # a newer version was applied
-    IGNORED = "ignored"  # the consumer ignores its type
+    IGNORED = "ignored"  # the consumer ignores its type, or began after it
     DEAD = "dead"  # stored in dead_letters
     RETRY = "retry"  # stored in message_failures for a retry
     PARKED = "parked"  # stored in message_failures until it has a handler and its predecessors are finished
@@ -296,6 +296,9 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
         event = item.event = delivery.event()
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
+    if delivery.precedes_start:
+        item.outcome = IGNORED
+        return item
     if item.leased_retry:
         event = item.event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
     handler = item.handler = consumer.handler(event.type)

@@ -6,7 +6,7 @@
 - `fetching` adds deliveries, in amounts chosen by `batch_size`, and `running` passes them to the handlers.
 - `subscription`, `maintenance`: streams and consumer groups; ledger partitions and retention.
 - `outboxes`: finds the outboxes whose streams the subscription reads. `relay_watch` warns if no relay runs.
-- `key_order`, `pausing`, `crashes`, `restores`: one feature each.
+- `key_order`, `pausing`, `crashes`, `restores`, `start_times`: one feature each.
 """
 
 from consumer.worker.loop import Worker

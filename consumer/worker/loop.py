@@ -14,6 +14,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import sqlalchemy
 
@@ -47,6 +48,7 @@ from consumer.worker.running.concurrent import ConcurrentDispatcher
 from consumer.worker.running.listing import WorkerListing
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.serial import SerialDispatcher
+from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
@@ -152,7 +154,19 @@ class Worker:
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
         self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
         self._lost_events = lost = LostEventTracker(context, subscription)
-        self._fetcher = Fetcher(context, subscription, sizer, deliveries, limits, gaps, lost, lanes, suspects=suspects)
+        start_times = StartTimes(context, subscription)
+        self._fetcher = Fetcher(
+            context,
+            subscription,
+            sizer,
+            deliveries,
+            limits,
+            gaps,
+            lost,
+            lanes,
+            start_times=start_times,
+            suspects=suspects,
+        )
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes, progress.is_stalled)
         dispatcher = ConcurrentDispatcher if settings.concurrency > 1 else SerialDispatcher
         self._dispatcher = dispatcher(
@@ -160,7 +174,7 @@ class Worker:
         )
         self._relay_watch = RelayWatch(context.gateway)
         recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
-        self._schedule(Maintenance(context, subscription, outboxes, gaps), recovery)
+        self._schedule(Maintenance(context, subscription, outboxes, gaps, start_times), recovery)
 
     def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery) -> None:
         """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
@@ -181,9 +195,9 @@ class Worker:
         every(0, self.started.set)
         every(takeover / 2, self._rest)
         self._next_verification = every(takeover / CHECKS_PER_TAKEOVER, self._verify_checkpoints, paced(36))
-        every(0, recovery.recover)
+        every(0, partial(self._recover, recovery))
         every(0, self._deliveries.acknowledge)
-        self._next_loss_check = every(takeover / CHECKS_PER_TAKEOVER, self._check_lost_events, paced(3))
+        self._next_screening = every(takeover / CHECKS_PER_TAKEOVER, self._screen_fetched, paced(3))
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
@@ -358,7 +372,7 @@ class Worker:
         self._outboxes.reset()
         self._next_discovery.trigger()
         self._next_verification.trigger()
-        self._next_loss_check.trigger()  # the error may have interrupted the check of the kept deliveries
+        self._next_screening.trigger()  # the error may have interrupted the check of the kept deliveries
         if isinstance(error, StaleConsumer):
             self._release(*State)
 
@@ -383,10 +397,14 @@ class Worker:
         self._pace.wake()
         self._gaps.poll_soon()
         self._lost_events.rewind()
-        self._next_loss_check.trigger()
+        self._next_screening.trigger()
 
-    def _check_lost_events(self) -> None:
-        self._fetcher.check_lost_events(self._deliveries.of(FETCHED), all_streams=True)
+    def _recover(self, recovery: CrashRecovery) -> float:
+        self._next_screening.trigger()  # recovered deliveries do not pass through a fetch
+        return recovery.recover()
+
+    def _screen_fetched(self) -> None:
+        self._fetcher.screen(self._deliveries.of(FETCHED), all_streams=True)
 
     def _reclaim_jobs(self) -> None:
         """Reclaim abandoned jobs in every queue, even if this worker is paused or its own queues are unusable.

@@ -17,6 +17,7 @@ from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from consumer.worker.restores.gaps import GapTracker, register_new_topics
+from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
@@ -42,7 +43,12 @@ class Maintenance:
     """A worker's periodic checks and cleanup."""
 
     def __init__(
-        self, context: WorkerContext, subscription: Subscription, outboxes: OutboxTracker, gaps: GapTracker
+        self,
+        context: WorkerContext,
+        subscription: Subscription,
+        outboxes: OutboxTracker,
+        gaps: GapTracker,
+        start_times: StartTimes,
     ) -> None:
         self._context = context
         self._consumer = context.consumer
@@ -53,6 +59,7 @@ class Maintenance:
         self._subscription = subscription
         self._outboxes = outboxes
         self._gaps = gaps
+        self._start_times = start_times
         self._pooling_checked = False
 
     def maintain_partitions(self) -> None:
@@ -141,7 +148,9 @@ class Maintenance:
                 actions.inherit_cancellations(raw, self._consumer.topics)
             has_on_dead = self._consumer.observes_dead_letters
             schedules = [schedule.type for schedule in self._consumer.schedules]
-            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead, schedules)
+            start_times = self._start_times.propose(raw)
+            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead, schedules, start_times)
+            self._start_times.load(raw)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)
             if new:

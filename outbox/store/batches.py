@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import psycopg
 
@@ -22,11 +22,12 @@ from outbox.store.windows import Batch
 
 @dataclass(frozen=True, slots=True)
 class StreamPart:
-    """A stream's share of a batch."""
+    """A stream's share of a batch, which was sealed `age_seconds` before it was looked up."""
 
     stream: str
     lanes: int
     events: int
+    age_seconds: float = field(default=0.0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,13 +156,32 @@ class BatchQueries(Queries):
         """Return a stream's batches after `seq`, oldest first. Uses outbox_stream_pkey and outbox_batch_pkey."""
         rows = connection.execute(
             self._sql("""
-            SELECT {batch}, s.stream, s.lanes, s.events
+            SELECT {batch}, s.stream, s.lanes, s.events, extract(epoch FROM clock_timestamp() - b.sealed_at)::float8
             FROM {outbox_stream} s JOIN {outbox_batch} b USING (seq)
             WHERE s.stream = %s AND s.seq > %s AND {fence} ORDER BY s.seq LIMIT %s
             """),
             (stream, seq, limit),
         ).fetchall()
         return [(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
+
+    def last_sealed_before(self, connection: Connection, after: int, unix_seconds: float) -> int:
+        """Return the last of the consecutive batches after `after` that were sealed before a time, or else `after`.
+
+        Scans those batches in outbox_batch_pkey.
+        """
+        query = self._sql("""
+            SELECT coalesce(max(seq), %(after)s) FROM {outbox_batch}
+            WHERE seq > %(after)s AND seq < coalesce(
+                (SELECT min(seq) FROM {outbox_batch} WHERE seq > %(after)s AND sealed_at >= to_timestamp(%(time)s)),
+                9223372036854775807)
+        """)
+        [(seq,)] = connection.execute(query, {"after": after, "time": unix_seconds})
+        return int(seq)
+
+    def now(self, connection: Connection) -> float:
+        """Return the Unix time by the clock that seals batches."""
+        [(seconds,)] = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8")
+        return float(seconds)
 
     def last_of_stream(self, connection: Connection, stream: str, seq: int) -> int:
         """Return the number of a stream's newest batch up to `seq`, or 0 if it has none. Uses outbox_stream_pkey."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.outboxes import OutboxRegistry
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
+    from outbox.transport.stream.times import PublicationTimes
     from outbox.transport.types import StreamState
     from outbox.transport.workers import WorkerRegistry
 
@@ -43,6 +44,7 @@ class Capabilities:
             they cannot share a transport with the relay of a named outbox.
         workers: Stores the list of running workers.
         drop_results: Frees the memory that the results of completed jobs occupy. Never raises `TransportError`.
+        publication_times: When entries were published, which ``start="latest"`` requires.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -57,6 +59,7 @@ class Capabilities:
     select_namespace: Callable[[Namespace], None] | None = None
     workers: WorkerRegistry | None = None
     drop_results: Callable[[], None] | None = None
+    publication_times: PublicationTimes | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

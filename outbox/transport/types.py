@@ -78,6 +78,7 @@ class Part:
         keep_seconds: The outbox retention period, also stored in the metadata.
         append: The events belong to no batch. They are added if the marker matches, and the marker is unchanged.
         outbox: The publishing outbox (`EpochQueries.identity`). It becomes the owner of an unowned or lost stream.
+        delay_ms: The time since the batch was sealed, if it is published late or again.
     """
 
     stream: str
@@ -88,6 +89,7 @@ class Part:
     keep_seconds: int = 0
     append: bool = False
     outbox: str = ""
+    delay_ms: int = 0
 
     @property
     def restart(self) -> bool:
@@ -123,12 +125,14 @@ class Delivery:
         receipt: The entry's ID in its stream.
         fields: Raw field names and values.
         count: The delivery count, starting at 1.
+        precedes_start: Set by a worker whose consumer begins with later events (``start="latest"``).
     """
 
     stream: str
     receipt: str
     fields: Mapping[bytes, bytes]
     count: int = 1
+    precedes_start: bool = field(default=False, init=False, repr=False, compare=False)
     _event: Envelope | None = field(default=None, init=False, repr=False, compare=False)
 
     def event(self) -> Envelope:

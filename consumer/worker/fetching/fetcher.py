@@ -20,6 +20,7 @@ from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
+from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.transport import Delivery
@@ -42,6 +43,7 @@ class Fetcher:
         lost_events: LostEventTracker,
         lanes: LaneOwnership | None,
         *,
+        start_times: StartTimes,
         suspects: bool,
     ) -> None:
         self._settings = context.settings
@@ -52,6 +54,7 @@ class Fetcher:
         self._limits = limits
         self._gaps = gaps
         self._lost_events = lost_events
+        self._start_times = start_times
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, sizer, suspects)
@@ -71,11 +74,12 @@ class Fetcher:
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
-        return self.check_lost_events(self._fetch(max_wait_seconds))
+        return self.screen(self._fetch(max_wait_seconds))
 
-    def check_lost_events(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
+    def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""
         unchecked = self._lost_events.check(found, all_streams=all_streams)
+        unchecked |= self._start_times.mark(found)
         if unchecked:
             self._deliveries.release(FETCHED, BLOCKED, only=lambda delivery: delivery.stream in unchecked)
             return [delivery for delivery in found if delivery.stream not in unchecked]

@@ -21,7 +21,7 @@ from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
 from outbox.postgres import isolation
-from outbox.transport import Delivery, Marker, is_queue
+from outbox.transport import Delivery, Marker, is_queue, topic_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
@@ -55,8 +55,18 @@ class Backfiller:
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
         """Return the request for a gap's next page."""
-        bounds = self._ledger.gaps.bounds(connection, gap)
-        return BackfillRequest(gap.request, mode_of(gap), gap.after, gap.through, gap.remainder, gap.sample, *bounds)
+        start, newest_batch = self._ledger.gaps.bounds(connection, gap)
+        return BackfillRequest(
+            id=gap.request,
+            mode=mode_of(gap),
+            after=gap.after,
+            through=gap.through,
+            remainder=gap.remainder,
+            wanted=gap.sample,
+            start=start,
+            newest_batch=newest_batch,
+            start_ms=self._ledger.retention.start_times(connection).get(topic_of(gap.stream)),
+        )
 
     def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
         """Update or close the gap. Return False if the page is still being processed.

@@ -14,6 +14,7 @@ from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Batch, Row, StreamPart
 from outbox.transport import Marker, StreamState, batch_number, is_queue, topic_of
+from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
 _POSITION = re.compile(r"[0-9]{1,18}/([0-9]{1,18}:[0-9A-Za-z-]+)")
@@ -82,6 +83,7 @@ class BackfillRange:
             self.through = others if request.through is None else request.through
         elif request.through is not None and self._position and self._position == request.after:
             self.through = min(request.through, newest)
+        self._skip_before_start()
         self.listable = min(self.through, max(finished, acked))
         if is_queue(self.stream) or (self._state.marker is None and request.mode == "list"):
             self.through = self.listable  # later batches are still to be published
@@ -93,6 +95,20 @@ class BackfillRange:
         passed = finished if is_queue(self.stream) else max(finished, acked)
         if self.after < passed and self.after + 1 < oldest:
             self._record_expiry(finished if finished < oldest else 0)
+
+    def _skip_before_start(self) -> None:
+        """Advance past the batches that a consumer with ``start="latest"`` does not want."""
+        times = capabilities_of(self._context.transport).publication_times
+        if self.request.start_ms is None or times is None:
+            return
+        # In this order, a delay between the two clocks makes the range longer, never shorter.
+        now = self._batches.now(self._connection)
+        elapsed_seconds = (times.now([self.stream]) - self.request.start_ms) / 1000
+        if elapsed_seconds < 0:  # the clock was set back
+            return
+        last = self._batches.last_sealed_before(self._connection, self.after, now - elapsed_seconds)
+        if last > self.after and (basis := self._batches.up_to(self._connection, last)):
+            self._advance(last, basis)
 
     def _starting_position(self) -> str | None:
         """Return the requested position, or an earlier one if its numbers belong to another history of the outbox."""

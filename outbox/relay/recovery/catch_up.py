@@ -8,6 +8,7 @@ were sealed but never published. Consumers deduplicate by event ID.
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
 from outbox import clock
 from outbox.envelope import wire
@@ -108,6 +109,7 @@ class CatchUp:
             self._context.observe(StreamBehind(name, after))
         while True:
             batches = self._context.store.batches.of_stream(connection, name, after, 32)
+            listed_at = clock.monotonic()
             if not batches:
                 break
             for batch, share in batches:
@@ -116,7 +118,8 @@ class CatchUp:
                 rows = group_by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
                 marker = self._epochs.marker(batch)
                 part = self._epochs.part(share, found, marker, wire(rows, marker.label))
-                (reply,) = self._context.transport.publish([part])
+                delay_seconds = max(0.0, share.age_seconds) + clock.monotonic() - listed_at
+                (reply,) = self._context.transport.publish([replace(part, delay_ms=int(delay_seconds * 1000))])
                 self._context.heartbeat.record_progress()
                 if reply != marker:
                     reply = self._epochs.check_owners({name: reply})[name]

@@ -37,6 +37,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
         start: An earlier position, which replaces `after` if the outbox has lost that batch.
         newest_batch: The newest batch of the topic that the consumer's database had seen acknowledged when the gap was
             detected, if known.
+        start_ms: The range excludes the batches sealed before this time (see `outbox.transport.stream.times`).
     """
 
     id: uuid.UUID
@@ -47,6 +48,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
     wanted: list[uuid.UUID] = []
     start: str | None = None
     newest_batch: Number | None = None
+    start_ms: Number | None = None
 
 
 class BackfillReply(msgspec.Struct, frozen=True):

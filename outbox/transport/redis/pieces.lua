@@ -2,16 +2,16 @@
 --
 -- KEYS[2]  hash     the metadata, with the field:
 --            partial  marker, generation and progress of an incomplete batch, separated by spaces
--- ARGV[8]  expected progress ('' for none); absent if the batch is published whole
--- ARGV[9]  progress after this piece; '' for the last piece, 'probe' to test only whether the server accepts writes
--- ARGV[10] the marker that the stream has until the last piece
+-- ARGV[9]  expected progress ('' for none); absent if the batch is published whole
+-- ARGV[10] progress after this piece; '' for the last piece, 'probe' to test only whether the server accepts writes
+-- ARGV[11] the marker that the stream has until the last piece
 --
 -- The progress is in the marker's hash, so Redis loses it whenever it loses the pieces. It is valid only for the marker
 -- and the generation in `replayed` that it was written with. Every restart deletes `replayed`, also a restart by a relay
 -- that does not know `partial`.
 
-local is_piece = ARGV[8] ~= nil
-local is_last = not is_piece or ARGV[9] == ''
+local is_piece = ARGV[9] ~= nil
+local is_last = not is_piece or ARGV[10] == ''
 
 local function read_progress(marker)
   local found = redis.call('HMGET', KEYS[2], 'partial', 'replayed')
@@ -24,8 +24,8 @@ local function rejection(marker)
   local mismatch = ARGV[2] == '' or marker ~= ARGV[1] or (marker == ARGV[2] and ARGV[6] == '')
   if not is_piece then return mismatch and marker or nil end
   local progress = read_progress(marker)
-  if ARGV[9] == 'probe' then redis.call('HSET', KEYS[2], 'waited', '1') end
-  if mismatch or ARGV[9] == 'probe' or progress ~= ARGV[8] then return {marker, progress, 0} end
+  if ARGV[10] == 'probe' then redis.call('HSET', KEYS[2], 'waited', '1') end
+  if mismatch or ARGV[10] == 'probe' or progress ~= ARGV[9] then return {marker, progress, 0} end
 end
 
 -- Update `replayed` and `partial` after the entries were added, and return the reply.
@@ -41,12 +41,12 @@ local function finish()
     redis.call('HSET', KEYS[2], 'replayed', generation .. ':' .. string.format('%d', appends + (is_last and 1 or 0)))
   end
   if not is_last then
-    redis.call('HSET', KEYS[2], 'partial', ARGV[10] .. ' ' .. generation .. ' ' .. ARGV[9])
-    return {ARGV[10], ARGV[9], 1}
+    redis.call('HSET', KEYS[2], 'partial', ARGV[11] .. ' ' .. generation .. ' ' .. ARGV[10])
+    return {ARGV[11], ARGV[10], 1}
   end
   redis.call('HDEL', KEYS[2], 'partial')
   return is_piece and {ARGV[2], '', 1} or ARGV[2]
 end
 
-local new_marker = is_last and ARGV[2] or ARGV[10]
+local new_marker = is_last and ARGV[2] or ARGV[11]
 

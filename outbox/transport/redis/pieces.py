@@ -46,9 +46,9 @@ class _State(NamedTuple):
 
 
 def script_arguments(part: Part, payload: bytes) -> tuple[Any, ...]:
-    """Return the first seven arguments of a publish script."""
+    """Return the first eight arguments of a publish script."""
     mode = "append" if part.append else "restart" if part.restart else ""
-    return part.expected or "", part.marker, part.lanes, payload, part.keep_seconds, mode, part.outbox
+    return part.expected or "", part.marker, part.lanes, payload, part.keep_seconds, mode, part.outbox, part.delay_ms
 
 
 def may_be_too_large(result: Result) -> bool:

@@ -4,6 +4,7 @@
 * `claiming`: claims within a byte limit.
 * `lookup`: read-only searches for entries.
 * `lost`: the list of entries whose events PostgreSQL lost.
+* `times`: when entries were published.
 * `diagnostics` and `probes`: server and permission checks.
 * `replies`: reply parsing.
 """

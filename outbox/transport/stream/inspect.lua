@@ -90,6 +90,7 @@ local trimmed = 0
 if limit and #groups > 0 then
   -- Trim exactly, or the last hundred entries of an idle stream would outlive the ledger rows.
   trimmed = call('XTRIM', KEYS[1], 'MINID', '=', limit)
+  if trimmed > 0 then redis.pcall('XTRIM', LATE, 'MINID', '=', limit) end
   if trimmed > 0 and absent and type(redis.pcall('HINCRBY', KEYS[2], 'absent', trimmed)) == 'table' then
     call('HDEL', KEYS[2], 'absent')
     absent = nil

@@ -1,4 +1,4 @@
--- Prepended to publish.lua and inspect.lua. Reads the stream's state and validates its publish marker.
+-- Prepended to publish.lua, inspect.lua and times.lua. Reads the stream's state and validates its publish marker.
 --
 -- KEYS[1]  stream   the event stream
 -- KEYS[2]  hash     its marker and metadata:
@@ -17,11 +17,15 @@
 --            partial   see pieces.lua
 --            outbox    the owning outbox; others must not publish (see Part.outbox in types.py)
 --            waited    dummy field written before a durability wait (see confirm in relayed.py)
+-- LATE     stream   an entry for each range of entries that was published late (see times.py), with the last one's ID:
+--            first     ID of the range's first entry
+--            delay     milliseconds between the sealing of their batch and their publication
 --
 -- Data loss leaves the marker missing, older (restore, failover), or attached to a missing or recreated stream (see
 -- `was_recreated`). The last case counts as no marker, as does a malformed one.
 
 local call = redis.call
+local LATE = KEYS[1] .. ':late'
 
 local function to_table(list)  -- a flat list of names and values as a table
   local found = {}

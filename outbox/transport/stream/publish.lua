@@ -12,7 +12,8 @@
 --          'restart'  it does not, so the stream may contain duplicate batches
 --          'append'   the entries belong to no batch; the marker is unchanged and `replayed` is incremented
 -- ARGV[7]  publishing outbox or ''; becomes the owner if the stream has no owner or no marker
--- ARGV[8…] see pieces.lua
+-- ARGV[8]  milliseconds since the batch was sealed, if it is published late or again; otherwise 0
+-- ARGV[9…] see pieces.lua
 --
 -- Returns the resulting marker, '' for none. The batch is in the stream if it equals ARGV[2].
 --
@@ -46,6 +47,7 @@ if not last then  -- empty batch: create an empty stream, because a marker is in
 end
 call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', string.format('%d', added + entries))
 if first then call('HSET', KEYS[2], 'lanes', ARGV[3], 'keep', ARGV[5]) end
+if first and ARGV[8] ~= '0' then redis.pcall('XADD', LATE, last, 'first', first, 'delay', ARGV[8]) end
 if ARGV[7] ~= '' and not owned then call('HSET', KEYS[2], 'outbox', ARGV[7]) end
 if ARGV[6] == 'restart' then
   call('HSET', KEYS[2], 'absent', string.format('%d', added - length))

@@ -31,6 +31,7 @@ from outbox.transport.stream import claiming, lookup
 from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
 from outbox.transport.stream.lost import LostEntries
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
+from outbox.transport.stream.times import PublicationTimes
 from outbox.transport.types import (
     Claim,
     Delivery,
@@ -59,8 +60,12 @@ class StreamTransport(RelayedTransport):
 
     @property
     def capabilities(self) -> Capabilities:
-        lost_entries = LostEntries(self._servers, self._key)
-        return replace(super().capabilities, pending_entries=self.pending_entries, lost_entries=lost_entries)
+        return replace(
+            super().capabilities,
+            pending_entries=self.pending_entries,
+            lost_entries=LostEntries(self._servers, self._key),
+            publication_times=PublicationTimes(self._script),
+        )
 
     def close(self) -> None:
         for (group, consumer), replies in self._servers.unread().items():

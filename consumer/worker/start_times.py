@@ -1,0 +1,108 @@
+"""``start="latest"``: skip the events that were published before the consumer first read their topic.
+
+The group begins at the first entry like any other, because Redis may lose it and the relay may publish old events again
+for another group. The starting point is a time instead (see `outbox.transport.stream.times`), which the consumer's
+database stores.
+
+Invariant: an event whose transaction commits after that time is never skipped.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+
+from consumer.ledger import Connection
+from consumer.ledger.origins import Origin
+from consumer.worker.context import WorkerContext
+from consumer.worker.deliveries import claimed
+from consumer.worker.subscription import Subscription
+from outbox import clock
+from outbox.errors import NodeUnavailable, SettingsError, UndecodableEntry
+from outbox.transport import Delivery, topic_of
+
+#: An event that its producer recorded this long after the start is new, and needs no lookup. It allows for clock skew.
+_SURELY_NEW_MS = 60_000
+
+
+class StartTimes:
+    """Owns a worker's knowledge of its consumer's start times.
+
+    Attributes:
+        by_topic: Unix milliseconds by the Redis clock. A stored time applies even if the option is removed later.
+
+    Raises:
+        SettingsError: The transport has no publication times.
+    """
+
+    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+        self._topics = context.consumer.topics
+        self._start = context.consumer.start
+        self._ledger = context.gateway.ledger
+        self._times = context.capabilities.publication_times
+        self._subscription = subscription
+        self._created_at = clock.monotonic()
+        self.by_topic: dict[str, int] = {}
+        if self._start == "latest" and self._times is None:
+            raise SettingsError(f'start: transport {type(context.transport).__name__} does not support "latest"')
+
+    def propose(self, connection: Connection) -> dict[str, int]:
+        """Return the times to store with the topics that the database does not know, or has lost in a restore."""
+        proposed = dict(self.by_topic)
+        if self._start != "latest" or self._times is None:
+            return proposed
+        for topic in self._ledger.gaps.new_topics(connection, self._topics):
+            now = self._times.now(self._streams_of(topic))
+            # The worker may have waited for a server, while producers continued.
+            waited_ms = math.ceil((clock.monotonic() - self._created_at) * 1000)
+            proposed.setdefault(topic, now - waited_ms)
+        return proposed
+
+    def load(self, connection: Connection) -> None:
+        """Adopt the stored times, which may be another worker's. ``start="earliest"`` replaces them with backfills."""
+        stored = self._ledger.retention.start_times(connection)
+        if self._start != "earliest":
+            self.by_topic = stored
+            return
+        for topic in stored.keys() & self._topics:
+            for stream in self._streams_of(topic):
+                self._ledger.gaps.open(connection, stream, None, "late")
+            self._ledger.retention.clear_start_time(connection, topic)
+
+    def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
+        """Set `Delivery.precedes_start`. Return the streams whose deliveries must not run, because that is unknown.
+
+        Raises:
+            TransportError: Repeat the call before processing the deliveries.
+        """
+        unchecked = set[str]()
+        if not (self.by_topic and self._times):
+            return unchecked
+        candidates = defaultdict[str, list[Delivery]](list)
+        for delivery in filter(self._may_be_old, claimed(deliveries)):
+            candidates[delivery.stream].append(delivery)
+        for stream, entries in candidates.items():
+            try:
+                times = self._times.of(stream, [entry.receipt for entry in entries])
+            except NodeUnavailable:
+                times = None
+            if times is None:
+                unchecked.add(stream)
+                continue
+            for entry, published_ms in zip(entries, times, strict=True):
+                entry.precedes_start = published_ms < self.by_topic[topic_of(stream)]
+        return unchecked
+
+    def _may_be_old(self, delivery: Delivery) -> bool:
+        start_ms = self.by_topic.get(topic_of(delivery.stream))
+        if start_ms is None or delivery.stream not in self._subscription.published:  # a replay is deliberate
+            return False
+        try:
+            origin = Origin.of(delivery.event(), delivery.receipt)
+        except UndecodableEntry:
+            return False
+        return origin.microseconds // 1000 < start_ms + _SURELY_NEW_MS
+
+    def _streams_of(self, topic: str) -> list[str]:
+        return [stream for stream in self._subscription.published if topic_of(stream) == topic]

@@ -1,0 +1,195 @@
+"""``start="latest"`` skips what was published before the first start, whatever other consumers and Redis do."""
+
+import time
+import uuid
+
+import pytest
+
+from consumer import Consumer, Order
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox.errors import SettingsError, TransportUnavailable
+from outbox.operations.replay import Selection, replay
+from outbox.store import Store
+from outbox.transport import MemoryTransport
+from outbox.transport.stream.times import PublicationTimes
+from tests.support.membership import Services
+from tests.support.membership import services as services
+from tests.support.relay_harness import TOPIC, drain, note
+from tests.support.restores import actions, check
+
+pytestmark = pytest.mark.long
+
+
+def mailer(start="latest", order=Order.ANY):
+    consumer = Consumer("ledger", topics=[TOPIC], start=start)
+    consumer.on("credited", order=order)(note)
+    return consumer
+
+
+def publish_old(services: Services, **fields):
+    """Publish events that a stopped consumer keeps in Redis, in several batches."""
+    services.stop(services.start_other())
+    old = []
+    for _ in range(3):
+        old += services.outbox.write(3, **fields)
+        old += services.outbox.write(1, id=uuid.uuid4(), **fields)
+        drain(services.relay)
+    time.sleep(0.5)  # a delayed request of the relay makes an event appear that much newer
+    return old
+
+
+@pytest.mark.parametrize(("order", "concurrency"), [(Order.ANY, 1), (Order.KEY, 1), (Order.ANY, 4)])
+def test_start_survives_restarts_flushes_and_a_restore(services, order, concurrency, caplog):
+    publish_old(services, key="k")
+    worker = services.start(mailer(order=order), concurrency=concurrency)
+    backup = services.database.backup()
+    new = services.outbox.write(2, key="k")
+    assert services.settle() == sorted(new)
+    assert not actions(caplog)
+    for fault in (lambda: None, services.flush, lambda: services.database.restore(backup), services.flush):
+        services.stop(worker)
+        new += services.outbox.write(2, key="k")
+        drain(services.relay)
+        fault()
+        worker = services.start(mailer(order=order), concurrency=concurrency)
+        assert services.settle() == sorted(new)
+    assert services.conditions() == []
+
+
+def test_flush_under_a_running_worker_delivers_nothing_old_and_reports_no_restore(services, caplog):
+    publish_old(services)
+    worker = services.start(mailer())
+    assert services.settle() == []
+    services.flush()
+    new = services.outbox.write(2)
+    services.settle()
+    check(worker)
+    assert services.settle() == sorted(new)
+    assert "gap_backfilling" not in actions(caplog)
+
+
+def test_first_start_before_the_relay_has_repaired_redis(services):
+    publish_old(services)
+    services.flush()
+    services.start(mailer())
+    new = services.outbox.write(2)
+    assert services.settle() == sorted(new)
+
+
+def test_old_events_that_wait_behind_a_pause_are_skipped(services):
+    services.restart_relay(max_stream_length=2, batch_rows=2)
+    old = publish_old(services)
+    assert services.outbox.length() < len(old)
+    services.start(mailer())
+    new = services.outbox.write(2)
+    services.start_other()
+    assert services.settle() == sorted(new)
+
+
+def test_event_recorded_before_the_start_and_committed_after_it_is_applied(services):
+    with services.outbox.connect() as producer:
+        new = services.outbox.write(1, producer)
+        publish_old(services)
+        services.start(mailer())
+    drain(services.relay)
+    services.flush()
+    assert services.settle() == new
+
+
+def test_trimmed_history_is_not_reported_as_skipped(services, caplog):
+    services.start_other()
+    services.outbox.write(5)
+    services.settle()
+    time.sleep(0.5)
+    services.start(mailer())
+    services.run_until(lambda: not services.database.gaps())
+    assert not actions(caplog)
+
+
+def test_start_is_when_the_worker_was_created_not_when_it_reached_the_servers(services):
+    worker = services.scene.worker(consumer=mailer())
+    new = services.outbox.write(2)
+    drain(services.relay)
+    services.workers.append(worker)
+    worker.run_once()
+    assert services.settle() == sorted(new)
+
+
+def test_option_does_not_skip_the_backlog_of_an_existing_consumer(services):
+    services.stop(services.start(mailer(None)))
+    backlog = publish_old(services)
+    services.start(mailer())
+    assert services.settle() == sorted(backlog)
+
+
+@pytest.mark.parametrize("start", [None, "earliest"])
+def test_only_earliest_undoes_the_start(services, start):
+    old = publish_old(services)
+    worker = services.start(mailer())
+    assert services.settle() == []
+    services.stop(worker)
+    if start is None:
+        services.flush()
+    services.start(mailer(start))
+    assert services.settle() == (sorted(old) if start else [])
+
+
+def test_replay_delivers_old_events(services):
+    old = publish_old(services)
+    services.start(mailer())
+    assert services.settle() == []
+    outbox = services.outbox
+    list(replay(Store(), outbox.db, outbox.transport(), outbox.settings(), Selection(topic=TOPIC), consumer="ledger"))
+    services.run_until(lambda: services.database.effects() == sorted(old))
+
+
+@pytest.mark.parametrize("fault", ["lost reply", "flush"])
+def test_old_event_does_not_run_if_its_lookup_fails(services, monkeypatch, fault):
+    publish_old(services)
+    services.flush()
+    worker = services.start(mailer())
+    services.run_relay_until(services.outbox.length)
+    lookup = PublicationTimes.of
+
+    def fail(*arguments):
+        if fault == "lost reply":
+            raise TransportUnavailable("Redis: timeout", "TimeoutError")
+        services.flush()
+        return lookup(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(PublicationTimes, "of", fail)
+        if fault == "lost reply":
+            with pytest.raises(TransportUnavailable):
+                worker.run_once()
+        else:
+            worker.run_once()
+            assert not services.outbox.length()
+    new = services.outbox.write(1)
+    assert services.settle() == new
+
+
+def test_established_consumer_looks_nothing_up(services, monkeypatch):
+    services.stop(services.start(mailer()))
+    services.database.db.execute("UPDATE consumer_retention SET start_time = start_time - interval '2 minutes'")
+    monkeypatch.delattr(PublicationTimes, "of")
+    services.start(mailer())
+    new = services.outbox.write(2)
+    assert services.settle() == sorted(new)
+
+
+def test_record_of_late_entries_is_trimmed_with_them(services):
+    publish_old(services)
+    services.flush()
+    late = f"{services.outbox.key()}:late"
+    services.run_relay_until(lambda: services.outbox.redis.xlen(late))
+    services.start_other()
+    services.settle()
+    assert services.outbox.redis.xlen(late) == 0
+
+
+def test_transport_without_publication_times_is_refused(database_url, redis_url):
+    settings = ConsumerSettings(database_url=database_url, redis_url=redis_url)
+    with pytest.raises(SettingsError, match='MemoryTransport does not support "latest"'):
+        Worker(mailer(), settings, transport=MemoryTransport())
