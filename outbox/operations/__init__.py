@@ -12,7 +12,7 @@
 - `states`: each consumer's state and backlog, derived from a status.
 - `failures`: when a consumer counts as failing, and descriptions of its failures and pauses.
 - `problems`: the current problems, derived from a snapshot.
-- `schedules`: the problems of periodic jobs.
+- `schedules`, `stream_problems`: the problems of periodic jobs, and of paused or unusable streams.
 - `trace`, `trace_report`: locating one event, and describing its progress.
 - `replay`: republishing retained events.
 """

@@ -21,6 +21,7 @@ from outbox.operations.models import Overview, Status, StreamStatus
 from outbox.operations.models import Thresholds as Thresholds
 from outbox.operations.schedules import schedule_problems
 from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
+from outbox.operations.stream_problems import stream_problems
 from outbox.store.moves import NOT_ADOPTED
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
@@ -285,24 +286,6 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
         yield warning("backlog-old", f"publishing is behind: {backlog}", "Check the relay's log.")
 
 
-def _streams(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    remedies = {
-        "length": "A consumer is slow, paused or stopped. Publishing resumes when it catches up.",
-        "memory": "Redis is low on memory. Free memory or raise maxmemory.",
-    }
-    for stream in found.status.streams:
-        if stream.paused:
-            yield error(
-                "stream-paused",
-                f"publishing to stream {stream.stream} has been paused for "
-                f"{format_duration(stream.paused_seconds or 0)} by the {stream.paused} limit",
-                remedies.get(stream.paused, ""),
-            ).about(topics=[topic_of(stream.stream)])
-        if stream.error and stream.error != found.status.redis_error:
-            what = f"stream {stream.stream} cannot be used: {stream.error}"
-            yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
-
-
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     droppable = _droppable(found, thresholds)
     for delay in delays(found.status, thresholds):
@@ -435,7 +418,7 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _outdated,
     _backlogs,
     schedule_problems,
-    _streams,
+    stream_problems,
     _groups,
     _cleanup,
     _unknown_topics,
