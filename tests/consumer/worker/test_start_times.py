@@ -3,11 +3,13 @@
 import time
 import uuid
 
+import psycopg
 import pytest
 
 from consumer import Consumer, Order
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox import Event, record
 from outbox.errors import SettingsError, TransportUnavailable
 from outbox.operations.replay import Selection, replay
 from outbox.store import Store
@@ -193,3 +195,12 @@ def test_transport_without_publication_times_is_refused(database_url, redis_url)
     settings = ConsumerSettings(database_url=database_url, redis_url=redis_url)
     with pytest.raises(SettingsError, match='MemoryTransport does not support "latest"'):
         Worker(mailer(), settings, transport=MemoryTransport())
+
+
+def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_database_url, outbox_run):
+    consumer = Consumer("mailer", topics=[TOPIC], start="latest")
+    consumer.on("credited")(lambda event, session: None)
+    with psycopg.connect(outbox_database_url) as connection:
+        record(connection, Event(topic=TOPIC, type="credited", payload={}))
+    assert outbox_run(consumer) == {"applied": 1}
+    assert consumer.start == "latest"
