@@ -437,7 +437,7 @@ def test_transport_without_backfill_keeps_delivering(site: BackfillHarness) -> N
 
 @pytest.mark.parametrize(
     "options",
-    [{"topics": ["t"], "start": "latest"}, {"topics": ["t"], "start": 0}, {"queues": ["q"], "start": "earliest"}],
+    [{"topics": ["t"], "start": "newest"}, {"topics": ["t"], "start": 0}, {"queues": ["q"], "start": "earliest"}],
 )
 def test_invalid_start_is_rejected(options: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=r"^start: "):
