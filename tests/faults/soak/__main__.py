@@ -25,6 +25,8 @@ from tests.support.paths import ROOT
 
 #: Progress of an unfinished run.
 PROGRESS = ROOT / "build/soak.json"
+#: Default transactions per fault. Without a limit, the writers outrun the consumers on a small machine.
+QUOTA = 100
 #: Tally keys that must be zero.
 RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, FALSE_WARNINGS, WRONG_PROJECTIONS)
 
@@ -41,13 +43,13 @@ class Slice(NamedTuple):
     key_order: bool = False
     concurrency: int = 1
     joined: bool = False
-    quota: int = 0
+    quota: int = QUOTA
 
     def __str__(self) -> str:
         """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
         some += " --key-order" * self.key_order + f" --concurrency {self.concurrency}" * (self.concurrency > 1)
-        some += " --database" * self.joined + f" --quota {self.quota}" * bool(self.quota)
+        some += " --database" * self.joined + f" --quota {self.quota}" * (self.quota != QUOTA)
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
@@ -84,7 +86,7 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--key-order", action="store_true", help="run three processes of an Order.KEY consumer")
     parser.add_argument("--concurrency", type=int, default=1, help="handlers in flight per consumer process")
     parser.add_argument("--database", action="store_true", help="use Consumer(database=…), on each driver in turn")
-    parser.add_argument("--quota", type=int, default=0, help="producer transactions per fault; default: no limit")
+    parser.add_argument("--quota", type=int, default=QUOTA, help="producer transactions per fault; 0 for no limit")
     parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
