@@ -33,8 +33,9 @@ from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
 from outbox.transport import queue_of
 from outbox.transport.reports import Pause, ScheduleSummary
+from outbox.transport.workers import RECENT_MINUTES, WorkerReport, sum_by_type
 
-#: The most waiting events and blocked keys on a consumer's page. One more is read, to detect a next page.
+#: The most rows of each list on a consumer's page. One more is read, to detect a next page.
 _ROWS: Final = 20
 #: The page does not wait longer for its charts. Its next refresh adds them.
 _CHART_WAIT_SECONDS: Final = 0.5
@@ -52,7 +53,11 @@ class Details:
     schedules: list[ScheduleSummary]
 
 
-def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusSnapshot]) -> Blueprint:
+def create_blueprint(
+    databases: ConsumerDatabases,
+    snapshot: CachedQuery[StatusSnapshot],
+    worker_reports: CachedQuery[list[WorkerReport]] = CachedQuery(list, 1),  # noqa: B008 - it is always empty
+) -> Blueprint:
     """Create the blueprint for ``/consumers``."""
     blueprint = Blueprint("consumers", __name__, url_prefix="/consumers")
     activity: dict[str, CachedQuery[DailyCounts]] = {}
@@ -85,6 +90,8 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
         else:
             query = CachedQuery(partial(_count_last_day, databases, name), _CHART_MAX_AGE_SECONDS)
             counts = activity.setdefault(name, query).get(_CHART_WAIT_SECONDS)
+        workers = worker_reports.get()
+        reported = [worker.handlers for worker in workers.value or () if worker.consumer == name]
         return render_template(
             "consumer.html",
             name=name,
@@ -93,6 +100,10 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             queues=_queues(status.value, name),
             reuses=_reuses(status.value, name),
             rate=_rate(status.value, name),
+            workers=workers,
+            handlers=sum_by_type(totals for handlers in reported for totals in handlers or ()),
+            outdated_workers=reported.count(None),
+            recent_minutes=RECENT_MINUTES,
             details=details,
             counts=counts,
             errors=errors,

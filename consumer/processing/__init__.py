@@ -14,7 +14,7 @@ A handler cannot tell how many events were read with its own: each call has its 
 * `durability`: which commits wait for the disk. `recovery`: what follows a transaction that failed.
 * `transactions`: the interface of an engine, which runs the transactions and the handler calls in them.
 * `own`, `joined`: the engines, on the consumer's own connection and on the application's (``database=``).
-* `calls`: jobs without a transaction, and the lifespan.
+* `calls`: jobs without a transaction, the lifespan, and the statistics of all calls.
 * `bookkeeping`, `version_rules`, `on_dead`: write ledger rows, versions, retries and dead letters.
 * `journal`: a consumer's own record of each job.
 * `errors`, `outcomes`, `reporting`, `advice`: classify a failure, choose between retry and dead letter, and log it.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from consumer.handlers import Consumer
+from consumer.processing.calls.statistics import HandlerStatistics
 from consumer.processing.gateway import Gateway
 from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.isolation import SuspectLock
@@ -32,3 +33,4 @@ class WorkerContext:
     stopping: Stop
     suspect_lock: SuspectLock
     pace: Pace = field(default_factory=Pace)
+    statistics: HandlerStatistics = field(default_factory=HandlerStatistics)

@@ -114,11 +114,15 @@ class Metrics(Collector):
 
     def _record(self, measurement: Measurement) -> None:
         match measurement:
-            case Outcomes(consumer, counts, seconds, reused_versions):
+            case Outcomes(consumer, counts, seconds, reused_versions, calls, failed_calls):
                 self._add("outbox_consumer_reused_versions_total", (consumer,), reused_versions)
                 for outcome in counts.keys() | _OUTCOMES:
                     self._add("outbox_consumer_deliveries_total", (consumer, outcome), counts.get(outcome, 0))
                 self._observe("outbox_consumer_batch_seconds", (consumer,), Durations.of([seconds]))
+                for handler, histogram in calls.items():
+                    labels = consumer, handler
+                    self._observe("outbox_consumer_handler_seconds", labels, histogram)
+                    self._add("outbox_consumer_handler_failures_total", labels, failed_calls.get(handler, 0))
             case Applied(consumer, histogram):
                 self._observe("outbox_consumer_latency_seconds", (consumer,), histogram)
             case Paused(consumer, dead_letters, waiting, copy):

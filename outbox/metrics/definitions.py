@@ -97,6 +97,22 @@ METRICS: Final = (
         "Time taken to process a batch of deliveries, from the first handler call to the final commit.",
     ),
     Metric(
+        "outbox_consumer_handler_seconds",
+        "histogram",
+        ("consumer", "handler"),
+        "seconds",
+        "consumer",
+        "Duration of handler calls, including their commits. handler is the registered type or the task's name.",
+    ),
+    Metric(
+        "outbox_consumer_handler_failures_total",
+        "counter",
+        ("consumer", "handler"),
+        "calls",
+        "consumer",
+        "Handler calls that raised an exception other than RetryLater, timed out or failed to commit.",
+    ),
+    Metric(
         "outbox_consumer_latency_seconds",
         "histogram",
         ("consumer",),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import add
 from typing import Final, Self
@@ -133,13 +133,18 @@ class RoundFailed:
 class Outcomes:
     """A consumer finished a batch of deliveries; `counts` is keyed by `consumer.processing.outcomes.Outcome`.
 
-    `reused_versions` of them showed that a version of their key was used again.
+    Attributes:
+        reused_versions: The deliveries which showed that a version of their key was used again.
+        calls: The durations of the handler calls that ended since the worker's previous batch, by registered type.
+        failed_calls: The number of those calls that failed, for the types that have any.
     """
 
     consumer: str
     counts: dict[str, int]
     seconds: float
     reused_versions: int = 0
+    calls: dict[str, Durations] = field(default_factory=dict)
+    failed_calls: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ member ``failures`` or ``streams``: without them, every release's reader of cons
 from __future__ import annotations
 
 import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -19,6 +20,8 @@ from outbox.transport.reports import READ_SCRIPT, REPORTS_KEY, WRITE_SCRIPT
 
 #: Interval between the reports of a worker that runs no handler.
 IDLE_REPORT_SECONDS: Final = 10
+#: The period that `WorkerReport.handlers` covers.
+RECENT_MINUTES: Final = 10
 #: Delay after which a report is late, and age after which one has expired.
 _GRACE_SECONDS, _EXPIRY_SECONDS = 5, 30
 
@@ -43,12 +46,44 @@ class RunningCall:
 
 
 @dataclass(frozen=True, slots=True)
+class HandlerTotals:
+    """The finished calls of one registered type. An empty `type` stands for those that did not fit in a report."""
+
+    type: str
+    calls: int
+    failed_calls: int
+    seconds: float
+    longest_seconds: float
+
+    def __add__(self, other: HandlerTotals) -> HandlerTotals:
+        return HandlerTotals(
+            type=self.type,
+            calls=self.calls + other.calls,
+            failed_calls=self.failed_calls + other.failed_calls,
+            seconds=self.seconds + other.seconds,
+            longest_seconds=max(self.longest_seconds, other.longest_seconds),
+        )
+
+
+def sum_by_type(totals: Iterable[HandlerTotals]) -> list[HandlerTotals]:
+    """Return one sum per type, with the most time first."""
+    sums: dict[str, HandlerTotals] = {}
+    for each in totals:
+        if each.type in sums:
+            sums[each.type] += each
+        else:
+            sums[each.type] = each
+    return sorted(sums.values(), key=lambda each: -each.seconds)
+
+
+@dataclass(frozen=True, slots=True)
 class WorkerReport:
     """The state of a worker `age_seconds` ago.
 
     Attributes:
         process: ``HOST-PID``, which a configured name may lack.
         calls: The longest of its `running` handler calls, longest first.
+        handlers: Its calls that finished in the last `RECENT_MINUTES`. None if its version is 0.4.0 or earlier.
     """
 
     consumer: str
@@ -60,6 +95,7 @@ class WorkerReport:
     running: int
     calls: list[RunningCall]
     age_seconds: float = 0.0
+    handlers: list[HandlerTotals] | None = None
 
     @property
     def is_overdue(self) -> bool:

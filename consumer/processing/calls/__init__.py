@@ -2,4 +2,5 @@
 
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.
 * `lifespan`: the consumer's startup and shutdown code.
+* `statistics`: counts and durations of all handler calls, by registered type.
 """

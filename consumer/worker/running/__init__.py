@@ -4,5 +4,5 @@
 - `concurrent`: with ``--concurrency``, in a `pool` of `threads` and tasks, in the order that `waiting` allows
   and with the `parallelism` that the handlers can use.
 - `base`, `progress`, `slow_handlers`: their interface, and what both do with outcomes and running calls.
-- `listing`: reports the worker and its running calls to the dashboard.
+- `listing`: reports the worker, its running calls and its handler statistics to the dashboard.
 """

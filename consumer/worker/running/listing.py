@@ -1,4 +1,4 @@
-"""Keep a worker and its running handler calls in the dashboard's list of workers."""
+"""Keep a worker, its running calls and its handler statistics in the dashboard's list of workers."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import socket
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall
 from outbox import clock
 from outbox.errors import TransportError
 from outbox.scheduler import Timer
-from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport
+from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport, sum_by_type
 
 _log = logging.getLogger("consumer.worker")
 
@@ -26,6 +27,7 @@ _PURGE_SECONDS = 300.0
 _CLOSE_SECONDS = 2.0
 #: Limits of a report. Every status query reads all reports.
 _MAX_CALLS = 20
+_MAX_HANDLERS = 50
 _MAX_TYPE_LENGTH = 200
 
 
@@ -75,6 +77,8 @@ class WorkerListing:
         context = self._context
         now = clock.monotonic()
         longest = sorted(calls, key=lambda call: call.started)[:_MAX_CALLS]
+        handlers = context.statistics.recent()
+        others = sum_by_type(replace(each, type="") for each in handlers[_MAX_HANDLERS:])
         return WorkerReport(
             consumer=context.consumer.name,
             name=context.name,
@@ -84,6 +88,7 @@ class WorkerListing:
             uptime_seconds=now - started,
             running=len(calls),
             calls=[_describe(call, now) for call in longest],
+            handlers=handlers[:_MAX_HANDLERS] + others,
         )
 
 

@@ -1,4 +1,4 @@
-"""Report a worker's progress to its heartbeat, shared state, batch sizer and observer."""
+"""Report a worker's progress to its heartbeat, shared state, batch sizer, statistics and observer."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ class ProgressReporter:
         self._state = context.state
         self._observe = context.observe
         self._observed = context.observed
+        self._statistics = context.statistics
         self._sizer = sizer
         self._shared = shared
         self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds, self._respond)
@@ -101,12 +102,15 @@ class ProgressReporter:
             self._state.heartbeat.extend_operation(settings.standstill_seconds)
 
     def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
+        """End the previous call and begin that of `items`. Every kind of handler call is timed here."""
         if previous:
+            seconds = clock.monotonic() - previous.started
             self.record_activity()  # first, so that the end of a slow call does not look like a standstill
-            self._slow_handlers.end(previous)
+            self._slow_handlers.end(previous, seconds)
+            self._statistics.record(previous.item, seconds, self._consumer.handler_table.handlers)
         if not (items and (event := items[0].event) and (handler := items[0].handler)):
             return None
-        call = HandlerCall(handler, event, len(items), clock.monotonic())
+        call = HandlerCall(handler, items[0], event, len(items), clock.monotonic())
         self._slow_handlers.begin(call)
         return call
 
@@ -126,8 +130,17 @@ class ProgressReporter:
                 counts[APPLIED],
                 extra={"action": "first_applied", "events": counts[APPLIED]},
             )
-        reused = len([item for item in items if item.conflict])
-        self._observe(Outcomes(self._consumer.name, {str(k): n for k, n in counts.items()}, seconds, reused))
+        durations, failed_calls = self._statistics.flush()
+        if self._observed:
+            outcomes = Outcomes(
+                consumer=self._consumer.name,
+                counts={str(outcome): number for outcome, number in counts.items()},
+                seconds=seconds,
+                reused_versions=len([item for item in items if item.conflict]),
+                calls={type: Durations.of(each) for type, each in durations.items()},
+                failed_calls=failed_calls,
+            )
+            self._observe(outcomes)
         if self._observed and counts[APPLIED]:
             self._observe(Applied(self._consumer.name, Durations.of(_ages(items))))
         _log.debug(

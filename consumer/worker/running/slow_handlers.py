@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from consumer.handlers import Registered
+from consumer.processing.outcomes import Item
 from outbox import clock
 from outbox.envelope import Envelope
 
@@ -24,12 +25,13 @@ class HandlerCall:
     """A running handler call.
 
     Attributes:
-        event: The first of the call's `events`.
+        item, event: The first of the call's `events`.
         started: By `clock.monotonic`.
         reported_seconds: Its duration when it was last logged.
     """
 
     handler: Registered
+    item: Item
     event: Envelope
     events: int
     started: float
@@ -81,11 +83,10 @@ class SlowHandlerLog:
                     threading.Thread(target=self._poll, name="slow-handlers", daemon=True).start()
                     self._polling = True
 
-    def end(self, call: HandlerCall) -> None:
+    def end(self, call: HandlerCall, seconds: float) -> None:
         with self._lock:
             self._calls.discard(call)
         # Also covers a call that held the GIL, and so kept the thread from logging it.
-        seconds = clock.monotonic() - call.started
         if seconds >= self._limit(call) / 2:
             level = logging.INFO if call.reported_seconds else logging.WARNING
             self._report(level, "handler_slow_ended", "ended after", call, seconds)

@@ -57,6 +57,7 @@ def test_every_measurement_type_is_forwarded(kind: Any) -> None:
         "bool": True,
         "dict[str, int]": {"applied": 2},
         "tuple[tuple[str, int], ...]": (("stalled", 1),),
+        "dict[str, Durations]": {"paid": Durations.of([0.1])},
         "Durations": Durations.of([0.1, 9.0]),
     }
     measurement = kind(**{field.name: values[str(field.type).removesuffix(" | None")] for field in fields(kind)})

@@ -50,7 +50,8 @@ def program(name: str) -> str:
 
 def test_alerts_and_panels_use_existing_metrics() -> None:
     known = {metric.name for metric in METRICS}
-    known |= {f"{metric.name}_bucket" for metric in METRICS if metric.kind == "histogram"}
+    for suffix in ("bucket", "count", "sum"):
+        known |= {f"{metric.name}_{suffix}" for metric in METRICS if metric.kind == "histogram"}
     for expression in (*alerts().values(), *queries()):
         queried = set(re.findall(r"\boutbox_\w+", expression))
         assert queried <= known, expression
