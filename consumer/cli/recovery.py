@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from itertools import chain, islice
@@ -21,7 +21,7 @@ from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.outboxes import published_outboxes
-from consumer.operations.reconcile import Found, Report
+from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
@@ -42,7 +42,10 @@ from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.retry import Stop
 from outbox.settings import RelaySettings, address_from_environment, database_address
+from outbox.store import Connection, Store
 from outbox.text.formatting import format_duration, plain
+from outbox.transport import Router, topic_of
+from outbox.transport.capabilities import capabilities_of
 
 #: A consumer seen within this period cannot be deregistered.
 _INACTIVE_SECONDS = 3600.0
@@ -87,7 +90,7 @@ def reconcile(
 
     If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
 
-    Exit code 0: no missing or extra events; 3: some were found, even if repaired.
+    Exit code 0: no missing, extra or unrestorable events; 3: some were found, even if repaired.
 
     Example: consumer reconcile myapp.handlers:wallet --days 1 --repair
     """
@@ -113,6 +116,13 @@ def reconcile(
             for other in others:
                 schemas.check_revision(other, "outbox", relay_settings.schema_name)
             schemas.check_revision(ledger, "consumer", settings.schema_name)
+            started = Ledger(consumer.name, settings.schema_name).retention.start_times(ledger)
+            try:
+                clock_offsets = _clock_offsets(store, outbox, transport, started)
+            except TransportError:
+                if repair:  # a wrong start could deliver old events
+                    raise
+                clock_offsets = {}
             now = store.events.now(outbox)
             report = compare(
                 consumer,
@@ -125,10 +135,15 @@ def reconcile(
                 ledger_schema=settings.schema_name,
                 others=others,
                 published=_published(consumer.topics, settings),
+                clock_offsets=clock_offsets,
             )
         sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer.name)))
         sys.stdout.flush()
-        missing = _repair_versions(report, consumer.name, settings) if repair else None
+        missing = Found()
+        if repair:
+            suppressed = _repair_versions(report, consumer.name, settings)
+            for event_id, position in chain(suppressed.items(), repairable(report)):
+                missing.add(event_id, position)
         if missing:
             stopping = Stop()
             stop_on_signals(stopping.set)
@@ -153,8 +168,21 @@ def reconcile(
                     + ("" if done else "; run the command again to finish"),
                     err=True,
                 )
-    if report.missing or report.extra:
+    if report.missing or report.extra or report.unrestorable:
         raise typer.Exit(3)
+
+
+def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: Iterable[str]) -> dict[str, float]:
+    """Return the seconds by which the outbox's clock is ahead of each topic's Redis clock."""
+    times = capabilities_of(transport).publication_times
+    offsets = {}
+    for topic in topics:
+        streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) == topic]
+        if times and streams:
+            # In this order, a delay makes the start later, so a skipped event never appears to be missing.
+            redis_seconds = times.now(streams) / 1000
+            offsets[topic] = store.batches.now(outbox) - redis_seconds
+    return offsets
 
 
 def _published(topics: Sequence[str], settings: ConsumerSettings) -> list[KnownOutbox]:
@@ -164,10 +192,10 @@ def _published(topics: Sequence[str], settings: ConsumerSettings) -> list[KnownO
     return []
 
 
-def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> Found:
-    """Repair the lost versions, and return the events to republish: those they suppressed, then the missing ones."""
+def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> dict[uuid.UUID, int]:
+    """Repair the lost versions, and return the ID and position of each event that they suppressed."""
     if not report.lost_versions:
-        return report.missing
+        return {}
     queries = LostEvents(name, settings.schema_name)
     suppressed: dict[uuid.UUID, int] = {}  # with across_types, two versions can suppress one event
     repaired = 0
@@ -176,11 +204,8 @@ def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> F
             if repair_lost_version(queries, ledger, found):
                 repaired += found.correct != found.stored
                 suppressed.update(found.suppressed)
-    missing = Found()
-    for event_id, position in chain(suppressed.items(), report.missing.numbered()):
-        missing.add(event_id, position)
     typer.echo(f"{repaired:,} versions reset", err=True)
-    return missing
+    return suppressed
 
 
 def _lines(report: Report, name: str) -> Iterator[str]:
@@ -193,10 +218,15 @@ def _lines(report: Report, name: str) -> Iterator[str]:
         ("late: not in the ledger yet", report.late),
         ("extra: not recorded in this outbox", report.extra),
     ):
-        yield f"{len(found):,} {label}" + (":" if found else "")
-        yield from (f"  {event_id}" for event_id in islice(found, 20))
-        if len(found) > 20:
-            yield f"  and {len(found) - 20:,} more"
+        yield from _listed(label, found)
+    if report.unrestorable:
+        yield from _listed("unrestorable: their ledger rows were deleted, but not their versions", report.unrestorable)
+        yield (
+            "--repair cannot apply these events again; if their effects are lost, rebuild the data under a new "
+            "consumer name (docs/how-to/rebuild.md)"
+        )
+    if report.before_start:
+        yield f'{report.before_start:,} events were published before the consumer began with start="latest"'
     if lost := _lost_keys(report):
         yield f"{len(lost):,} keys have the version of an extra event, which suppresses committed ones:"
         yield from (f"  {topic} {plain(key)}" for topic, key in lost[:20])
@@ -212,6 +242,13 @@ def _lines(report: Report, name: str) -> Iterator[str]:
         )
 
 
+def _listed(label: str, events: Found) -> Iterator[str]:
+    yield f"{len(events):,} {label}" + (":" if events else "")
+    yield from (f"  {event_id}" for event_id in islice(events, 20))
+    if len(events) > 20:
+        yield f"  and {len(events) - 20:,} more"
+
+
 def _lost_keys(report: Report) -> list[tuple[str, str]]:
     """Return each topic and key once, although it may have several versions."""
     return sorted({(each.entity.topic, each.entity.key) for each in report.lost_versions})
@@ -219,14 +256,15 @@ def _lost_keys(report: Report) -> list[tuple[str, str]]:
 
 def _json(report: Report) -> Iterator[str]:
     """Stream the report as a JSON object with one ID per line, because the IDs may not fit in memory."""
-    kinds = {"missing": report.missing, "late": report.late, "extra": report.extra}
+    kinds = {"missing": report.missing, "late": report.late, "extra": report.extra, "unrestorable": report.unrestorable}
     counts = {"compared": report.compared, "dead": report.dead, "waiting": report.waiting, "older": report.older} | {
         f"{kind}_count": len(kinds[kind]) for kind in kinds
     }
     yield "{"
     yield from (f'  "{name}": {number},' for name, number in counts.items())
     yield from (
-        f'  "{name}": {json.dumps(getattr(report, name))},' for name in ("outbox", "unchecked", "unchecked_outboxes")
+        f'  "{name}": {json.dumps(getattr(report, name))},'
+        for name in ("before_start", "outbox", "unchecked", "unchecked_outboxes")
     )
     keys = [{"topic": topic, "key": key} for topic, key in _lost_keys(report)]
     yield f'  "lost_versions": {json.dumps(keys)},'

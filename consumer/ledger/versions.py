@@ -17,7 +17,7 @@ For a single event in order, `ProcessedMessages.insert_versioned` does this in t
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -120,6 +120,16 @@ class Versions(ConsumerQueries):
             if len(locked) == len(ordered):
                 break
         return locked
+
+    def read(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, StoredVersion | None]:
+        """Return the versions of the entities that have a row, without locks. Uses the primary key."""
+        if not entities:
+            return {}
+        statement = f"""
+            SELECT {STORED_COLUMNS} FROM {{entity_versions}}
+            WHERE consumer = %s AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
+        """
+        return stored_versions(self._run(connection, statement, (self.consumer, *_columns(list(entities)))).fetchall())
 
     def of_each_type(
         self, connection: Connection, topic: str, keys: Sequence[str]

@@ -4,6 +4,7 @@
 * `waiting`: retry and give up waiting events.
 * `jobs`: look up, count and cancel jobs.
 * `reconcile`: compare an outbox with a ledger. `lost_versions` repairs the versions that lost events have set.
+  `unrestorable` finds the events that a repair cannot apply again.
 * `outboxes`: find the outboxes that publish a consumer's topics.
 * `pauses`: pause and resume a consumer.
 * `doctor`: diagnose a consumer's servers and tables. `startup` does so for a process, and logs its handlers.

@@ -8,10 +8,11 @@ The ledger does not record an event's outbox, so an event is extra only if every
 
 from __future__ import annotations
 
+import math
 import struct
 import tempfile
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -22,12 +23,15 @@ from consumer.ledger import Connection, Ledger
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
+from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
-from outbox.transport import topic_of
+from outbox.transport import is_queue, topic_of
 from outbox.transport.naming import outbox_of
 
 #: IDs per outbox lookup.
 _LOOKUP_BATCH = 100_000
+#: Events that are examined together because they were not applied.
+_UNAPPLIED_BATCH = 10_000
 #: Allowed clock skew between the databases.
 _CLOCK_SKEW = timedelta(hours=1)
 _IN_MEMORY_BYTES = 1 << 20
@@ -87,6 +91,9 @@ class Report:
         outbox: The outbox's name, if it has one.
         unchecked_outboxes: The consumer's outboxes that were not searched. The unnamed one has an empty name.
         unchecked: Only in the ledger, but possibly recorded in one of those.
+        before_start: Not in the ledger because they precede the consumer's ``start="latest"``.
+        unrestorable: Applied once, but their ledger rows were deleted, and their keys' versions now refuse them.
+            Those that have not been delivered again are also `missing`.
     """
 
     compared: int = 0
@@ -100,6 +107,8 @@ class Report:
     outbox: str | None = None
     unchecked_outboxes: list[str] = field(default_factory=list)
     unchecked: int = 0
+    before_start: int = 0
+    unrestorable: Found = field(default_factory=Found)
 
 
 def reconcile(
@@ -114,6 +123,7 @@ def reconcile(
     ledger_schema: str = "public",
     others: Sequence[Connection] = (),
     published: Iterable[KnownOutbox] = (),
+    clock_offsets: Mapping[str, float] | None = None,
 ) -> Report:
     """Compare a consumer's ledger with the events of its topics and handled types recorded since `since`.
 
@@ -123,6 +133,8 @@ def reconcile(
         now: The current time by the outbox's clock.
         others: The consumer's other outboxes, each in a transaction and in `outbox_schema`.
         published: The outboxes that Redis knows, which the consumer may not have stored yet.
+        clock_offsets: By topic, the seconds by which the outbox's clock is ahead of the Redis clock, which defines
+            ``start="latest"``. Defaults to 0.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.events.recorded(outbox, consumer.topics, since)
@@ -130,19 +142,24 @@ def reconcile(
     expected_events = (
         each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps
     )
-    for event, outcome, at in _merged(expected_events, processed):
-        if not isinstance(event, Recorded):
-            assert at is not None
-            if outcome != "dead":  # otherwise it had no effect, and its dead letter reports it
-                unknown.add(event, _recorded_by(event, at))
-            continue
-        report.compared += 1
-        if outcome == "dead":
-            report.dead += 1
-        elif outcome == "waiting":
-            report.waiting += 1
-        elif outcome is None:
-            (report.late if _due(event) > now - grace else report.missing).add(event.id, event.position)
+    starts = _start_seconds(consumer, ledger, ledger_schema, clock_offsets or {})
+    missing_or_stale = Found()
+    unapplied = _unapplied(expected_events, processed, report, unknown)
+    while page := list(islice(unapplied, _UNAPPLIED_BATCH)):
+        absent = [event.position for event, outcome in page if outcome is None]
+        before_start = set[int]()
+        for topic, seconds in starts.items():
+            before_start |= store.reconciliation.sealed_before(outbox, absent, topic, seconds)
+        report.before_start += len(before_start)
+        for event, outcome in page:
+            if event.position in before_start:
+                continue
+            if outcome is None and _due(event) > now - grace:
+                report.late.add(event.id, event.position)
+                continue
+            if outcome is None:
+                report.missing.add(event.id, event.position)
+            missing_or_stale.add(event.id, event.position)
     report.outbox = store.names.namespace(outbox).outbox
     expected = [*published, *KnownOutboxes(consumer.name, ledger_schema).all(ledger)]
     report.unchecked_outboxes = _unchecked_outboxes(
@@ -172,7 +189,63 @@ def reconcile(
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
         report.lost_versions += find_lost_versions(consumer, store, outbox, queries, ledger, ids, others)
+    lost = {each.entity for each in report.lost_versions}
+    candidates = missing_or_stale.positions()
+    while positions := list(islice(candidates, _UNAPPLIED_BATCH)):
+        unrestorable = find_unrestorable(consumer, store, outbox, ledger, positions, schema=ledger_schema, lost=lost)
+        for event_id in sorted(unrestorable):
+            report.unrestorable.add(event_id)
     return report
+
+
+def repairable(report: Report) -> Iterator[tuple[uuid.UUID, int]]:
+    """Yield the ID and position of each missing event that is not unrestorable. Both lists are in ID order.
+
+    Publishing the others would give them ledger rows without effects.
+    """
+    unrestorable = iter(report.unrestorable)
+    excluded = next(unrestorable, None)
+    for event_id, position in report.missing.numbered():
+        while excluded is not None and excluded < event_id:
+            excluded = next(unrestorable, None)
+        if event_id != excluded:
+            yield event_id, position
+
+
+def _unapplied(
+    recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]], report: Report, unknown: Found
+) -> Iterator[tuple[Recorded, str | None]]:
+    """Yield the events that are stale or not in the ledger, with their outcomes.
+
+    Counts all events in `report`, and adds the ledger rows that match no event to `unknown`.
+    """
+    for event, outcome, at in _merged(recorded, processed):
+        if not isinstance(event, Recorded):
+            assert at is not None
+            if outcome != "dead":  # otherwise it had no effect, and its dead letter reports it
+                unknown.add(event, _recorded_by(event, at))
+            continue
+        report.compared += 1
+        if outcome == "dead":
+            report.dead += 1
+        elif outcome == "waiting":
+            report.waiting += 1
+        elif outcome in (None, "stale"):
+            yield event, outcome
+
+
+def _start_seconds(
+    consumer: Consumer, ledger: Connection, schema: str, clock_offsets: Mapping[str, float]
+) -> dict[str, float]:
+    """Return the Unix time, by the outbox's clock, before which the consumer skips each topic's events."""
+    if consumer.start == "earliest":
+        return {}
+    queries = Ledger(consumer.name, schema)
+    stored = queries.retention.start_times(ledger)
+    starts = {topic: start_ms / 1000 + clock_offsets.get(topic, 0) for topic, start_ms in stored.items()}
+    if consumer.start == "latest":  # its first start on a new topic is still to come
+        starts |= dict.fromkeys(queries.gaps.new_topics(ledger, consumer.topics), math.inf)
+    return {topic: seconds for topic, seconds in starts.items() if not is_queue(topic)}
 
 
 def _unchecked_outboxes(

@@ -9,7 +9,7 @@
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
-* `events`, `status`: operator queries.
+* `events`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.
 """
@@ -29,6 +29,7 @@ from outbox.store.leases import LeaseQueries
 from outbox.store.names import NameQueries
 from outbox.store.partitions import PartitionQueries
 from outbox.store.pauses import PauseQueries, StoredPause
+from outbox.store.reconciliation import ReconciliationQueries
 from outbox.store.retention import Expiry, RetentionQueries
 from outbox.store.server import (
     DatabaseFacts,
@@ -101,6 +102,7 @@ class Store:
         self.partitions = PartitionQueries(statements, partitions)
         self.retention = RetentionQueries(statements, partitions)
         self.events = EventQueries(statements, self.batches)
+        self.reconciliation = ReconciliationQueries(statements)
         self.status = StatusQueries(statements, self.batches, self.application)
 
     @property
