@@ -9,7 +9,7 @@ from __future__ import annotations
 from alembic import context
 from sqlalchemy import Connection
 
-from outbox.postgres.schema import Branch, exists_sql, is_compatible
+from outbox.postgres.schema import Branch, exists_sql, has_tables_sql, is_compatible, missing_revision_error
 
 attributes = context.config.attributes
 schema: str = attributes["schema"]
@@ -36,6 +36,9 @@ else:
     # A frozen migration must not keep its table locks.
     connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = '5s'")
     context.configure(connection=connection, **options)
-    if not any(is_compatible(revision, branch) for revision in context.get_context().get_current_heads()):
+    revisions = context.get_context().get_current_heads()
+    if not revisions and connection.exec_driver_sql(f"SELECT {has_tables_sql(branch, schema)}").scalar():
+        raise missing_revision_error(branch, schema)
+    if not any(is_compatible(revision, branch) for revision in revisions):
         context.run_migrations(schema=quoted)
     (attributes["revision"],) = context.get_context().get_current_heads()

@@ -28,6 +28,7 @@ def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") 
 
     Raises:
         NoTransaction: The connection is in autocommit mode.
+        SchemaError: The tables have no revision, as after loading a schema-only dump. The message gives the remedy.
         SettingsError: The schema name is invalid, or PostgreSQL is too old.
     """
     if drivers.is_sqlite(session):

@@ -24,6 +24,8 @@ def upgrade_in_transaction(
         if _execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
             _execute(connection, f'CREATE SCHEMA "{schema}"', rows=False)
         since = _revision(connection, branch, schema)
+        if since is None and _execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
+            raise schemas.missing_revision_error(branch, schema)
         if not schemas.is_compatible(since, branch):
             for statement in schemas.upgrade_statements(branch, schema=schema, since=since):
                 _execute(connection, statement, rows=False)
@@ -43,7 +45,7 @@ _PROBE = """
 
 
 def _revision(connection: Connection | psycopg.Connection[Any], branch: schemas.Branch, schema: str) -> str | None:
-    """Return the revision of the tables, or None if they do not exist."""
+    """Return the revision of the tables, or None if there is none."""
     name, head = f"{branch}_schema_version", schemas.head(branch)
     if _execute(connection, f"SELECT {schemas.exists_sql(schema, name)}") == [(False,)]:
         return None

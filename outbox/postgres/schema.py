@@ -64,7 +64,7 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
 
     Raises:
         SettingsError: The URL or schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
-        SchemaError: The tables stayed locked. Nothing was changed.
+        SchemaError: The tables stayed locked, or have no revision. Nothing was changed.
         psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. Nothing was changed.
     """
     import sqlalchemy
@@ -120,9 +120,14 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
             body = revisions[heading[1]] = []
         else:  # PL/pgSQL rejects a result that has no destination
             body.append(re.sub(r" RETURNING [^\n]+\.version_num;", ";", statement))
+    no_revision = sql.quote(str(missing_revision_error(branch, schema)))
     steps = [
         f"{migration_lock(branch, schema)};",
         "SET LOCAL lock_timeout = '300ms';",
+        _only_if(
+            has_tables_sql(branch, schema),
+            f"IF NOT EXISTS (SELECT FROM {table}) THEN RAISE USING MESSAGE = {no_revision}; END IF;",
+        ),
         _only_if(f"NOT {exists_sql(schema)}", f'CREATE SCHEMA "{schema}";'),
         _only_if(f"NOT {exists_sql(schema, f'{branch}_schema_version')}", create_version_table),
         *(
@@ -153,6 +158,12 @@ def exists_sql(schema: str, table: str | None = None) -> str:
     name = f'"{check_schema(schema)}"'
     lookup = f"to_regclass('{name}.{table}')" if table else f"to_regnamespace('{name}')"
     return f"(SELECT pg_catalog.{lookup} IS NOT NULL FROM pg_catalog.pg_database LIMIT 1)"  # noqa: S608 - checked
+
+
+def has_tables_sql(branch: Branch, schema: str) -> str:
+    """Return a condition: the branch's tables exist. The version table alone remains after a complete downgrade."""
+    first_table = "outbox_epoch" if branch == "outbox" else "processed_messages"
+    return f"{exists_sql(schema, f'{branch}_schema_version')} AND {exists_sql(schema, first_table)}"
 
 
 def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | None = None) -> list[str]:
@@ -232,6 +243,8 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
     """
     found, required = read_revision(connection, branch, schema), head(branch)
     if found is None:
+        if connection.execute(f"SELECT WHERE {has_tables_sql(branch, schema)}".encode()).rowcount:
+            raise missing_revision_error(branch, schema)
         missing = missing_tables_error(branch, schema)
         # This runner creates both branches' version tables, so it knows the name. The consumer extension is in a higher
         # layer, and the hint needs none of the consumer's own tables.
@@ -252,7 +265,7 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
 
 
 def read_revision(connection: psycopg.Connection[Any], branch: Branch, schema: str) -> str | None:
-    """Return the revision of the tables, or None if they are missing. Raises `SettingsError` like `check_revision`."""
+    """Return the revision of the tables, or None if there is none. Raises `SettingsError` like `check_revision`."""
     from outbox.postgres import connections, poolers
 
     connections.check_server(connection.info.server_version)
@@ -268,6 +281,23 @@ def read_revision(connection: psycopg.Connection[Any], branch: Branch, schema: s
 def missing_tables_error(branch: Branch, schema: str) -> SchemaError:
     """Build the error for missing tables."""
     return SchemaError(f"schema {schema!r} has no {branch} tables; run: {_migrate_command(branch, schema)}")
+
+
+def missing_revision_error(branch: Branch, schema: str) -> SchemaError:
+    """Build the error for tables that lack the rows which the migrations insert.
+
+    Nothing repairs this automatically: only the source knows the revision, and a restore may yet load the rows. The
+    first epoch is new instead of copied, because its time identifies the outbox.
+    """
+    table = f'"{schema}".{branch}_schema_version'
+    inserts = f"INSERT INTO {table} VALUES ('REVISION')"  # noqa: S608 - a message
+    if branch == "outbox":
+        inserts += f'; INSERT INTO "{schema}".outbox_epoch (epoch) VALUES (1) ON CONFLICT DO NOTHING'  # noqa: S608 - a message
+    return SchemaError(
+        f"the {branch} tables in schema {schema!r} have no revision, as after loading a schema-only dump; "
+        f"unless their rows are still to be restored, read REVISION with `TABLE {table}` in the dumped database, "
+        f"run `{inserts}` in this one, and migrate"
+    )
 
 
 def _migrate_command(branch: Branch, schema: str) -> str:

@@ -90,6 +90,13 @@ def test_migrate_covers_the_tables_when_django_has_nothing_to_apply(project):
     assert project.sql(_REVISIONS.format("later")) == _HEADS
 
 
+def test_migrate_explains_tables_without_a_revision(project):
+    schemas.upgrade(project.database_url, "outbox")
+    with psycopg.connect(project.database_url) as connection:
+        connection.execute("TRUNCATE outbox_schema_version, outbox_epoch")
+    assert "schema-only dump" in project.manage("migrate", check=False).stderr
+
+
 def test_migrate_gives_up_a_lock_wait(project):
     project.manage("migrate")
     with psycopg.connect(project.database_url) as blocker:
