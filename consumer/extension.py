@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.ledger.operator.inspection import (
+    consumers_with_writers,
     count_dead_letters,
     count_waiting_events,
     failure_summaries,
@@ -19,6 +20,7 @@ from consumer.ledger.operator.inspection import (
 from outbox.settings import DashboardSettings
 
 __all__ = [
+    "consumers_with_writers",
     "count_dead_letters",
     "count_waiting_events",
     "event_records",

@@ -232,7 +232,8 @@ class StaleConsumer(OutboxError):
     """The consumer's database lacks commits that its group has acknowledged, and may not take over yet.
 
     To do: nothing after a restore, because the consumer takes over once the workers on the previous database have
-    stopped. Give a copy, such as a staging database, its own ``REDIS_URL`` or ``OUTBOX_KEY_PREFIX``.
+    stopped. If two services use the same consumer name, rename one. Give a copy, such as a staging database, its own
+    ``REDIS_URL`` or ``OUTBOX_KEY_PREFIX``.
 
     Attributes:
         consumer: The consumer's name.
@@ -250,7 +251,8 @@ class StaleConsumer(OutboxError):
         if is_copy:
             message = (
                 f"this database is refused as a copy: consumer {consumer} reads the same streams with another "
-                "database. Give a copy its own REDIS_URL or OUTBOX_KEY_PREFIX. If this database replaces the other, "
+                "database. If two services share this name, rename the consumer of this one. "
+                "Give a copy its own REDIS_URL or OUTBOX_KEY_PREFIX. If this database replaces the other, "
                 f"stop the consumers of the other{f' and run: consumer adopt {consumer}' if is_permanent else ''}"
             )
         super().__init__(message)

@@ -133,6 +133,11 @@ class ConsumerExtension(Protocol):
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
+    def consumers_with_writers(
+        self, connection: Connection[Any], schema: str, writers: Sequence[tuple[str, uuid.UUID]]
+    ) -> set[str] | None:
+        """Return the consumers of those (consumer, writer) pairs that have a checkpoint here. Uses the primary key."""
+
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
         """Return the size in bytes of each existing consumer table, including indexes and partitions."""
 
@@ -153,7 +158,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    event_records = failed_events = pauses = reuse_summaries = schedules = _unreadable
+    consumers_with_writers = event_records = failed_events = pauses = reuse_summaries = schedules = _unreadable
     count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:

@@ -25,8 +25,9 @@ def check_checkpoints(
     comparison = Comparison.of(found, stored, settings.takeover_seconds)
     if comparison.is_contested or comparison.is_refused:
         then = f" and run: consumer adopt {name}" if comparison.is_refused_permanently else ""
-        what = f"consumer {name} reads, or recently read, the same streams with another database: one is a copy"
+        what = f"consumer {name} reads, or recently read, the same streams with another database"
         do = (
+            "If two services share this name, rename the consumer of the refused one. "
             "Give a copy its own REDIS_URL or OUTBOX_KEY_PREFIX. If this database replaces the other, stop the "
             f"consumers of the other{then}."
         )
@@ -39,7 +40,7 @@ def check_checkpoints(
             "checkpoints",
             f"this database lacks commits that consumer {name} has acknowledged: it was restored, or is a copy",
             "After a restore, start the consumer, which requests the missing events from the outbox. Give a copy its "
-            "own REDIS_URL or OUTBOX_KEY_PREFIX.",
+            "own REDIS_URL or OUTBOX_KEY_PREFIX. If another service uses this name, rename the consumer of this one.",
         )
     elif failure := next((reply for reply in replies.values() if isinstance(reply, TransportError)), None):
         if not isinstance(failure, AccessDenied | WrongKeyType):

@@ -324,8 +324,8 @@ def _unpublished(router: Router, consumer: Consumer, topic: str) -> Finding:
         return warning(
             "relay-missing",
             f"no relay has published {topic} or any other topic to this Redis",
-            "If events were recorded, check that a relay runs with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
-            "Otherwise no action is needed.",
+            "If events were recorded, their producer needs a relay on its own database, with the same REDIS_URL and "
+            "OUTBOX_KEY_PREFIX. Otherwise no action is needed.",
         )
     return unknown_topic(consumer.name, topic, {*(published or ())} - {*consumer.topics}, "published")
 

@@ -39,7 +39,7 @@ from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
 from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.pausing.status_report import StatusReporter
-from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch
+from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch, log_unpublished_topics
 from consumer.worker.renewal import Renewal
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
 from consumer.worker.restores.gaps import GapTracker
@@ -191,6 +191,7 @@ class Worker:
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too
+        every(WATCH_SECONDS, partial(log_unpublished_topics, self._consumer, self._subscription)).reset(WATCH_SECONDS)
         every(0, self._processor.check_database)
         every(0, self.started.set)
         every(takeover / 2, self._rest)

@@ -1,17 +1,21 @@
-"""Warn when events wait in the outbox of the worker's own database and no relay publishes them.
+"""Log the signs of a missing relay: events that wait in the worker's own database, and topics never published.
 
-The check is optional: the database may have no outbox, and the worker's role need not be able to read it.
+The first check is optional: the database may have no outbox, and the worker's role need not be able to read it.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 
+from consumer.handlers import Consumer
 from consumer.handlers.enqueueing import configured_schema
 from consumer.ledger import Connection
 from consumer.processing.gateway import Gateway
-from outbox.errors import OutboxError
+from consumer.worker.subscription import Subscription
+from outbox.errors import OutboxError, TransportError
 from outbox.store import Store, is_readable, read_only_transaction
+from outbox.transport.naming import topic_of
 
 _log = logging.getLogger("consumer.worker")
 
@@ -55,6 +59,32 @@ class RelayWatch:
             extra={"action": "relay_missing"},
         )
         return None
+
+
+def log_unpublished_topics(consumer: Consumer, subscription: Subscription) -> float | None:
+    """Name the topics that no relay has published, and return an infinite delay unless Redis failed.
+
+    It is not a warning, because a topic whose producer has recorded nothing yet looks the same.
+    """
+    if consumer.has_queues:  # jobs can bypass the outbox
+        return math.inf
+    unpublished = set(consumer.topics)
+    try:
+        for stream in subscription.published:
+            if topic_of(stream) in unpublished and subscription.metadata([stream]):
+                unpublished.remove(topic_of(stream))
+    except TransportError as error:
+        _log.debug("cannot check for unpublished topics: %s", error)
+        return None
+    for topic in sorted(unpublished):
+        _log.info(
+            "consumer %s reads topic %s, on which nothing has been published yet. If events were recorded, their "
+            "producer needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX",
+            consumer.name,
+            topic,
+            extra={"action": "topic_unpublished", "topic": topic},
+        )
+    return math.inf
 
 
 def _batch_before_backlog(connection: Connection, store: Store) -> int | None:

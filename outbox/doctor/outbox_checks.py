@@ -201,7 +201,8 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
                 f"group {group.name} of stream {group.stream} is missing from Redis and has "
                 f"{format_count(group.events, 'unacknowledged event')}; the stream cannot be trimmed",
                 _upgrade_advice(router, group.stream)
-                + "Start the consumer to recreate the group. If it is decommissioned, run `outbox drop-group`.",
+                + "Start the consumer to recreate the group. If it no longer reads the topic, run "
+                f"`outbox drop-group {group.name} --topic {topic_of(group.stream)}`.",
             )
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(

@@ -4,6 +4,7 @@
 - `connections`: connections and timeouts for one operation.
 - `stream_status`: the status of streams, consumer groups and replay streams.
 - `consumer_status`: consumers' subscriptions and failures.
+- `leftovers`: whether a consumer's rows are current, or it now runs with another database.
 - `queue_status`: the status of job queues.
 - `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
 - `admin`: dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database.

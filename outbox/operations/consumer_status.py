@@ -1,4 +1,4 @@
-"""The status of consumers, from their tables if this database has them, and otherwise from their reports in Redis.
+"""The status of consumers, from their tables if they use this database, and otherwise from their reports in Redis.
 
 Both sources cover all outboxes and use qualified stream names (see `outbox.transport.naming`).
 """
@@ -56,6 +56,7 @@ def merge_consumers(
     """Combine both sources, sorted by name. Tables have the current failures, and reports the current topics.
 
     Args:
+        stored: Excludes the consumers whose rows are left over (see `outbox.operations.leftovers`).
         foreign_topics: Topics of other outboxes that share this Redis. Consumers that read only those are omitted.
     """
     merged = dict(stored)
@@ -83,7 +84,7 @@ def count_workers(transport: Router, consumers: Iterable[ConsumerStatus]) -> dic
         TransportError: Redis failed.
     """
     store = capabilities_of(transport).checkpoints
-    return store.count_workers({each.name: _first_streams(each.topics) for each in consumers}) if store else {}
+    return store.count_workers({each.name: first_streams(each.topics) for each in consumers}) if store else {}
 
 
 def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:
@@ -124,7 +125,7 @@ def published_topics(transport: Router, topics: Collection[str], identity: str) 
         for topic, entries in transport.streams.outboxes.read(sorted(topics)).items()
         if not isinstance(entries, TransportError) and entries
     }
-    streams = _first_streams(topics)
+    streams = first_streams(topics)
     with _unnamed_streams(transport):
         owners = transport.owners(streams)
     for stream, owner in owners.items():
@@ -155,7 +156,7 @@ def outdated_consumers(
     if not topics:
         return {}
     with _unnamed_streams(transport):
-        unnamed = transport.look(_first_streams(topics))
+        unnamed = transport.look(first_streams(topics))
     current = {name: report for name, report in reports.items() if report.is_current}
     suspects = {(topic, name) for topic, name in _active_groups(unnamed) if name not in current}
     for name, report in current.items():
@@ -178,7 +179,7 @@ def _active_groups(states: Mapping[str, StreamState | TransportError]) -> set[tu
     }
 
 
-def _first_streams(topics: Iterable[str]) -> list[str]:
+def first_streams(topics: Iterable[str]) -> list[str]:
     """Return the unnumbered stream and lane 0 of each topic. Every lane count uses one of them."""
     return sorted(stream for topic in topics for stream in ([topic] if is_queue(topic) else [topic, f"{topic}:0"]))
 

@@ -40,6 +40,13 @@ def describe_reason(reason: str) -> str:
     return _REASONS.get(reason, reason)
 
 
+def report_age(consumer: ConsumerStatus) -> str:
+    """Return a clause that dates the consumer's figures if they come from an old report, or an empty string."""
+    if consumer.reported_seconds is None or consumer.is_local or (consumer.is_running and consumer.is_current):
+        return ""
+    return f", as a worker last reported {format_duration(consumer.reported_seconds)} ago"
+
+
 def describe_pause(consumer: ConsumerStatus) -> str | None:
     """Say who or what has paused the consumer, if anything has."""
     return describe_operator_pause(consumer) if consumer.paused_at else describe_limit(consumer)
@@ -47,9 +54,7 @@ def describe_pause(consumer: ConsumerStatus) -> str | None:
 
 def describe_operator_pause(consumer: ConsumerStatus) -> str:
     """Say who paused the consumer, when and why."""
-    text = f"paused by {consumer.paused_by or 'an operator'} since {consumer.paused_at}"
-    if consumer.reported_seconds is not None and not (consumer.is_local or consumer.is_running):
-        text += f", as a worker last reported {format_duration(consumer.reported_seconds)} ago"
+    text = f"paused by {consumer.paused_by or 'an operator'} since {consumer.paused_at}{report_age(consumer)}"
     return f"{text}: {consumer.pause_reason}" if consumer.pause_reason else text
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from types import MappingProxyType
@@ -13,6 +13,7 @@ from outbox.errors import SchemaError, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import count_workers, merge_consumers
+from outbox.operations.leftovers import current_counts, leftover_consumers, read_leftover_consumers
 from outbox.operations.models import FailureCounts, Overview
 from outbox.operations.states import ConsumerState, backlogs, consumer_states, state_without_outbox
 from outbox.operations.stream_status import (
@@ -33,7 +34,7 @@ from outbox.transport.reports import ConsumerStatus
 def failure_counts(
     settings: Settings, consumer_schema: str, seconds: float = DATABASE_TIMEOUT_SECONDS
 ) -> FailureCounts:
-    """Count dead letters and waiting events. Read-only.
+    """Count the dead letters and waiting events of the consumers that use this database. Read-only.
 
     Raises:
         psycopg.Error: PostgreSQL is unreachable or does not respond within `seconds`.
@@ -44,11 +45,16 @@ def failure_counts(
         connections.response_timeout(connection, seconds),
     ):
         dead, waiting = count_failures(connection, consumer_schema)
-        return FailureCounts(_subscriptions(connection, consumer_schema), dead, waiting)
+        readers = _subscriptions(connection, consumer_schema)
+        names = {name for name, _ in readers} | {name for _, name in (*(dead or ()), *(waiting or ()))}
+        leftovers = read_leftover_consumers(connection, consumer_schema, settings, names)
+    readers = [(name, topic) for name, topic in readers if name not in leftovers]
+    return FailureCounts(readers, current_counts(dead, leftovers), current_counts(waiting, leftovers))
 
 
-def _subscriptions(connection: Connection, schema: str) -> list[tuple[str, str]]:
-    return [(consumer, topic) for consumer, topic, _ in consumer_extension().subscriptions(connection, schema) or ()]
+def _subscriptions(connection: Connection, schema: str, leftovers: Collection[str] = ()) -> list[tuple[str, str]]:
+    rows = consumer_extension().subscriptions(connection, schema) or ()
+    return [(consumer, topic) for consumer, topic, _ in rows if consumer not in leftovers]
 
 
 def redis_memory(settings: Settings) -> tuple[bool, float | None]:
@@ -83,7 +89,8 @@ def overview(
         with connections.response_timeout(connection, seconds):
             sizes = store.status.sizes(connection)
             sizes |= consumer_extension().table_sizes(connection, consumer_schema)
-            failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
+            readers = _subscriptions(connection, consumer_schema, known.leftovers)
+            failures = FailureCounts(readers, known.dead, known.waiting)
             oldest = _oldest_transaction_seconds(connection)
             parts = {(each.stream, since[each.stream], each.batch) for each in found.streams if each.stream in since}
             sealed = {
@@ -107,7 +114,8 @@ def detailed_overview(
     with opened(settings, redis_seconds, seconds) as (store, connection, transport):
         found, known = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
         with connections.response_timeout(connection, seconds):
-            failures = FailureCounts(_subscriptions(connection, consumer_schema), known.dead, known.waiting)
+            readers = _subscriptions(connection, consumer_schema, known.leftovers)
+            failures = FailureCounts(readers, known.dead, known.waiting)
             oldest = _oldest_transaction_seconds(connection)
         return Overview(with_replay_streams(found, transport, known), failures, {}, oldest)
 
@@ -122,13 +130,24 @@ def stored_consumer_states(
     """
     url, prefix = settings.redis_url.get_secret_value(), settings.key_prefix
     with closing(Router.from_url(url, prefix=prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
-        consumers = merge_consumers(stored, transport.reports.read() if transport.reports else {}, ())
+        reports = transport.reports.read() if transport.reports else {}
+        with (
+            connections.connect(
+                settings.database_url.get_secret_value(), "consumer status", autocommit=True
+            ) as connection,
+            connections.response_timeout(connection, DATABASE_TIMEOUT_SECONDS),
+        ):
+            leftovers = leftover_consumers(connection, consumer_schema, transport, stored.keys() & reports.keys())
+        consumers = merge_consumers({name: stored[name] for name in stored.keys() - leftovers}, reports, ())
         workers = count_workers(transport, consumers)
     states = {each.name: state_without_outbox(replace(each, workers=workers.get(each.name))) for each in consumers}
     with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is elsewhere, or this role may not read it
         found = status(settings, consumer_schema)
         readers = {each.consumer for each in backlogs(found)}
         states |= {each.name: each for each in consumer_states(found) if each.name in readers}
+    for name in leftovers:
+        detail = f"{states[name].detail} It last ran with another database, so its rows in this one are out of date."
+        states[name] = replace(states[name], detail=detail)
     return {name: states[name] for name in stored}
 
 

@@ -72,19 +72,26 @@ def harm_rank(finding: Finding) -> tuple[int, bool]:
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
     """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
-    name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
-    retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
-    show_waiting = f"To see the errors, run `consumer waiting {name}`."
-    show_dead = f"To see the errors, run `consumer dead list {name}`."
+    name = consumer.name
     if consumer.is_refused:
         yield error(
             "database-copy",
             f"consumer {name} runs with two databases, and one of them is refused as a copy",
-            "Run consumer doctor with production's database to see which. Stop the consumers of the copy, and give it "
+            "Run consumer doctor with either database to see which. If two services share this name, rename the "
+            "consumer of the refused one. Otherwise stop the consumers of the copy, and give it "
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
         ).about(name)
     if consumer.paused_at:
         yield operator_pause(consumer)
+    for problem in _processing_problems(consumer, thresholds):
+        yield replace(problem, what=problem.what + failures.report_age(consumer))
+
+
+def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> Iterator[Finding]:
+    name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
+    retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
+    show_waiting = f"To see the errors, run `consumer waiting {name}`."
+    show_dead = f"To see the errors, run `consumer dead list {name}`."
     failing = "has failed" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
     # If retries and failed jobs are one incident, only the problem that ranks first names its tasks and causes.
     is_one_incident = failures.task_causes(retrying) == failures.task_causes(dead) != set()
@@ -196,18 +203,36 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str)
     return warning(
         "topic-unknown",
         f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
-        f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. If its producer "
-        "has not started yet, no action is needed.",
+        f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
+        "another database needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
+        "If the producer has not started yet, no action is needed.",
     ).about(consumer, [topic])
 
 
-def _droppable(found: Overview, thresholds: Thresholds) -> set[str]:
-    """Return the consumers that may be decommissioned. Dropping the group of any other would lose its events."""
-    return {each.name for each in consumer_states(found.status, thresholds) if each.state == "absent"}
+class _GroupRemedies:
+    """Chooses the form of `outbox drop-group` to suggest. Without ``--topic``, it drops all of a consumer's groups."""
 
+    def __init__(self, status: Status, thresholds: Thresholds) -> None:
+        self._streams = status.streams
+        self._consumers = {each.name: each for each in status.consumers}
+        self._absent = {each.name for each in consumer_states(status, thresholds) if each.state == "absent"}
 
-def _drop_advice(consumer: str, droppable: set[str]) -> str:
-    return f" If it is decommissioned, run `outbox drop-group {consumer}`." if consumer in droppable else ""
+    def remedy(self, name: str, stream: str, if_subscribed: str, after_decommissioning: str = "") -> str:
+        """Return the remedy for a problem of a consumer's group, given the advice for a group that it still reads."""
+        consumer = self._consumers.get(name) or ConsumerStatus(name, [])
+        topic = topic_of(stream)
+        leave = f"`outbox drop-group {name} --topic {topic}`"
+        if consumer.has_left(topic):
+            return f"Subscribe the consumer to {_source(topic)} again, or leave it for good with {leave}."
+        if name not in self._absent:
+            return if_subscribed
+        if consumer.reported_seconds is None and self._known_topics(consumer) - {topic}:
+            return f"{if_subscribed} If it no longer reads {_source(topic)}, run {leave}."
+        return f"{if_subscribed} If it is decommissioned, run `outbox drop-group {name}`.{after_decommissioning}"
+
+    def _known_topics(self, consumer: ConsumerStatus) -> set[str]:
+        streams = [each.stream for each in self._streams for group in each.groups if group.name == consumer.name]
+        return {*consumer.topics, *map(topic_of, streams)}
 
 
 def _suggestion(topic: str, candidates: Iterable[str]) -> str:
@@ -287,15 +312,15 @@ def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
 
 
 def _backlogs(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    droppable = _droppable(found, thresholds)
+    remedies = _GroupRemedies(found.status, thresholds)
     for delay in delays(found.status, thresholds):
         name = delay.backlog.consumer
         if not _is_outdated(found, delay.backlog.stream, name):
-            problem = _delay_problem(found, delay, _drop_advice(name, droppable))
+            problem = _delay_problem(found, delay, remedies)
             yield problem.about(name or None, [topic_of(delay.backlog.stream)])
 
 
-def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:
+def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> Finding:
     backlog = delay.backlog
     name, stream, idle, queue = backlog.consumer, backlog.stream, backlog.idle_seconds, is_queue(backlog.stream)
     what = (
@@ -311,23 +336,22 @@ def _delay_problem(found: Overview, delay: Delay, drop: str) -> Finding:
     if delay.cause == "stalled":
         do = "Check its log and /livez for a hanging handler or an unavailable database."
         return error("consumer-stalled", f"consumer {name} is stalled: {what}", do)
+    do = remedies.remedy(name, stream, "Start it, or check that it can reach its database.")
     if delay.cause == "unsubscribed":
-        do = f"Subscribe it again, or leave for good with `outbox drop-group {name} --topic {topic_of(stream)}`."
         return error("consumer-absent", f"consumer {name} no longer reads {_source(stream)}: {what}", do)
     seen = "is not running" if idle is None else f"was last seen {format_duration(idle)} ago"
-    do = f"Start it, or check that it can reach its database.{drop}"
     return error("consumer-absent", f"consumer {name} {seen}: {what}", do)
 
 
 def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    droppable = _droppable(found, thresholds)
+    remedies = _GroupRemedies(found.status, thresholds)
     for stream in found.status.streams:
         for group in stream.groups:
             if group.there is False and not _is_outdated(found, stream.stream, group.name):
                 yield warning(
                     "group-missing",
                     f"group {group.name} of stream {stream.stream} is missing from Redis",
-                    f"A running worker recreates the group.{_drop_advice(group.name, droppable)}",
+                    remedies.remedy(group.name, stream.stream, "A running worker recreates the group."),
                 ).about(group.name, [topic_of(stream.stream)])
     for queue in found.status.queues or ():
         if queue.orphaned:
@@ -339,15 +363,16 @@ def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
 
 
 def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    retention, droppable = found.status.retention_seconds or math.inf, _droppable(found, thresholds)
+    retention = found.status.retention_seconds or math.inf
+    remedies = _GroupRemedies(found.status, thresholds)
     for stream in found.status.streams:
-        for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds, droppable):
+        for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds, remedies):
             what = f"cleanup of {_source(stream.stream)} waits for {cause}"
             yield warning("cleanup-delayed", what, do).about(topics=[topic_of(stream.stream)])
 
 
 def _cleanup_delays(
-    stream: StreamStatus, retention: float, max_age: float, droppable: set[str]
+    stream: StreamStatus, retention: float, max_age: float, remedies: _GroupRemedies
 ) -> Iterator[tuple[str, str]]:
     """Yield each reason that a stream's events outlast their retention, and its remedy."""
     if (age := stream.unpublished_seconds or 0) > retention:
@@ -356,17 +381,17 @@ def _cleanup_delays(
     if (age := stream.oldest_seconds or 0) > retention:
         yield f"jobs without a consumer, oldest {format_duration(age)}", _unowned_remedy(stream.stream)
     for group in stream.groups:
-        drop = _drop_advice(group.name, droppable)
         # A shorter wait is routine: a worker checks for missing events whenever it cannot rule out a restore.
         if (age := group.backfill_seconds or 0) > max_age:
-            yield (
-                f"the backfill of consumer {group.name}, pending for {format_duration(age)}",
+            cause = f"the backfill of consumer {group.name}, pending for {format_duration(age)}"
+            do = (
                 f"To cancel the backfill, run `consumer gaps dismiss {group.name} --stream {stream.stream} --pending`. "
-                f"Otherwise keep the consumer running until it finishes.{drop}",
+                "Otherwise keep the consumer running until it finishes."
             )
+            yield cause, remedies.remedy(group.name, stream.stream, do)
         if (age := group.unacknowledged_seconds or 0) > retention:
             cause = f"consumer {group.name} to acknowledge stream {stream.stream}, oldest {format_duration(age)}"
-            yield cause, f"Start the consumer, or let it catch up.{drop}"
+            yield cause, remedies.remedy(group.name, stream.stream, "Start the consumer, or let it catch up.")
 
 
 def _unowned_remedy(stream: str) -> str:
@@ -378,15 +403,15 @@ def _unowned_remedy(stream: str) -> str:
 
 
 def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
-    status, droppable = found.status, _droppable(found, thresholds)
+    status = found.status
+    remedies = _GroupRemedies(status, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
     for consumer in status.consumers:
         for topic in consumer.topics:
             if topic in status.unknown_topics and not consumer.schedules:  # ticks bypass the outbox
                 finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
-                if drop := _drop_advice(consumer.name, droppable):
-                    drop += f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
-                yield replace(finding, do=finding.do + drop)
+                forget = f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
+                yield replace(finding, do=remedies.remedy(consumer.name, topic, finding.do, forget))
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import reported_counts, stored_consumers
+from outbox.operations.leftovers import current_counts, leftover_consumers
 from outbox.operations.models import QueueStatus
 from outbox.operations.stream_status import count_failures
 from outbox.postgres import connections
@@ -31,8 +32,11 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
         with connections.response_timeout(connection, DATABASE_TIMEOUT_SECONDS):
             recorded = [head.stream for head in store.batches.heads(connection) if is_queue(head.stream)]
             groups = groups_by_stream(store.groups.all(connection))
-            dead, waiting = map(_by_queue, count_failures(connection, consumer_schema))
-            local = stored_consumers(connection, consumer_schema)
+            counts = count_failures(connection, consumer_schema)
+            stored = stored_consumers(connection, consumer_schema)
+            leftovers = leftover_consumers(connection, consumer_schema, transport, stored)
+        local = stored.keys() - leftovers
+        dead, waiting = (_by_queue(current_counts(each, leftovers)) for each in counts)
         markers = transport.markers(recorded) if recorded else {}
         reports = transport.reports.read() if transport.reports else {}
         statuses = []

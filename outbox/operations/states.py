@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations.failures import dead_noun, describe_failing, describe_pause, failure_noun, total
+from outbox.operations.failures import dead_noun, describe_failing, describe_pause, failure_noun, report_age, total
 from outbox.operations.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
@@ -169,6 +169,8 @@ class _Observation:
         backlog = f"{format_count(count, f'unprocessed {noun}')}, oldest {format_duration(lag)}"
         state, clause = self._classify(backlog if count else no_backlog, lag)
         workers = (self.consumer.workers or None) if self._is_alive or self.is_redis_unavailable else 0
+        if (age := report_age(self.consumer)) and not self.consumer.paused_at:  # a pause is already dated
+            clause += f"; {' and '.join(self._failure_counts) or 'no failures'}{age}"
         detail = f"{clause[0].upper()}{clause[1:]}."
         return ConsumerState(self.consumer.name, state, detail, workers, count, lag, self.waiting, self.dead)
 
@@ -180,7 +182,7 @@ class _Observation:
         if self.is_redis_unavailable:
             return "failing", "Redis is unavailable"
         if consumer.is_refused:
-            return "failing", "one of its two databases is refused as a copy"
+            return "failing", "one of its two databases is refused as a copy, or two services share its name"
         if self.is_outdated:
             return "failing", "its version does not support named outboxes"
         if not self._is_alive:
@@ -194,9 +196,13 @@ class _Observation:
         if "backfilling" in gaps:
             return "backfilling", gaps["backfilling"]
         is_behind = lag > min(self.thresholds.max_age_seconds, RESTART_SECONDS)
-        failed = [format_count(self.waiting, f"waiting {failure_noun(consumer)}")] * bool(self.waiting)
-        failed += [format_count(self.dead, dead_noun(consumer))] * bool(self.dead)
+        failed = [] if report_age(consumer) else self._failure_counts  # `state` adds old counts, with their age
         return "catching up" if is_behind else "running", "; ".join([backlog, *failed])
+
+    @property
+    def _failure_counts(self) -> list[str]:
+        counts = {f"waiting {failure_noun(self.consumer)}": self.waiting, dead_noun(self.consumer): self.dead}
+        return [format_count(count, noun) for noun, count in counts.items() if count]
 
     def delays(self) -> Iterator[Delay]:
         consumer, max_age = self.consumer, self.thresholds.max_age_seconds
@@ -208,10 +214,10 @@ class _Observation:
             grace = min(max_age, RESTART_SECONDS) if has_shut_down else max_age
             if not backlog.is_published or backlog.seconds <= grace:
                 continue
-            if not self._is_alive:
-                yield Delay(backlog, "absent")
-            elif self._is_unsubscribed(backlog):
+            if self._is_unsubscribed(backlog):
                 yield Delay(backlog, "unsubscribed")
+            elif not self._is_alive:
+                yield Delay(backlog, "absent")
             elif not self._is_progressing(backlog):
                 yield Delay(backlog, "stalled")
             elif not any(gap.condition == "backfilling" and gap.stream == backlog.stream for gap in consumer.gaps):
@@ -234,9 +240,8 @@ class _Observation:
         return backlog.idle_seconds is not None and backlog.idle_seconds <= self.thresholds.max_age_seconds
 
     def _is_unsubscribed(self, backlog: Backlog) -> bool:
-        """Whether the running workers read only other topics. In a rolling deployment, their topics may differ."""
-        consumer = self.consumer
-        return consumer.is_current and topic_of(backlog.stream) not in consumer.topics and not self._is_polled(backlog)
+        """Whether the latest workers read only other topics. In a rolling deployment, their topics may differ."""
+        return self.consumer.has_left(topic_of(backlog.stream)) and not self._is_polled(backlog)
 
     def _is_progressing(self, backlog: Backlog) -> bool:
         """A slow consumer can take minutes to finish a batch, so a report, written between handlers, also counts."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
@@ -22,6 +22,7 @@ from outbox.operations.consumer_status import (
     reported_counts,
     stored_consumers,
 )
+from outbox.operations.leftovers import current_counts, leftover_consumers
 from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
 from outbox.relay.recovery.lease import Candidate
@@ -85,6 +86,7 @@ def collect_status(
     other_topics: Mapping[str, bool] = {}  # published before the retained batches, or by another outbox
     outdated: dict[str, list[str]] = {}
     workers: Mapping[str, int] = {}
+    leftovers: set[str] = set()
     markers: Mapping[str, Marker | TransportError | None] = {}
     states: Mapping[str, StreamState | TransportError] = {}
     try:
@@ -94,6 +96,9 @@ def collect_status(
         usable = [name for name, found in markers.items() if isinstance(found, Marker)]
         retention = transport.info(usable[0]).keep_seconds if usable else None
         reports = transport.reports.read() if transport.reports else {}
+        in_both = consumers.keys() & reports.keys()
+        leftovers = with_timeout(lambda: leftover_consumers(connection, consumer_schema, transport, in_both))
+        consumers = {name: each for name, each in consumers.items() if name not in leftovers}
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)
@@ -108,8 +113,9 @@ def collect_status(
             store.groups.ages(connection),
             store.groups.backfill_ages(connection),
             store.pauses.all(connection),
-            localize_counts(dead, namespace),
-            localize_counts(waiting, namespace),
+            localize_counts(current_counts(dead, leftovers), namespace),
+            localize_counts(current_counts(waiting, leftovers), namespace),
+            leftovers=leftovers,
         )
     )
     relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
@@ -188,6 +194,7 @@ class _StoredState:
     dead: Counts | None
     waiting: Counts | None
     reported: Mapping[str, ConsumerStatus] = field(default_factory=dict)  # consumers whose tables are elsewhere
+    leftovers: Collection[str] = ()  # consumers whose rows in this database are ignored
 
     def failure_counts(self, stream: str, consumer: str) -> tuple[int | None, int | None]:
         """Return the consumer's number of dead letters and of waiting events in a stream."""

@@ -221,6 +221,10 @@ class ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
         return replace(self, paused_at=pause.since, paused_by=pause.by, pause_reason=pause.reason) if pause else self
 
+    def has_left(self, topic: str) -> bool:
+        """Return whether its last report omits a topic. Its tables cannot tell, because they keep earlier topics."""
+        return self.reported_seconds is not None and topic not in self.topics
+
     @property
     def is_running(self) -> bool:
         """Whether a worker is running, according to the checkpoints or else to the report."""

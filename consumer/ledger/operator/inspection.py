@@ -5,6 +5,8 @@ A result of None means that the table is missing from the schema or unreadable.
 
 from __future__ import annotations
 
+import uuid
+from collections.abc import Sequence
 from typing import Any
 
 from psycopg import Connection, Cursor, sql
@@ -162,6 +164,19 @@ def consumer_names(connection: Connection[Any], schema: str) -> set[str]:
     tables = ("consumer_retention", "consumer_pauses", "message_failures", "dead_letters")
     readable = [table for table in tables if is_readable(connection, schema, table)]
     return {name for table in readable for name in _consumers(connection, schema, table)}
+
+
+def consumers_with_writers(
+    connection: Connection[Any], schema: str, writers: Sequence[tuple[str, uuid.UUID]]
+) -> set[str] | None:
+    """Return the consumers of those (consumer, writer) pairs that have a checkpoint here. Uses the primary key."""
+    if not is_readable(connection, schema, "consumer_checkpoints"):
+        return None
+    query = sql.SQL("""
+        SELECT consumer FROM unnest(%s::text[], %s::uuid[]) AS given (consumer, writer) JOIN {} USING (consumer, writer)
+    """).format(sql.Identifier(schema, "consumer_checkpoints"))
+    rows = connection.execute(query, ([name for name, _ in writers], [writer for _, writer in writers]))
+    return {name for (name,) in rows}
 
 
 def table_sizes(connection: Connection[Any], schema: str) -> dict[str, int]:

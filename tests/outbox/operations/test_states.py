@@ -288,13 +288,14 @@ def test_refused_copy_is_failing(site: OutboxAndConsumer) -> None:
 
 
 @pytest.mark.long
-def test_running_consumer_that_left_a_topic_is_not_to_be_dropped(site: OutboxAndConsumer) -> None:
+def test_running_consumer_that_left_a_topic_keeps_its_other_groups(site: OutboxAndConsumer) -> None:
     site.worker().close()
     site.publish(2, "5 min")
     site.worker(topic="other")
     found = site.problems()
     assert f"no longer reads topic {TOPIC}" in found["consumer-absent"]
-    assert (site.state().state, "topic-unknown" in found, "drop-group" in str(found)) == ("running", True, False)
+    assert (site.state().state, "topic-unknown" in found) == ("running", True)
+    assert re.findall("`(outbox drop-group.*?)`", str(found)) == [f"outbox drop-group wallet --topic {TOPIC}"]
 
 
 @pytest.mark.long

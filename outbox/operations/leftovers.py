@@ -1,0 +1,93 @@
+"""Decide whether a consumer's rows in a database are current, or left over because it now runs with another.
+
+Every view that combines consumer tables with reports asks here, and ignores leftover rows.
+
+A worker commits a random writer ID to ``consumer_checkpoints`` before it saves that ID in Redis, so the consumer's
+database is the one that has its latest writer. Unlike an address or a system identifier, the row is independent of
+poolers, survives a failover or an upgrade, and distinguishes a database from the one that it was cloned from.
+
+Rows count as current unless both servers show otherwise. A backup that predates the latest writer counts as another
+database until a worker starts on it.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from dataclasses import replace
+from typing import TypeVar
+
+from outbox.errors import TransportError
+from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, consumer_extension
+from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
+from outbox.operations.consumer_status import Counts, first_streams
+from outbox.settings import Settings
+from outbox.store import Connection
+from outbox.transport import Router
+from outbox.transport.reports import CURRENT_REPORT_SECONDS
+
+_Row = TypeVar("_Row", LedgerRow, FailureRecord, PastFailure)
+
+
+def leftover_consumers(connection: Connection, schema: str, transport: Router, names: Collection[str]) -> set[str]:
+    """Return those of `names` that report from another database or schema, or none if Redis fails."""
+    if not (names and transport.reports):
+        return set()
+    extension = consumer_extension()
+    try:
+        topics = {name: set(report.topics) for name, report in transport.reports.read().items() if name in names}
+        if not topics:
+            return set()
+        for name, topic, _ in extension.subscriptions(connection, schema) or ():
+            if name in topics:
+                topics[name].add(topic)
+        writers = [(name, writer) for name in topics for writer in _current_writers(transport, name, topics[name])]
+    except TransportError:
+        return set()
+    present = extension.consumers_with_writers(connection, schema, writers)
+    if present is None:
+        return set()
+    return {name for name, _ in writers} - present
+
+
+def read_leftover_consumers(
+    connection: Connection, schema: str, settings: Settings, names: Collection[str]
+) -> set[str]:
+    """Return `leftover_consumers` for a caller that has no connection to Redis."""
+    url = settings.redis_url.get_secret_value()
+    with closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
+        return leftover_consumers(connection, schema, transport, names)
+
+
+def _current_writers(transport: Router, name: str, topics: Iterable[str]) -> set[uuid.UUID]:
+    """Return the newest writer and the active ones. Two services with one name can both run if their topics differ."""
+    replies = transport.streams.checkpoints.read(name, first_streams(topics)).values()
+    checkpoints = [each for reply in replies if not isinstance(reply, TransportError) for each in reply.checkpoints]
+    newest = max((each.joined_ms for each in checkpoints), default=0)
+    return {
+        each.writer for each in checkpoints if each.joined_ms == newest or each.idle_seconds <= CURRENT_REPORT_SECONDS
+    }
+
+
+def current_counts(counts: Counts | None, leftovers: Collection[str]) -> Counts | None:
+    """Omit the counts of leftover consumers."""
+    if counts is None:
+        return None
+    return {(stream, name): count for (stream, name), count in counts.items() if name not in leftovers}
+
+
+def current_records(records: EventRecords, leftovers: Collection[str]) -> EventRecords:
+    """Omit the rows of leftover consumers."""
+
+    def current(table: dict[uuid.UUID, list[_Row]]) -> dict[uuid.UUID, list[_Row]]:
+        return {event_id: [row for row in rows if row.consumer not in leftovers] for event_id, rows in table.items()}
+
+    return replace(
+        records,
+        consumers=[name for name in records.consumers if name not in leftovers],
+        ledger=current(records.ledger),
+        dead=current(records.dead),
+        waiting=current(records.waiting),
+        history=current(records.history),
+    )
