@@ -2,27 +2,79 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from outbox.doctor import Finding, error, split_remedy
-from outbox.operations.models import Overview, Thresholds
+from outbox.operations.models import Overview, Status, StreamStatus, Thresholds
+from outbox.operations.states import consumer_states, delays
 from outbox.text.formatting import format_duration
-from outbox.transport import topic_of
+from outbox.transport import is_queue, queue_of, topic_of
+
+_GENERAL_REMEDIES = {
+    "length": "Publishing resumes when the backlog shrinks.",
+    "memory": "To make room in Redis, free memory or raise maxmemory.",
+}
 
 
-def stream_problems(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    remedies = {
-        "length": "A consumer is slow, paused or stopped. Publishing resumes when it catches up.",
-        "memory": "Redis is low on memory. Free memory or raise maxmemory.",
-    }
+def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    """Report each unusable stream, and each paused topic or queue."""
+    paused: dict[tuple[str, str], list[StreamStatus]] = {}
     for stream in found.status.streams:
         if stream.paused:
-            yield error(
-                "stream-paused",
-                f"publishing to stream {stream.stream} has been paused for "
-                f"{format_duration(stream.paused_seconds or 0)} by the {stream.paused} limit",
-                remedies.get(stream.paused, ""),
-            ).about(topics=[topic_of(stream.stream)])
+            paused.setdefault((topic_of(stream.stream), stream.paused), []).append(stream)
         if stream.error and stream.error != found.status.redis_error:
             what = f"stream {stream.stream} cannot be used: {stream.error}"
             yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
+    for (topic, reason), lanes in paused.items():
+        if is_queue(topic):
+            source = f"queue {queue_of(topic)}"
+            cause, remedy = _queue_cause(found.status, thresholds, queue_of(topic))
+        else:
+            source = f"topic {topic}"
+            cause, remedy = _topic_cause(found.status, thresholds, topic, lanes)
+        duration = format_duration(max(lane.paused_seconds or 0 for lane in lanes))
+        what = f"publishing to {source} has been paused for {duration} by the {reason} limit"
+        if cause:
+            what += f": {cause}"
+        do = f"{remedy} {_GENERAL_REMEDIES.get(reason, '')}".strip()
+        yield error("stream-paused", what, do).about(topics=[topic])
+
+
+def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequence[StreamStatus]) -> tuple[str, str]:
+    """Return why a topic's entries remain in Redis, and the remedy. Both are empty if none need to remain."""
+    if not any(lane.entries for lane in lanes):
+        return "", ""
+    groups = [group for lane in lanes for group in lane.groups]
+    if not groups:
+        remedy = "Start a consumer, or stop recording its events. They wait in the outbox until they expire."
+        return "no consumer reads it", remedy
+    behind = [group for group in groups if group.outstanding != 0]
+    if not behind:
+        return "", ""
+    name = max(behind, key=lambda group: group.unacknowledged).name
+    leave = f"leave the topic for good with `outbox drop-group {name} --topic {topic}`."
+    if any(each.name == name and each.state == "absent" for each in consumer_states(status, thresholds)):
+        return f"consumer {name} is not running", f"Start it, or {leave}"
+    unsubscribed = [delay.backlog for delay in delays(status, thresholds) if delay.cause == "unsubscribed"]
+    if any(each.consumer == name and topic_of(each.stream) == topic for each in unsubscribed):
+        return f"consumer {name} no longer reads it", f"Subscribe it again, or {leave}"
+    return _behind(name)
+
+
+def _queue_cause(status: Status, thresholds: Thresholds, name: str) -> tuple[str, str]:
+    """Return why a queue's jobs remain in Redis, and the remedy. Both are empty if it has none."""
+    queue = next((each for each in status.queues or () if each.queue == name), None)
+    if queue is None or not (queue.counts["ready"] or queue.counts["delayed"]):
+        return "", ""
+    cancel = f"remove jobs with `consumer jobs cancel {name} ID`."
+    if not queue.group:
+        return "no consumer reads it", f"Start a consumer, or {cancel}"
+    if any(each.name == queue.group and each.state == "absent" for each in consumer_states(status, thresholds)):
+        return f"consumer {queue.group} is not running", f"Start it, or {cancel}"
+    if queue.counts["delayed"] > queue.counts["ready"]:
+        return "most of its jobs are delayed", f"Wait until they are due, or {cancel}"
+    return _behind(queue.group)
+
+
+def _behind(consumer: str) -> tuple[str, str]:
+    return f"consumer {consumer} is behind", "Check that it is neither paused nor stalled, and add processes if needed."

@@ -8,7 +8,7 @@ batch number stands by and retries later.
 * `sleep`: the pause between iterations, and waking at commit.
 * `recovery`: republishing, failovers, restores and copies.
 * `registration`: the outbox's name, and its entries in the registry.
-* `backpressure`: pausing and resuming streams.
+* `backpressure`, `memory_limits`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.
 * `delayed_jobs`: keeping long-delayed jobs outside the outbox.
 * `maintenance`, `retention`: creating partitions and removing expired events.

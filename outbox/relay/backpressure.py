@@ -7,20 +7,24 @@ immediately and, until it is persisted, is written before any other work.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 
-from outbox.relay.context import RelayContext
+from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
+from outbox.relay.memory_limits import MemoryLimits
 from outbox.relay.streams import Stream, Streams
+from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.telemetry import StreamPaused
 from outbox.transport import Part
 
 _log = logging.getLogger("outbox.streams")
 
-#: Hysteresis: publishing resumes when the memory fraction is this far below the limit.
-_RESUME_BELOW = 0.05
+#: A consumer that drains a backlog soon frees memory again. For this long after a resumption, check more often.
+_DRAINING_SECONDS = 3.0
+_DRAINING_CHECK_SECONDS = 0.1
 
 _PAUSE_REASONS = {
-    "memory": "Redis uses more than OUTBOX_MAX_MEMORY_SHARE of its memory",
+    "memory": "Redis has too little memory left for it below OUTBOX_MAX_MEMORY_SHARE",
     "length": "it has more than OUTBOX_MAX_STREAM_LENGTH unacknowledged entries",
 }
 
@@ -31,8 +35,11 @@ class Backpressure:
     def __init__(self, context: RelayContext, streams: Streams) -> None:
         self._context = context
         self._streams = streams
-        self._memory_full = False
-        self._bytes = 0  # published since the last memory check
+        self._memory = MemoryLimits(context, streams)
+        self._draining = Timer()
+        self._bytes = 0  # payload published since `check_published` last checked memory
+        self._events = 0  # events published since then
+        self._logged: dict[str, str] = {}  # the logged pause reason of each stream that has not caught up since
         self._unwritten: dict[str, str | None] = {}  # pause changes not yet persisted
 
     def load_pauses(self, connection: Connection) -> None:
@@ -40,7 +47,6 @@ class Backpressure:
         written = self._context.store.pauses.all(connection)
         for name, stream in self._streams.items():
             self._set_pause(name, stream, written[name].reason if name in written else None)
-        self._memory_full = any(stream.paused == "memory" for stream in self._streams.values())
 
     def write_pauses(self, connection: Connection) -> None:
         """Persist pending pause changes, if any."""
@@ -49,26 +55,44 @@ class Backpressure:
             self._unwritten = {}
 
     def check_memory(self) -> None:
-        """Pause or resume all streams according to Redis memory use. Job results are dropped before a pause."""
-        self._bytes = 0
-        share = self._context.transport.memory_share()
-        limit = self._context.settings.max_memory_share - (_RESUME_BELOW if self._memory_full else 0)
-        if share is not None and share > limit:
-            self._context.drop_results()
-            share = self._context.transport.memory_share()
-        self._memory_full = share is not None and share > limit
+        """Pause or resume streams according to Redis memory use."""
+        must_pause = self._memory.check()
         for name, stream in self._streams.items():
-            if self._memory_full:
+            if name in must_pause:
                 self._pause(name, stream, "memory")
             elif stream.paused == "memory":
                 self._pause(name, stream, None)
+                self._draining.reset(_DRAINING_SECONDS)
+        if not self._draining.is_due():
+            self._context.marker_check.trigger(_DRAINING_CHECK_SECONDS)
 
     def count(self, part: Part) -> None:
-        """Count published events, and check memory use after every `batch_bytes` of payload."""
+        """Count published events. Does not query the database."""
         self._streams[part.stream].length += part.events
+        self._events += part.events
         self._bytes += sum(len(data) for run in part.runs for data in run.columns[0])
-        if self._bytes > self._context.settings.batch_bytes:
+
+    def check_published(self, connection: Connection, names: Iterable[str]) -> None:
+        """Check the length of streams that have grown, and memory use once a full batch has been published."""
+        context = self._context
+        added_bytes = self._bytes + self._events * EVENT_OVERHEAD_BYTES
+        if self._bytes > context.settings.batch_bytes or added_bytes > context.batch_budget_bytes:
+            # Only this check resets the counts: the periodic one skips unchecked streams after each reload.
+            self._bytes = 0
+            self._events = 0
             self.check_memory()
+        for name in names:
+            if not self._streams[name].paused:
+                self.check_length(connection, name)
+
+    def log_resumed(self) -> None:
+        """Log the streams that have caught up after a pause. Until then, a stream may pause and resume many times."""
+        for name in list(self._logged):
+            if name not in self._streams:
+                del self._logged[name]
+            elif self._streams[name].current:
+                del self._logged[name]
+                _log.info("stream %s has resumed", name, extra={"action": "stream_resumed", "stream": name})
 
     def check_length(self, connection: Connection, name: str) -> None:
         """Pause a stream with too many unacknowledged entries, and resume it at 90% of the limit."""
@@ -96,12 +120,12 @@ class Backpressure:
         stream.paused = reason
         if reason:
             stream.current = False
+        if reason and reason != self._logged.get(name):
+            self._logged[name] = reason
             _log.warning(
                 "stream %s is paused because %s; new events remain in the outbox until it resumes",
                 name,
                 _PAUSE_REASONS[reason],
                 extra={"action": "stream_paused", "stream": name, "reason": reason},
             )
-        else:
-            _log.info("stream %s has resumed", name, extra={"action": "stream_resumed", "stream": name})
         self._context.observe(StreamPaused(name, reason))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import dataclass
 from functools import partial
 
@@ -23,6 +24,8 @@ from outbox.transport.naming import Namespace
 
 #: Time slice: the maximum for catching up a stream, and the minimum for sealing and publishing new events.
 _TIME_SLICE_SECONDS = 0.25
+#: Approximate Redis memory per event, apart from its payload. This is the figure for jobs, which need the most.
+EVENT_OVERHEAD_BYTES = 512
 
 
 @dataclass(slots=True)
@@ -50,6 +53,7 @@ class RelayContext:
     Attributes:
         marker_check: When stream markers are next checked. Any component that finds a stream behind triggers it.
         namespace: The outbox's name, as `Registrar` last loaded it.
+        batch_budget_bytes: The Redis memory that one batch may take, as `MemoryLimits` last set it.
     """
 
     def __init__(self, settings: RelaySettings, transport: Transport | None, observer: Observer | None) -> None:
@@ -68,8 +72,14 @@ class RelayContext:
         self.pace = Pace()
         self.marker_check = self.pace.timer(60)
         self.namespace = Namespace()
+        self.batch_budget_bytes = sys.maxsize
         self._connection: Connection | None = None
         self._process_id = 0  # the process that opened the connection
+
+    @property
+    def batch_bytes(self) -> int:
+        """The payload limit of the next batch."""
+        return min(self.settings.batch_bytes, self.batch_budget_bytes)
 
     def slice_deadline(self) -> float:
         """Return the monotonic time at which a time slice that starts now ends."""

@@ -199,6 +199,7 @@ class Relay:
             self._backpressure.load_pauses(self._context.connect())
             self._backpressure.check_memory()
             self._catch_up.check_markers(counts)
+            self._backpressure.log_resumed()
             self._refuse_recreated_database()
             if any(stream.paused == "length" for stream in self._streams.values()):
                 self._inspector.timer.trigger()  # check immediately whether the stream can resume
@@ -243,9 +244,8 @@ class Relay:
                 if ahead:
                     wait([ahead])
             following = ahead.result() if ahead else []
-            for name in {part.stream for encoded in sealed for part, _ in encoded.parts}:
-                if not self._streams[name].paused:
-                    self._backpressure.check_length(self._context.connect(), name)
+            grown = {part.stream for encoded in sealed for part, _ in encoded.parts}
+            self._backpressure.check_published(self._context.connect(), grown)
             self._backpressure.write_pauses(self._context.connect())
             sealed = following
 

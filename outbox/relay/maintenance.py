@@ -17,6 +17,7 @@ from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
 from outbox.store import Connection, Expiry
+from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
 
 _log = logging.getLogger("outbox.relay")
@@ -25,6 +26,7 @@ _PARTITION_SECONDS = 5.0
 _RETENTION_SECONDS = 60.0
 #: Retry interval when the role lacks the privileges for a task.
 _DENIED_RETRY_SECONDS = 600.0
+_REMIND_SECONDS = 3600.0
 
 
 class OutboxMaintenance:
@@ -35,6 +37,7 @@ class OutboxMaintenance:
         self._streams = streams
         self._sealer = sealer
         self._pending_gaps = PendingGaps(context)
+        self._expiry_log = Throttle(_REMIND_SECONDS)
         self.partition_timer = Timer()
         self.retention_timer = Timer()
 
@@ -67,10 +70,24 @@ class OutboxMaintenance:
         if self.retention_timer.is_due():
             self._apply_retention(awaiting_backfill)
 
+    def _warn_if_expiring(self, name: str) -> None:
+        stream = self._streams[name]
+        unpublished = (name, stream.marker.seq if stream.marker else 0, stream.seq)
+        _, age = self._context.store.batches.range_totals(self._context.connect(), [unpublished])[unpublished]
+        if (age or 0) > self._context.settings.retention_seconds and self._expiry_log.allows(name):
+            _log.warning(
+                "events of stream %s expire without being published, because it is paused and has no consumer",
+                name,
+                extra={"action": "unread_events_expire", "stream": name},
+            )
+
     def _apply_retention(self, awaiting_backfill: set[str]) -> None:
-        """Remove the expired events of each topic that are published, acknowledged and not needed for a backfill."""
+        """Remove the expired events of each topic that no consumer or backfill still needs."""
         self.retention_timer.reset(_RETENTION_SECONDS)
         settled = {name: 0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()}
+        for name in set(self._streams.paused_unread()) - awaiting_backfill:
+            del settled[name]  # its backlog would grow without limit, and delay the cleanup of every ledger
+            self._warn_if_expiring(name)
         backlogs = {name: int(seq) for name, seq in settled.items() if seq < self._sealer.seq}
         expiry = Expiry(self._sealer.window, self._context.settings.retention_seconds, backlogs)
         try:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from outbox.envelope import Run, wire
-from outbox.relay.context import RelayContext
+from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
 from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
 from outbox.telemetry import Sealed
@@ -61,16 +61,14 @@ class Sealer:
     def _seal_next(self) -> EncodedBatch | None:
         """Read the next page of the outbox and seal it; None if nothing is new."""
         connection, settings = self._context.connect(), self._context.settings
+        max_rows = min(self._batch_rows, self._context.batch_budget_bytes // EVENT_OVERHEAD_BYTES)
+        max_bytes = self._context.batch_bytes
         if self.window.open:
-            rows, done = self._context.store.windows.page(
-                connection, self.window, self._batch_rows, settings.batch_bytes
-            )
+            rows, done = self._context.store.windows.page(connection, self.window, max_rows, max_bytes)
             if not rows:  # the previous batch ended exactly at the end of the window
                 self.window = replace(self.window, prev=self.window.snap, open=False)
         if not self.window.open:
-            self.window, rows, done = self._context.store.windows.poll(
-                connection, self.window, self._batch_rows, settings.batch_bytes
-            )
+            self.window, rows, done = self._context.store.windows.poll(connection, self.window, max_rows, max_bytes)
         if not rows:
             return None
         window = self.window

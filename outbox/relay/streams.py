@@ -99,6 +99,14 @@ class Streams(dict[str, Stream]):
                 "cannot change while the outbox retains events of the topic; restore it or use a new topic"
             )
 
+    def paused_unread(self) -> list[str]:
+        """Return the paused streams that have no group, and so may never resume. Queues always await a consumer."""
+        return [
+            name
+            for name, stream in self.items()
+            if stream.paused and stream.inspected and not stream.acked and not is_queue(name)
+        ]
+
     def are_needed(self) -> bool:
         """Return whether Redis holds, or should hold, anything that a consumer has yet to receive."""
         return any(

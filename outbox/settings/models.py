@@ -195,7 +195,8 @@ class RelaySettings(Settings):
     #: Maximum events per batch. A batch takes one script call per stream, which blocks Redis while it runs.
     #: When events are spread over many streams, batches grow up to 10,000. Default 2000.
     batch_rows: int = Field(default=2000, ge=1, le=10_000)
-    #: Payload limit per batch, in bytes. The event that reaches the limit is included. Default 4 MiB.
+    #: Payload limit per batch, in bytes. The event that reaches the limit is included. Batches are smaller while Redis
+    #: has little free memory. Default 4 MiB.
     batch_bytes: int = Field(default=4 * DEFAULT_MAX_PAYLOAD_BYTES, ge=1024, le=64 * DEFAULT_MAX_PAYLOAD_BYTES)
     #: Minimum and maximum outbox poll interval, in seconds. Within these bounds, the interval is a tenth of the idle
     #: time, and at least 0.1 while a commit would wake the relay. An idle poll costs two index probes per partition.
@@ -222,8 +223,9 @@ class RelaySettings(Settings):
     #: Number of unacknowledged entries above which the relay pauses a stream. Later events stay in the outbox, but up
     #: to three batches in flight are still published. Default 1,000,000.
     max_stream_length: int = Field(default=1_000_000, ge=1)
-    #: Fraction of Redis `maxmemory` above which the relay pauses all streams. Use the same two limits on all relays of
-    #: an outbox, or one with a higher limit resumes the streams that another paused. Default 0.8.
+    #: Fraction of Redis `maxmemory` above which the relay pauses all streams of that server. Large topics and queues
+    #: pause from half of this fraction (docs/operations/running.md#backpressure). Use the same two limits on all relays
+    #: of an outbox, or one with a higher limit resumes the streams that another paused. Default 0.8.
     max_memory_share: float = Field(default=0.8, gt=0, le=1)
 
     # --- Replicas and disks

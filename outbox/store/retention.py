@@ -3,7 +3,8 @@
 Invariants:
 
 * A row is removed only if it is expired and sealed, and its topic has no *backlog* that includes it. A stream's backlog
-  is its batches after the last settled one (published, and acknowledged by every group).
+  is its batches after the last settled one (published, and acknowledged by every group). A paused stream that no group
+  reads has none.
 * Batches are deleted oldest first, so the remaining numbers have no gaps. A backlog therefore retains the later batches
   of all streams, but not their rows; see `RetentionQueries.expired_position`.
 """

@@ -19,6 +19,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.checkpoints import CheckpointStore
     from outbox.transport.redis.lease import Leases
     from outbox.transport.redis.outboxes import OutboxRegistry
+    from outbox.transport.redis.usage import MemoryUsage
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
     from outbox.transport.stream.times import PublicationTimes
@@ -45,6 +46,7 @@ class Capabilities:
         workers: Stores the list of running workers.
         drop_results: Frees the memory that the results of completed jobs occupy. Never raises `TransportError`.
         publication_times: When entries were published, which ``start="latest"`` requires.
+        memory_usage: Lets the relay pause only the streams that fill the memory.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -60,6 +62,7 @@ class Capabilities:
     workers: WorkerRegistry | None = None
     drop_results: Callable[[], None] | None = None
     publication_times: PublicationTimes | None = None
+    memory_usage: MemoryUsage | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

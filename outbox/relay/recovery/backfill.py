@@ -27,7 +27,7 @@ from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.relay")
 
-#: A page ends with the batch that reaches this many events, or this multiple of OUTBOX_BATCH_BYTES.
+#: A page ends with the batch that reaches this many events, or this multiple of a batch's payload limit.
 _PAGE_EVENTS, _PAGE_BATCHES = 5000, 4
 #: Events per publish call.
 _PART_EVENTS = 500
@@ -134,7 +134,7 @@ class BackfillServer:
         if capacity <= 0 or (transport.memory_share() or 0) > settings.max_memory_share:
             return None
         marker, restart, published = state.marker, bool(state.missing), False
-        for rows in span.page(span.through, capacity, _PAGE_BATCHES * settings.batch_bytes):
+        for rows in span.page(span.through, capacity, _PAGE_BATCHES * self._context.batch_bytes):
             for start in range(0, len(rows), _PART_EVENTS):
                 marker = self._append(target, marker, rows[start : start + _PART_EVENTS], restart)
                 restart, published = False, True

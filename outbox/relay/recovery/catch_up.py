@@ -143,7 +143,7 @@ class CatchUp:
                 if len(rows) != share.events:
                     self._log_missing_rows(connection, name, batch.seq, share.events - len(rows))
                 self._context.observe(Published(name, batch.seq, len(rows), True, clock.monotonic() - started))
-                self._backpressure.check_length(connection, name)
+                self._backpressure.check_published(connection, [name])
                 if clock.monotonic() >= until or stream.paused or self._context.stopping.is_set():
                     # Yield to the other streams and continue in the next iteration.
                     self._context.marker_check.trigger()

@@ -4,6 +4,7 @@
 * `reads`: blocking reads that span hash slots.
 * `relayed`: the base class of both transports. `pieces` splits oversized batches, and `durability` builds the waits.
 * `scripts`, `replies`: script loading and reply parsing.
+* `usage`: the memory usage of servers, streams and queues.
 * `lease`: the publisher lease.
 * `outboxes`: the registry of named outboxes.
 * `checkpoints`, `backfill`: consumers' checkpoints and their requests for old events.

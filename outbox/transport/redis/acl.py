@@ -57,6 +57,8 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
         allowed = [_ALWAYS] + [_STREAMS[kind]] * (len(queues) < len(topics) or not topics)
         allowed += [_QUEUES[kind]] * (bool(queues) or not topics)
         allowed.append(_REPORTS[kind])
+        if kind == "relay":
+            allowed.append("memory|usage")
         rules = [f"~{key}" for key in keys]
         if topics and kind != "consumer":
             rules.append(f"~{key_prefix}{{{LEASE_PREFIX}*")

@@ -168,6 +168,10 @@ class Cluster:
         self._refresh_slots()
         return {_name(host): self._server(host) for host in sorted(set(self._owners.values()))}
 
+    def node_of(self, key: str) -> str:
+        owner = self._owners.get(key_slot(key.encode()))
+        return _name(owner) if owner else ""
+
     # --- blocking reads ---
 
     def read(

@@ -23,7 +23,6 @@ from outbox.envelope import Run
 from outbox.errors import (
     NotYetSafe,
     SettingsError,
-    StreamUnusable,
     TransportError,
     TransportUnavailable,
 )
@@ -40,6 +39,7 @@ from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, m
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, run_command
+from outbox.transport.redis.usage import MemoryUsage
 from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait, or_raise
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
@@ -67,6 +67,7 @@ class RelayedTransport:
         self.backfills = BackfillChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
         self.outboxes = OutboxRegistry(self._servers, prefix)
+        self._usage = MemoryUsage(self._servers, self._script, self._key)
         self.namespace = Namespace()
 
     @classmethod
@@ -98,6 +99,7 @@ class RelayedTransport:
             leases=self.leases,
             outboxes=self.outboxes,
             select_namespace=self.select_namespace,
+            memory_usage=self._usage,
         )
 
     def select_namespace(self, namespace: Namespace) -> None:
@@ -233,20 +235,7 @@ class RelayedTransport:
 
     def memory_share(self) -> float | None:
         """In a cluster, report the fullest reachable node. With evenly spread lanes, the others are close to it."""
-        shares, failures = [], []
-        for server in self._servers.nodes().values():
-            try:
-                info = parse_info(run_command(server, "", (b"INFO", "memory")))
-            except StreamUnusable:  # permission denied
-                continue
-            except TransportUnavailable as error:
-                failures.append(error)
-                continue
-            if limit := int(info.get("maxmemory", 0)):
-                shares.append(int(info["used_memory"]) / limit)
-        if failures and len(failures) == len(self._servers.nodes()):
-            raise failures[0]
-        return max(shares, default=None)
+        return max((node.share for node in self._usage.nodes().values()), default=None)
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
         fields = ("keep", keep_seconds, "stays", stays_seconds, *(() if oldest is None else ("oldest", oldest)))

@@ -64,6 +64,9 @@ class Servers(Protocol):
     def nodes(self) -> Mapping[str, Server]:
         """Return the primaries by name. A standalone server has an empty name."""
 
+    def node_of(self, key: str) -> str:
+        """Return the name of the primary that was last known to store a key."""
+
     def close(self) -> None:
         """Close the connections."""
 
@@ -118,6 +121,9 @@ class Server:
 
     def nodes(self) -> Mapping[str, Server]:
         return {"": self}
+
+    def node_of(self, key: str) -> str:
+        return ""
 
     def channels(self) -> PubSub:
         """Return a redis-py pub/sub client."""

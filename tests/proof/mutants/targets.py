@@ -15,7 +15,8 @@ _SOURCES = {
     "outbox/transport/stream/{}.lua": "publish marker inspect hold forget find",
     "outbox/transport/redis/{}.lua": "pieces lease checkpoints",
     "outbox/relay/{}.py": (
-        "loop sealer publisher context streams backpressure failures inspection maintenance retention trimming"
+        "loop sealer publisher context streams backpressure failures inspection maintenance retention trimming "
+        "memory_limits"
     ),
     "outbox/relay/recovery/{}.py": "epochs catch_up lost_events lease succession backfill backfill_range",
     "outbox/store/{}.py": (
