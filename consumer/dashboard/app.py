@@ -70,7 +70,7 @@ def add_pages(
     register_status_pages(app, cache)
     register_event_page(app, sources, cache, databases)
     app.register_blueprint(dead_letters.create_blueprint(databases))
-    app.register_blueprint(consumers.create_blueprint(databases, cache.snapshot))
+    app.register_blueprint(consumers.create_blueprint(databases, cache.snapshot, cache.workers))
     app.register_blueprint(jobs.create_blueprint(databases, cache.snapshot))
 
     @app.context_processor

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
-from consumer.ledger.operator.activity import PERIOD
+from consumer.ledger.operator.activity import MINUTE, PERIOD
 
-_HOURS_PER_LABEL = 6
+_SECONDS_PER_LABEL = {PERIOD: 6 * 3600, MINUTE: 15 * 60}
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,10 +19,7 @@ class Bar:
     count: int
     left: float
     height: float
-
-    @property
-    def has_label(self) -> bool:
-        return self.start.minute == 0 and self.start.hour % _HOURS_PER_LABEL == 0
+    has_label: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +31,15 @@ class Chart:
     total: int
 
 
-def bar_chart(start: datetime, counts: Sequence[int]) -> Chart:
+def bar_chart(start: datetime, counts: Sequence[int], period: timedelta = PERIOD) -> Chart:
     """Lay out the counts of consecutive periods."""
     top = _axis_top(max(counts))
     bars = []
     for n, count in enumerate(counts):
         height = max(1.5, 100 * count / top) if count else 0  # a single event remains visible
-        bars.append(Bar(start + n * PERIOD, count, 100 * n / len(counts), height))
+        time = start + n * period
+        has_label = time.timestamp() % _SECONDS_PER_LABEL[period] == 0
+        bars.append(Bar(time, count, 100 * n / len(counts), height, has_label))
     return Chart(bars, top, sum(counts))
 
 

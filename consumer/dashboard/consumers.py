@@ -18,7 +18,7 @@ from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.formatting import position
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
-from consumer.ledger.operator.activity import Activity, DailyCounts
+from consumer.ledger.operator.activity import Activity, PeriodCounts
 from consumer.ledger.operator.inspection import schedules
 from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMessage
 from consumer.ledger.pauses import Pauses, list_pauses
@@ -56,11 +56,11 @@ class Details:
 def create_blueprint(
     databases: ConsumerDatabases,
     snapshot: CachedQuery[StatusSnapshot],
-    worker_reports: CachedQuery[list[WorkerReport]] = CachedQuery(list, 1),  # noqa: B008 - it is always empty
+    worker_reports: CachedQuery[list[WorkerReport]],
 ) -> Blueprint:
     """Create the blueprint for ``/consumers``."""
     blueprint = Blueprint("consumers", __name__, url_prefix="/consumers")
-    activity: dict[str, CachedQuery[DailyCounts]] = {}
+    activity: dict[tuple[str, bool], CachedQuery[PeriodCounts]] = {}
 
     @blueprint.get("/")
     def overview() -> ResponseReturnValue:
@@ -81,6 +81,7 @@ def create_blueprint(
     def consumer(name: str) -> ResponseReturnValue:
         status, after, offset = snapshot.get(), position("after") or 0, position("offset") or 0
         state, details, counts, errors = summary.states(status.value).get(name), None, None, []
+        by_minute = request.args.get("chart") == "hour"
         try:
             details = _read_details(databases, name, after, offset)
         except (psycopg.Error, OutboxError) as error:
@@ -88,8 +89,8 @@ def create_blueprint(
                 raise
             errors.append(one_line(error))
         else:
-            query = CachedQuery(partial(_count_last_day, databases, name), _CHART_MAX_AGE_SECONDS)
-            counts = activity.setdefault(name, query).get(_CHART_WAIT_SECONDS)
+            query = CachedQuery(partial(_count_events, databases, name, by_minute), _CHART_MAX_AGE_SECONDS)
+            counts = activity.setdefault((name, by_minute), query).get(_CHART_WAIT_SECONDS)
         workers = worker_reports.get()
         reported = [worker.handlers for worker in workers.value or () if worker.consumer == name]
         return render_template(
@@ -106,6 +107,7 @@ def create_blueprint(
             recent_minutes=RECENT_MINUTES,
             details=details,
             counts=counts,
+            by_minute=by_minute,
             errors=errors,
             limit=_ROWS,
             after=after,
@@ -148,10 +150,15 @@ def _queues(snapshot: StatusSnapshot | None, name: str) -> list[str]:
     return [queue_of(topic) for each in consumers if each.name == name for topic in each.topics if is_queue(topic)]
 
 
-def _reuses(snapshot: StatusSnapshot | None, name: str) -> list[Finding]:
-    """Return the warnings about reused versions, which leave neither a waiting event nor a dead letter to show."""
+def _reuses(snapshot: StatusSnapshot | None, name: str) -> list[tuple[Finding, list[str]]]:
+    """Return the warnings about reused versions, with their keys. These leave no waiting event or dead letter."""
     consumers = snapshot.found.status.consumers if snapshot else ()
-    return [problem for each in consumers if each.name == name for problem in reuse_problems(each)]
+    return [
+        (problem, reuse.keys)
+        for each in consumers
+        if each.name == name
+        for problem, reuse in zip(reuse_problems(each), each.reused_versions, strict=True)
+    ]
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:
@@ -180,7 +187,8 @@ def _read_details(databases: ConsumerDatabases, name: str, after: int, offset: i
         )
 
 
-def _count_last_day(databases: ConsumerDatabases, name: str) -> DailyCounts:
+def _count_events(databases: ConsumerDatabases, name: str, by_minute: bool) -> PeriodCounts:
     # A ledger that is not cached takes a disk read per sampled page.
     with databases.open(name) as (connection, operations), response_timeout(connection, 6 * QUERY_TIMEOUT_SECONDS):
-        return Activity(name, operations.schema).last_day(connection)
+        activity = Activity(name, operations.schema)
+        return activity.last_hour(connection) if by_minute else activity.last_day(connection)

@@ -1,4 +1,4 @@
-"""The search page: the trace of one event, the events of a key with their outcomes, or the tasks with a name."""
+"""The search page: the trace of one event, the history of a key, or the tasks with a name."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from flask import Flask, abort, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.database import ConsumerDatabases
+from consumer.dashboard.formatting import position
 from consumer.dashboard.jobs import find_tasks
 from consumer.dashboard.sources import Sources, StatusCache
 from outbox.envelope import is_queue
 from outbox.operations import Status
-from outbox.operations.trace import MAX_LISTED, KeyTrace
+from outbox.operations.trace import KeyTrace
 from outbox.transport import queue_of
 
 #: Time limits for scanning the outbox, which has no index on IDs or keys: at first, and on request.
@@ -22,7 +23,10 @@ _LONG_SECONDS: Final = 10.0
 
 
 def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databases: ConsumerDatabases) -> None:
-    """Add ``/event``. Its parameter ``id`` is an event ID, a key or a task's name, and ``key`` is always a key."""
+    """Add ``/event``. Its parameter ``id`` is an event ID, a key or a task's name, and ``key`` is always a key.
+
+    ``before`` is the outbox position below which the search starts, and ``older`` allows it more time.
+    """
 
     def current_status() -> Status | None:
         result = cache.snapshot.get()
@@ -36,6 +40,7 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
             abort(400, "An event ID or key cannot contain a NUL character.")
         cache.snapshot.get(0)  # refreshes during the search
         options = {
+            "before": position("before"),
             "search_seconds": _LONG_SECONDS if "older" in request.args else _QUICK_SECONDS,
             "databases": databases.query_all,
             "cached_status": current_status,
@@ -43,12 +48,13 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
         event_id = None if key else _parse_id(query)
         trace = sources.trace(event_id, payload="payload" in request.args, **options) if event_id else None
         found = sources.trace_key(query, **options) if query and not (trace and trace.known) else KeyTrace()
-        if trace and not found.traces:
+        if key or found.traces or found.versions:
+            return render_template("key.html", key=query, found=found)
+        if trace:
             return render_template("event.html", trace=trace, query=query, searched=trace.searched and found.searched)
-        # Reading the queues is slow, so a search that has found a key does without it.
-        status = current_status() if query and not (key or found.traces) else None
+        status = current_status() if query else None
         tasks, errors = find_tasks(databases, _queue_sizes(status), query) if status else ([], [])
-        return render_template("key.html", query=query, found=found, limit=MAX_LISTED, tasks=tasks, errors=errors)
+        return render_template("search.html", query=query, found=found, tasks=tasks, errors=errors)
 
 
 def _queue_sizes(status: Status) -> dict[str, int]:

@@ -97,6 +97,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             task=task,
             queue=queue,
             job=details,
+            key=dict(job_fields(details)).get(b"subject", b"").decode(errors="replace"),
             status=status_of(details),
             can_cancel=has_ledger and status_of(details) in CANCELLABLE,
             consumer=next(iter(details.outcomes), min(admin.owners[queue], default=None)),

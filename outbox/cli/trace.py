@@ -110,6 +110,8 @@ def _list_events(found: Newest, as_json: bool) -> None:
         typer.echo("\n".join(table_lines(rows)))
     if not found.searched:
         typer.echo("the search timed out; increase --seconds to search older events", err=True)
+    elif found.next_before:
+        typer.echo("older events also match; `outbox dashboard` shows the whole history of a key", err=True)
     if not found.events:
         typer.echo("no matching event was found in the outbox", err=True)
         raise typer.Exit(3)

@@ -2,7 +2,7 @@
 
 The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains its creation time and positions follow
 time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
-backwards from the newest event for a limited time.
+backwards from the newest event for a limited time. So are keys, and each search says where the next one continues.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Final, Protocol, TypeVar
 
 import psycopg
@@ -20,9 +20,10 @@ from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, consumer_extension
 from outbox.operations import Status, opened
+from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.states import consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
-from outbox.operations.trace_report import GroupTrace, Trace, creation_time
+from outbox.operations.trace_report import GroupTrace, KeyVersion, Trace, creation_time
 from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
@@ -55,6 +56,7 @@ def trace(
     consumer_schema: str = "public",
     *,
     payload: bool = False,
+    before: int | None = None,
     search_seconds: float = 10.0,
     databases: QueryDatabases | None = None,
     cached_status: Callable[[], Status | None] = lambda: None,
@@ -64,6 +66,7 @@ def trace(
     Args:
         consumer_schema: Schema of the consumer tables, if they are in the same database.
         payload: Include `Trace.payload`.
+        before: Scan only the positions below this one.
         search_seconds: Time limit for scanning the outbox when the ID's timestamp does not locate the event.
         databases: The consumer databases to read. By default, only the outbox's.
         cached_status: Returns a current status if the caller has one. Collecting it counts the dead letters.
@@ -73,9 +76,9 @@ def trace(
         psycopg.Error: PostgreSQL is unavailable. Redis errors are returned in `Trace.redis_error`.
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        event, searched = _find(store, connection, event_id, search_seconds)
+        event, searched = _find(store, connection, event_id, before, search_seconds)
         tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
-        [found] = tracer.trace({event_id: event}, searched)
+        [found] = tracer.trace({event_id: event}, event.key if event else None, searched).traces
         if event and payload:
             with connections.response_timeout(connection, _DATABASE_SECONDS):
                 found = replace(found, payload=store.events.payload(connection, event.position))
@@ -84,16 +87,24 @@ def trace(
 
 @dataclass(frozen=True, slots=True)
 class KeyTrace:
-    """The traces of the newest `MAX_LISTED` events of a key, followed by those of older events that failed.
+    """A page of a key's history.
 
     Attributes:
-        searched: False if the search of the outbox timed out.
-        database_errors: See `Trace`.
+        traces: Up to `MAX_LISTED` events, newest first. The first page adds other events that failed, without
+            `Trace.event`.
+        searched, next_before: See `Newest`.
+        database_errors, versions: See `Trace`.
+        searched_since: The time back to which the search has read the outbox.
+        has_more_failures: Whether the search for failed events reached its limit.
     """
 
     traces: list[Trace] = field(default_factory=list)
     searched: bool = True
     database_errors: list[str] = field(default_factory=list)
+    versions: list[KeyVersion] = field(default_factory=list)
+    next_before: int | None = None
+    searched_since: datetime | None = None
+    has_more_failures: bool = False
 
 
 def trace_key(
@@ -101,21 +112,31 @@ def trace_key(
     key: str,
     consumer_schema: str = "public",
     *,
+    before: int | None = None,
     search_seconds: float = 10.0,
     databases: QueryDatabases | None = None,
     cached_status: Callable[[], Status | None] = lambda: None,
 ) -> KeyTrace:
-    """Trace the events of a key. Failed events are found even if the outbox no longer has them. See `trace`."""
+    """Trace a page of a key's events. Failed ones are found even if the outbox no longer has them. See `trace`."""
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        newest = _newest(store, connection, None, key, search_seconds)
+        newest = _newest(store, connection, None, key, before, search_seconds)
         tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
-        failed, errors = tracer.failed_events(key)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
+        limit = len(events) + MAX_LISTED
+        failed, errors = tracer.failed_events(key, limit) if before is None else ([], [])
         events |= {event_id: None for event_id in failed if event_id not in events}
-        if not events:
-            return KeyTrace([], newest.searched, errors)
-        traces = tracer.trace(events, newest.searched and len(newest.events) < MAX_LISTED)
-        return KeyTrace(traces, newest.searched, traces[0].database_errors)
+        page = tracer.trace(events, key, searched=newest.next_before is None)
+        with connections.response_timeout(connection, _DATABASE_SECONDS):
+            searched_since = store.events.time_at(connection, newest.next_before or 0)
+        return replace(
+            page,
+            traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
+            database_errors=list(dict.fromkeys(errors + page.database_errors)),
+            searched=newest.searched,
+            next_before=newest.next_before,
+            searched_since=searched_since,
+            has_more_failures=len(failed) >= limit,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,28 +151,36 @@ class _Tracer:
     databases: QueryDatabases | None
     cached_status: Callable[[], Status | None]
 
-    def failed_events(self, key: str) -> tuple[list[uuid.UUID], list[str]]:
-        """Return the events of a key that consumers have failures for, newest first, and the database errors."""
+    def failed_events(self, key: str, limit: int) -> tuple[list[uuid.UUID], list[str]]:
+        """Return up to `limit` failed events of a key per database, newest first, and the database errors."""
         found, errors = self._query_databases(
-            lambda connection, schema: consumer_extension().failed_events(connection, schema, key, MAX_LISTED)
+            lambda connection, schema: consumer_extension().failed_events(connection, schema, key, limit)
         )
         return sorted({event_id for ids in found for event_id in ids}, reverse=True), errors
 
-    def trace(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
-        """Trace events, given their outbox rows. `searched` says whether the search for the missing rows finished."""
+    def trace(self, events: Mapping[uuid.UUID, OutboxRow | None], key: str | None, searched: bool) -> KeyTrace:
+        """Trace events of one key, given their outbox rows. `searched` says whether the missing rows were sought."""
         store, connection = self.store, self.connection
         with connections.response_timeout(connection, _DATABASE_SECONDS):
             traces = self._read_outbox(events, searched)
             groups, pauses = store.groups.all(connection), store.pauses.all(connection)
-        records, errors = self._query_databases(
-            lambda connection, schema: consumer_extension().event_records(
-                connection, schema, list(events), {group.name for group in groups}
-            )
-        )
+        names = {group.name for group in groups}
+
+        def read_records(database: Connection, schema: str) -> EventRecords | None:
+            stored = consumer_extension().event_records(database, schema, list(events), names, key)
+            if stored is None:
+                return None
+            consumers = names.union(stored.consumers, (each.consumer for each in stored.versions))
+            leftovers = leftover_consumers(database, schema, self.transport, consumers)
+            versions = [each for each in stored.versions if each.consumer not in leftovers]
+            return replace(current_records(stored, leftovers), versions=versions)
+
+        records, errors = self._query_databases(read_records)
         status = self.cached_status() or self._collect_status()
+        versions = [version for each in records for version in each.versions]
         results, redis_error = [], None
         for found in traces:
-            found = self._add_records(replace(found, database_errors=errors), records)
+            found = self._add_records(replace(found, database_errors=errors, versions=versions), records)
             pause = pauses.get(found.stream or "")
             declared = {group.name: group.acked for group in groups if group.stream == found.stream}
             found = replace(found, paused=pause.reason if pause else None)
@@ -165,7 +194,7 @@ class _Tracer:
                     redis_error = str(error)
                     found = replace(found, redis_error=redis_error)
             results.append(_mark_skipped(found, status))
-        return _add_consumer_states(results, status, records)
+        return KeyTrace(_add_consumer_states(results, status, records), database_errors=errors, versions=versions)
 
     def _collect_status(self) -> Status:
         status, _ = collect_status(
@@ -272,10 +301,12 @@ class Newest:
 
     Attributes:
         searched: False if the search timed out. The outbox has no index on keys.
+        next_before: The position below which the search continues. None if no older event matches.
     """
 
     events: list[OutboxRow] = field(default_factory=list)
     searched: bool = True
+    next_before: int | None = None
 
 
 def newest_events(
@@ -288,26 +319,35 @@ def newest_events(
         psycopg.Error: PostgreSQL is unavailable.
     """
     with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
-        return _newest(store, connection, topic, key, search_seconds)
+        return _newest(store, connection, topic, key, None, search_seconds)
 
 
-def _newest(store: Store, connection: Connection, topic: str | None, key: str | None, seconds: float) -> Newest:
-    found: list[OutboxRow] = []
+def _newest(
+    store: Store, connection: Connection, topic: str | None, key: str | None, before: int | None, seconds: float
+) -> Newest:
+    events: list[OutboxRow] = []
     deadline = clock.monotonic() + seconds
+    unread = _positions_before(store, connection, before)
+    next_before = unread.stop
     try:
         with read_only_transaction(connection, max(seconds, 1.0)):
-            for last in _pages_newest_first(store, connection, deadline):
-                found += store.events.newest(connection, topic, key, last - _PAGE, last, MAX_LISTED - len(found))
-                if len(found) == MAX_LISTED:
-                    break
+            for last in _pages_newest_first(unread, deadline):
+                limit = MAX_LISTED + 1 - len(events)  # one more shows where the next page starts
+                events += store.events.newest(connection, topic, key, last - _PAGE, last, limit)
+                if len(events) > MAX_LISTED:
+                    return Newest(events[:-1], next_before=events[-1].position + 1)
+                next_before = last - _PAGE + 1
     except _TIMEOUT_ERRORS:
-        return Newest(found, searched=False)
-    return Newest(found)
+        return Newest(events, searched=False, next_before=next_before)
+    return Newest(events)
 
 
-def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: float) -> tuple[OutboxRow | None, bool]:
+def _find(
+    store: Store, connection: Connection, event_id: uuid.UUID, before: int | None, seconds: float
+) -> tuple[OutboxRow | None, bool]:
     """Return the event's row, if any, and whether the search finished in time."""
     deadline = clock.monotonic() + seconds
+    unread = _positions_before(store, connection, before)
     try:
         with read_only_transaction(connection, max(seconds, 1.0)):
             if created := creation_time(event_id):
@@ -316,7 +356,7 @@ def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: fl
                     connection, event_id, first - 1, store.events.position_at(connection, created + _AFTER)
                 ):
                     return row, True
-            for last in _pages_newest_first(store, connection, deadline):
+            for last in _pages_newest_first(unread, deadline):
                 if row := store.events.find(connection, event_id, last - _PAGE, last):
                     return row, True
     except _TIMEOUT_ERRORS:
@@ -327,15 +367,22 @@ def _find(store: Store, connection: Connection, event_id: uuid.UUID, seconds: fl
 _TIMEOUT_ERRORS: Final = (TimeoutError, psycopg.errors.QueryCanceled)
 
 
-def _pages_newest_first(store: Store, connection: Connection, deadline: float) -> Iterator[int]:
+def _positions_before(store: Store, connection: Connection, before: int | None) -> range:
+    with connections.response_timeout(connection, _DATABASE_SECONDS):
+        lowest, highest = store.events.positions(connection)
+    if before is not None:
+        highest = min(highest, before - 1)
+    return range(max(lowest, 1), highest + 1)
+
+
+def _pages_newest_first(positions: range, deadline: float) -> Iterator[int]:
     """Yield the last position of each outbox page, newest first. The first page is exempt from the deadline.
 
     Raises:
         TimeoutError: The deadline passed with pages remaining.
     """
-    lowest, highest = store.events.positions(connection)
-    for last in range(highest, max(lowest, 1) - 1, -_PAGE):
-        if last < highest and clock.monotonic() > deadline:
+    for last in positions[::-_PAGE]:
+        if last < positions[-1] and clock.monotonic() > deadline:
             raise TimeoutError
         yield last
 

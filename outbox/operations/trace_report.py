@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from outbox.envelope import is_queue
-from outbox.extension import FailureRecord, LedgerRow, PastFailure
+from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
 from outbox.operations.failures import describe_reason
 from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
@@ -29,6 +29,35 @@ _STUCK = ("paused", "absent", "failing")
 
 
 @dataclass(frozen=True, slots=True)
+class KeyVersion:
+    """The highest version of a key that a consumer has applied.
+
+    Attributes:
+        type: The event type whose versions are compared, or None if they span types.
+        event_id: The event that set it. None if an operator or an earlier release did.
+        recorded_at: When that event was recorded, by the producer's clock. Without an event, when the version was set.
+        is_reused: Whether the consumer has seen a reused version, and has applied no later event.
+        skipped: The first and last version of each range that an operator has skipped.
+    """
+
+    consumer: str
+    topic: str
+    type: str | None
+    version: int
+    event_id: uuid.UUID | None
+    recorded_at: datetime
+    is_reused: bool
+    skipped: list[tuple[int, int]]
+
+
+@dataclass(frozen=True, slots=True)
+class VersionedRecords(EventRecords):
+    """The rows of some events, with the versions of their key."""
+
+    versions: list[KeyVersion]
+
+
+@dataclass(frozen=True, slots=True)
 class TraceStep:
     """One line of a trace.
 
@@ -42,6 +71,7 @@ class TraceStep:
         consumer: The consumer that the step concerns.
         dead_letter: The number of that consumer's dead letter.
         blocked_by: The earlier event behind which this one is parked.
+        superseded_by: For a skipped event, the event that set the consumer's current version.
     """
 
     at: datetime | None
@@ -52,6 +82,7 @@ class TraceStep:
     consumer: str | None = None
     dead_letter: int | None = None
     blocked_by: uuid.UUID | None = None
+    superseded_by: uuid.UUID | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +132,7 @@ class Trace:
         consumers: The current states of the event's consumers.
         unreadable: The groups whose consumer tables are in none of the databases that were read.
         database_errors: The reasons why consumer databases were not read.
+        versions: The consumers' current versions of the event's key.
     """
 
     id: uuid.UUID
@@ -130,6 +162,7 @@ class Trace:
     consumers: list[ConsumerState] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
     database_errors: list[str] = field(default_factory=list)
+    versions: list[KeyVersion] = field(default_factory=list)
 
     @property
     def recorded_by(self) -> set[str]:
@@ -336,12 +369,52 @@ def _ledger_steps(found: Trace, row: LedgerRow) -> Iterator[TraceStep]:
             text = f"dead-lettered by {name}; the dead letter has been discarded or has expired"
             yield TraceStep(row.processed_at, "consumer", text, "past", consumer=name)
     elif row.outcome == "stale":
-        text = f"skipped as stale by {name}, which had applied this version or a later one"
-        if found.stream and is_queue(found.stream):
-            text = f"skipped by {name}: the job had expired, or another call with its unique key replaced it"
-        yield TraceStep(row.processed_at, "consumer", text, consumer=name)
+        yield _stale_step(found, row)
     elif row.outcome != "waiting":
         yield TraceStep(row.processed_at, "consumer", f"{row.outcome} by {name}", consumer=name)
+
+
+def _stale_step(found: Trace, row: LedgerRow) -> TraceStep:
+    """Say why an event was skipped. Only the key's current version is stored, which may have advanced since."""
+    name = row.consumer
+    skipped = f"skipped as stale by {name}"
+    text = f"{skipped}, which had applied this version or a later one"
+    step = TraceStep(row.processed_at, "consumer", text, consumer=name)
+    if found.stream and is_queue(found.stream):
+        text = f"skipped by {name}: the job had expired, or another call with its unique key replaced it"
+        return replace(step, text=text)
+    event = found.event
+    if event is None or event.version is None:
+        return step
+    scopes = {(name, event.topic, event.type), (name, event.topic, None)}
+    versions = [each for each in found.versions if (each.consumer, each.topic, each.type) in scopes]
+    current = max(versions, key=lambda each: each.version, default=None)
+    if current is None or current.version < event.version:  # it has expired or was reset
+        return step
+    if current.event_id == event.id:
+        return replace(step, text=f"{skipped}, which had already applied this event")
+
+    state = f"the key is now at version {current.version}"
+    if current.event_id:
+        state += f", from event {current.event_id}"
+    step = replace(step, superseded_by=current.event_id)
+    if _is_reuse(event, current):
+        do = f"the consumer's state may be outdated: record the key's state with a version above {current.version}"
+        return replace(step, text=f"{skipped}: version {event.version} was reused; {state}", state="wrong", do=do)
+    if any(first <= event.version <= last for first, last in current.skipped):
+        text = f"{skipped}: it arrived after an operator had skipped version {event.version}"
+    return replace(step, text=f"{text}; {state}")
+
+
+def _is_reuse(event: OutboxRow, current: KeyVersion) -> bool:
+    """Whether a skipped event is part of a reuse that its consumer reports, and not merely late."""
+    if not current.is_reused:
+        return False
+    if current.event_id and current.version == event.version:
+        return True
+    recorded_at = creation_time(event.id) or event.recorded_at
+    # UUIDv7 IDs increase within a process, and so break ties.
+    return (recorded_at, event.id) > (current.recorded_at, current.event_id or event.id)
 
 
 def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
@@ -410,7 +483,7 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
             "unknown",
             f"see: consumer dead list {name} --id {found.id}, and consumer waiting, with the consumer's settings",
         )
-    do = "the row has expired, or the event predates the consumer"
+    do = "the consumer ignores this type, the row has expired, or the event predates the consumer"
     return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
 
 

@@ -241,6 +241,12 @@ class EventQueries:
 
         return first + bisect_left(range(first, last + 1), True, key=is_later)
 
+    def time_at(self, connection: Connection, position: int) -> datetime | None:
+        """Return when the first event at or above a position was recorded, if there is one. Uses the primary key."""
+        query = self._sql("SELECT created_at FROM {outbox} WHERE position >= %s ORDER BY position LIMIT 1")
+        row = connection.execute(query, (position,), binary=True).fetchone()
+        return row[0] if row else None
+
     def find(self, connection: Connection, event_id: uuid.UUID, after: int, last: int) -> OutboxRow | None:
         """Return the first row with this ID at positions (after, last]. Scans that primary key range."""
         row = connection.execute(

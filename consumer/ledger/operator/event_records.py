@@ -9,10 +9,14 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import LiteralString, TypeVar
 
+from psycopg import sql
+
 from consumer.ledger.operator.inspection import consumer_names
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
-from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
+from consumer.ledger.versions import SEQUENCE, SHARED
+from outbox.extension import FailureRecord, LedgerRow, PastFailure
+from outbox.operations.trace_report import KeyVersion, VersionedRecords
 from outbox.postgres.schema import is_readable
 
 T = TypeVar("T")
@@ -44,15 +48,34 @@ _HISTORY: LiteralString = """
     SELECT event_id, consumer, reason, attempts, error_class, error, failed_at, action, acted_at
     FROM {failure_history} WHERE event_id = ANY (%(ids)s) ORDER BY acted_at, id
 """
+_VERSIONS: LiteralString = """
+    WITH RECURSIVE scopes AS (
+        (SELECT consumer, topic, type FROM {entity_versions} ORDER BY 1, 2, 3 LIMIT 1)
+        UNION ALL
+        SELECT following.* FROM scopes s, LATERAL (
+            SELECT consumer, topic, type FROM {entity_versions}
+            WHERE (consumer, topic, type) > (s.consumer, s.topic, s.type) ORDER BY 1, 2, 3 LIMIT 1
+        ) AS following
+    )
+    SELECT s.consumer, s.topic, CASE WHEN s.type <> ALL (%(spanning)s) THEN s.type END, version,
+           CASE WHEN event_version = version THEN event_id END,
+           CASE WHEN event_version = version THEN recorded_at ELSE updated_at END, reused_at IS NOT NULL, skipped
+    FROM scopes s, LATERAL (
+        SELECT * FROM {entity_versions}
+        WHERE (consumer, topic, type, key) = (s.consumer, s.topic, s.type, %(key)s) LIMIT 1
+    ) AS stored
+    WHERE version IS NOT NULL ORDER BY s.consumer, s.topic, s.type
+"""
 
 
 def event_records(
-    connection: Connection, schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str]
-) -> EventRecords | None:
+    connection: Connection, schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str], key: str | None = None
+) -> VersionedRecords | None:
     """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes.
 
     Args:
         connection: In autocommit mode.
+        key: The key whose versions to include.
     """
     if not all(is_readable(connection, schema, table) for table in _TABLES):
         return None
@@ -67,13 +90,28 @@ def event_records(
 
     # An event that moves between the tables must appear in exactly one state.
     with read_only_snapshot(connection):
-        return EventRecords(
+        return VersionedRecords(
             sorted(names),
             by_event(_LEDGER, LedgerRow),
             by_event(_DEAD, FailureRecord),
             by_event(_WAITING, FailureRecord),
             by_event(_HISTORY, PastFailure) if is_readable(connection, schema, "failure_history") else {},
+            _key_versions(connection, schema, key) if key else [],
         )
+
+
+def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVersion]:
+    """Return a key's applied versions. Probes the primary key twice per consumer, topic and event type."""
+    index = sql.Identifier(schema, "entity_versions_reused").as_string(connection)
+    [(is_migrated,)] = execute(connection, "SELECT to_regclass(%s) IS NOT NULL", (index,))
+    if not is_migrated:
+        return []
+    parameters = {"key": key, "spanning": [SEQUENCE, SHARED]}
+    versions = []
+    for *row, skipped in execute(connection, qualify(schema, _VERSIONS), parameters, binary=True):
+        row.append([(each.lower, each.upper - 1) for each in skipped or ()])
+        versions.append(KeyVersion(*row))
+    return versions
 
 
 def failed_events(connection: Connection, schema: str, key: str, limit: int) -> list[uuid.UUID] | None:

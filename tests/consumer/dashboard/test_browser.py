@@ -26,6 +26,7 @@ PAGES = (
     "/topics",
     "/consumers/",
     "/consumers/wallet/",
+    "/consumers/wallet/?chart=hour",
     "/workers",
     "/dead/",
     "/dead/wallet/",

@@ -132,6 +132,7 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
     outbox_run(wallet)
     publish(("a", 2))
     assert applied == [("a", 1), ("a", 3), ("a", 4)]
+    assert "an operator had skipped version 2" in log_in(client(database_url, sources=None)).get("/event?key=a").text
 
 
 @pytest.mark.long
@@ -153,4 +154,4 @@ def test_page_names_the_keys_with_reused_versions(database_url, outbox_run):
         for _ in range(2):
             record(connection, Event(topic="products", type="saved", key="<b>lamp", version=1, payload={}))
     outbox_run(catalog)
-    assert "&lt;b&gt;lamp" in log_in(client(database_url, sources=None)).get("/consumers/catalog/").text
+    assert "&lt;b&gt;lamp</a>" in log_in(client(database_url, sources=None)).get("/consumers/catalog/").text

@@ -2,78 +2,22 @@
 
 from __future__ import annotations
 
-import html
 import re
 import uuid
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
-from flask.testing import FlaskClient
 
-from consumer import Consumer, Order, Reject
+from consumer import Order, Reject
 from consumer.dashboard import events
-from consumer.ledger import Operations, Selection
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.operations import dead_letters
-from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
 from outbox.operations import trace
 from outbox.postgres import schema as schemas
-from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
+from tests.consumer.dashboard.searching import act, consume, dashboard, outcomes
+from tests.consumer.dashboard.searching import harness as harness
+from tests.support.dashboard import UNSAFE_TEXT, csrf_field
 from tests.support.probing import refusing_port
-from tests.support.relay_harness import TOPIC, RelayHarness, drain
-
-
-@pytest.fixture
-def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
-    with RelayHarness(database_url, redis_url, prefix) as created:
-        yield created
-
-
-def dashboard(harness: RelayHarness, **options: Any) -> FlaskClient:
-    return log_in(client(harness.database_url, harness.redis_url, key_prefix=harness.prefix, sources=None, **options))
-
-
-def consume(
-    harness: RelayHarness, name: str, error: Exception | None = None, order: Order = Order.ANY, url: str | None = None
-) -> None:
-    """Publish and process all events, with a handler that raises `error`."""
-    consumer = Consumer(name, topics=[TOPIC])
-
-    @consumer.on("credited", order=order)
-    def handle(event: Any, session: Any) -> None:
-        if error:
-            raise error
-
-    drain(harness.relay())
-    settings = ConsumerSettings(
-        database_url=url or harness.database_url,
-        redis_url=harness.redis_url,
-        key_prefix=harness.prefix,
-        block_seconds=0.01,
-    )
-    worker = Worker(consumer, settings)
-    try:
-        while worker.run_once():
-            pass
-    finally:
-        worker.close()
-
-
-def act(harness: RelayHarness, action: Any) -> None:
-    operations = Operations("wallet")
-    list(action(harness.db, operations, dead_letters.choose(harness.db, operations, Selection())))
-
-
-def outcomes(page: str) -> dict[str, list[tuple[str, str]]]:
-    """Return the state and text of each step on a key's page, by event ID."""
-    found = {}
-    for section in page.split('class="key-event"')[1:]:
-        steps = re.findall(r'<li class="(\w+)">.*?<p>(.*?)</p>', section, re.DOTALL)
-        texts = [(state, re.sub(r" \(test_events.py.*?\)", "", html.unescape(text))) for state, text in steps]
-        found[re.findall(r"id=([-\w]+)", section)[0]] = texts
-    return found
+from tests.support.relay_harness import RelayHarness
 
 
 @pytest.mark.long
@@ -173,7 +117,7 @@ def test_older_events_are_searched_on_request(harness: RelayHarness, monkeypatch
     old, _, new = harness.write(1, key="123"), harness.write(5, key="other"), harness.write(1, key="123")
     browser = dashboard(harness)
     page = browser.get("/event?id=123").text
-    assert (list(outcomes(page)), 'href="/event?id=123&amp;older=1"' in page) == (new, True)
+    assert (list(outcomes(page)), 'href="/event?key=123&amp;older=1"' in page) == (new, True)
     page = browser.get("/event?id=123&older=1").text
     assert (list(outcomes(page)), "Search older" in page) == (new + old, False)
 

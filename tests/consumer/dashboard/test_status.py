@@ -84,7 +84,7 @@ def test_long_topic_lists_show_the_oldest_backlogs() -> None:
 def test_event_is_found_by_key() -> None:
     browser = log_in(client())
     page = browser.get("/event?id=9").text
-    assert f'href="/event?id={uuid.UUID(int=7)}"' in page
+    assert f'href="/event?id={uuid.UUID(int=7)}&amp;before=2"' in page
     assert "<script>alert" not in page
     assert 'role="alert"' in browser.get("/event?id=10").text
 

@@ -1,4 +1,4 @@
-"""Counts of a consumer's last day."""
+"""Counts of a consumer's last day and hour."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -8,7 +8,7 @@ import pytest
 from consumer import Consumer, Order, Reject, Retry
 from consumer.ledger import Operations, Selection
 from consumer.ledger.operator import activity
-from consumer.ledger.operator.activity import PERIOD, PERIODS, Activity
+from consumer.ledger.operator.activity import Activity
 from consumer.operations import dead_letters
 from outbox import Event, record
 
@@ -33,8 +33,8 @@ def fill(db, rows, oldest, newest, consumer="wallet", outcome="applied"):
 
 def directly(db, counts, consumer="wallet"):
     query = "SELECT processed_at FROM processed_messages WHERE consumer = %s AND outcome = 'applied'"
-    periods = [(time.astimezone(UTC) - counts.start) // PERIOD for (time,) in db.execute(query, (consumer,))]
-    return [periods.count(n) for n in range(PERIODS)]
+    periods = [(time.astimezone(UTC) - counts.start) // counts.period for (time,) in db.execute(query, (consumer,))]
+    return [periods.count(n) for n in range(len(counts.applied))]
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Kathmandu"])
@@ -48,6 +48,20 @@ def test_small_ledger_is_counted_exactly(db, zone):
     assert 390 <= sum(counts.applied) <= 400
     assert timedelta(hours=23.4) < datetime.now(UTC) - counts.start < timedelta(hours=24.1)
     assert counts.start.minute in (0, 30)
+    hour = Activity("wallet").last_hour(db)
+    assert (hour.applied, hour.period, len(hour.applied)) == (directly(db, hour), timedelta(minutes=1), 60)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rows", [3, 6_000])
+def test_last_hour_of_a_large_ledger_has_no_false_gaps(db, monkeypatch, rows):
+    monkeypatch.setattr(activity, "_FEW_ROWS", 100)
+    monkeypatch.setattr(activity, "_SAMPLE_PAGES", 5)
+    fill(db, 10_000, 20, 2)
+    assert sum(Activity("wallet").last_hour(db).applied) == 0
+    fill(db, rows, 0.9, 0)
+    hour = Activity("wallet").last_hour(db)
+    assert (hour.applied, hour.is_estimate) == (directly(db, hour), True)
 
 
 @pytest.mark.long
