@@ -1,4 +1,4 @@
-"""Call the application's code outside a transaction.
+"""Call the application's code outside a transaction, and count handler calls.
 
 * `direct_jobs`, `without_transaction`: jobs whose handler takes no session.
 * `lifespan`: the consumer's startup and shutdown code.

@@ -21,7 +21,7 @@ from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.operations.trace import KeyTrace, Trace
 from outbox.store import OutboxRow, SealedBatch
 from outbox.transport.reports import ConsumerStatus, FailureSummary
-from outbox.transport.workers import RunningCall, WorkerReport
+from outbox.transport.workers import HandlerTotals, RunningCall, WorkerReport
 
 NOON = datetime(2026, 3, 14, 12, 0, tzinfo=UTC)
 EVENT = uuid.UUID("019ceca1-9d3c-7c21-8a40-5f1b2c3d4e5f")
@@ -179,11 +179,15 @@ def workers() -> list[WorkerReport]:
         RunningCall("queue/mail", "shop.tasks.send_receipt", uuid.UUID(int=EVENT.int + 2), 1, 1.8),
     ]
     payment = RunningCall("payments", "payment.received", EVENT, 200, 0.3)
+    handlers = [
+        HandlerTotals("payment.received", 1_113, 52, 311.6, 2.4),
+        HandlerTotals("customer.updated", 22_800, 0, 41.0, 0.06),
+    ]
     topics = ["payments", "customers"]
     return [
         WorkerReport("mailer", "app1-2204-7be01c", "app1-2204", ["queue/mail"], 8, 11_520, 2, mail),
         WorkerReport("mailer", "app2-1873-f3a95d", "app2-1873", ["queue/mail"], 8, 11_460, 0, [], 22),
-        WorkerReport("wallet", "app1-2210-04c6e2", "app1-2210", topics, 1, 11_520, 1, [payment]),
+        WorkerReport("wallet", "app1-2210-04c6e2", "app1-2210", topics, 1, 11_520, 1, [payment], handlers=handlers),
     ]
 
 

@@ -39,6 +39,7 @@ BOUNDED = {
     "condition": {"backfilling", "stalled", "skipped", "expired"},
     "consumer": {"wallet", "mailer", "ledger"},
     "group": {"wallet", "mailer", "ledger"},
+    "handler": {"paid", "send", "credited"},
     "kind": {"new", "again"},
     "le": {*map(str, LIMITS_SECONDS), "+Inf"},
     "loop": {"relay", "worker-0", "worker-1"},
