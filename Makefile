@@ -15,7 +15,7 @@ DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
 DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards fire combinations crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards soak-services fire combinations crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -102,6 +102,9 @@ soak-jobs: $(READY)  ## kill job producers, relays and workers at random: make s
 
 soak-shards: $(READY)  ## fail three outboxes of one topic independently: make soak-shards SECONDS=600
 	@$(BIN)/python -m tests.faults.soak.shards $(SECONDS) $(ARGS)
+
+soak-services: $(READY)  ## add, stop, drop and rename consumers while events flow: make soak-services SECONDS=600
+	@$(BIN)/python -m tests.faults.soak.services $(SECONDS) $(ARGS)
 
 models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
 	@$(BIN)/python -m tests.proof.models $(ARGS)

@@ -17,6 +17,8 @@ from tests.faults.soak.invariants import APPLIED_TWICE, LOST
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.network import Fault
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
+from tests.faults.soak.services import verdict
+from tests.faults.soak.services.run import ServiceSoak
 from tests.faults.soak.shards.run import ISOLATED, ShardSoak
 from tests.faults.soak.shards.verdict import OUT_OF_ORDER, PHANTOMS, WRONG_OUTBOX
 from tests.proof.sabotage import SABOTAGES
@@ -221,3 +223,41 @@ def test_every_invariant_holds_while_outboxes_fail_independently() -> None:
             with soak.ledger.transaction(force_rollback=True):
                 soak.ledger.execute(forgery)
                 assert violated() == [name]
+
+
+@pytest.mark.long
+@pytest.mark.xdist_group("soak")
+def test_consumers_join_leave_and_return_without_missing_events() -> None:
+    with ServiceSoak() as soak:
+        soak.flow()
+        billing = soak.add(None)
+        soak.flow()
+        with soak.unsubscribed(billing):
+            soak.flow()
+        with soak.killed(billing):
+            soak.flow(30)  # the first of these are old when the mailer starts
+            mailer = soak.add("latest")
+        soak.flow()
+        with soak.dropped(mailer):
+            soak.flow()
+            soak.flush()
+        soak.rename("earliest")
+        assert soak.finish() == []
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+@pytest.mark.parametrize(
+    ("name", "violation"), [("opens-no-gaps", verdict.MISSED), ("ignores-start-time", verdict.TOO_OLD)]
+)
+def test_soak_of_services_detects_sabotage(name: str, violation: str) -> None:
+    with ServiceSoak(sabotage=name, settle_seconds=10) as soak:
+        billing = soak.add("earliest")
+        soak.flow()
+        with soak.stopped(billing):
+            soak.flow(40)
+            soak.add("latest")
+        soak.flow()
+        with soak.dropped(billing):
+            soak.flow()
+        assert violation in " ".join(soak.finish())
