@@ -400,7 +400,8 @@ def _stale_step(found: Trace, row: LedgerRow) -> TraceStep:
     step = replace(step, superseded_by=current.event_id)
     if _is_reuse(event, current):
         do = f"the consumer's state may be outdated: record the key's state with a version above {current.version}"
-        return replace(step, text=f"{skipped}: version {event.version} was reused; {state}", state="wrong", do=do)
+        step = replace(step, state="wrong", do=do)
+        text = f"{skipped}: version {event.version} was reused"
     if any(first <= event.version <= last for first, last in current.skipped):
         text = f"{skipped}: it arrived after an operator had skipped version {event.version}"
     return replace(step, text=f"{text}; {state}")
