@@ -20,7 +20,7 @@ NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
 REPORTS = {"reports", "workers"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
-ALL |= {"drop_results"}
+ALL |= {"drop_results", "publication_times", "memory_usage"}
 
 
 class Forwarding:
@@ -52,7 +52,15 @@ def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - REPORTS
     assert offered(router.streams) == ALL - {*REPORTS, "delays", "drop_results"}
-    assert offered(router.lists) == {*CHECKPOINTS, "backfills", "leases", "delays", "drop_results", *NAMING}
+    assert offered(router.lists) == {
+        *CHECKPOINTS,
+        "backfills",
+        "leases",
+        "delays",
+        "drop_results",
+        "memory_usage",
+        *NAMING,
+    }
     assert offered(MemoryTransport()) == {"pending_entries"}
 
 
