@@ -173,7 +173,7 @@ if "DASHBOARD_SCREENSHOTS" in os.environ:  # takes screenshots and asserts nothi
         folder = Path(os.environ["DASHBOARD_SCREENSHOTS"])
         for name, path, options in (
             ("overview", "/", {}),
-            ("consumer", "/consumers/wallet/", {"viewport": {"width": 1120, "height": 1230}}),
+            ("consumer", "/consumers/wallet/", {"viewport": {"width": 1120, "height": 1520}}),
             ("letters", "/dead/wallet/", {}),
             ("event", "/event?key=w1207", {"viewport": PHONE, "color_scheme": "dark"}),
         ):
