@@ -167,6 +167,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("acked_at", time, nullable=False, server_default=now, doc="when `acked` last advanced"),
         Column("seen_at", time, nullable=False, server_default=now, doc="when the group was last seen in Redis"),
         Column("backfill_since", time, doc="since when retention has waited for the consumer's pending gap, if any"),
+        Column("declared_at", time, server_default=now, doc="since when events are retained for it; NULL if unknown"),
         PrimaryKeyConstraint("stream", "name"),
         info={
             "doc": "Consumer group progress. Determines where republishing of a lost stream starts and which events "

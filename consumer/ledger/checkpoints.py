@@ -138,7 +138,7 @@ class Checkpoints(ConsumerQueries):
         """Store positions if the database has the writer's checkpoint `seq`.
 
         A stored position is kept if the new one is None or the stream has a pending gap. In the latter case the new one
-        takes effect if the gap is dismissed.
+        takes effect if the gap is dismissed, and ``updated_at`` still tells how long the consumer was absent.
         """
         statement = """
             INSERT INTO {consumer_positions} AS p (consumer, stream, acknowledged, position)
@@ -154,7 +154,11 @@ class Checkpoints(ConsumerQueries):
             ORDER BY stream
             ON CONFLICT (consumer, stream) DO UPDATE
             SET position = coalesce(excluded.position, p.position), start = coalesce(p.start, p.position),
-                acknowledged = coalesce(excluded.acknowledged, p.acknowledged), updated_at = now()
+                acknowledged = coalesce(excluded.acknowledged, p.acknowledged),
+                updated_at = CASE WHEN EXISTS (
+                    SELECT FROM {consumer_gaps} g
+                    WHERE g.consumer = p.consumer AND g.stream = p.stream AND g.state = 'pending'
+                ) THEN p.updated_at ELSE now() END
         """
         self._transact(
             connection, statement, streams=list(positions), positions=list(positions.values()), writer=writer, seq=seq

@@ -131,16 +131,20 @@ class Gaps(ConsumerQueries):
         """
         self._transact(connection, statement, stream=stream, source=batch_source(stream), **values)
 
-    def bounds(self, connection: Connection, gap: Gap) -> tuple[str | None, int | None]:
-        """Return `BackfillRequest.start` and `BackfillRequest.newest_batch` for a gap."""
-        # Without a position, this database is not known to be complete through any batch.
+    def bounds(self, connection: Connection, gap: Gap) -> tuple[str | None, int | None, float]:
+        """Return the `start`, `newest_batch` and `absent_seconds` of a gap's `BackfillRequest`."""
+        # Without a position, this database is not known to be complete through any batch, and the stream may never
+        # have had an event.
         statement = """
-            SELECT CASE WHEN position IS NOT NULL THEN start END, newest_batch
+            SELECT CASE WHEN position IS NOT NULL THEN start END, newest_batch,
+                   CASE WHEN position IS NOT NULL OR cause = 'restored'
+                        THEN extract(epoch FROM opened_at - updated_at)::float8 END
             FROM {consumer_gaps} LEFT JOIN {consumer_positions} USING (consumer, stream)
             WHERE consumer = %s AND stream = %s AND state = %s
         """
-        rows = self._run(connection, statement, (self.consumer, gap.stream, gap.state))
-        return next(((start, batch) for start, batch in rows), (None, None))
+        row = self._run(connection, statement, (self.consumer, gap.stream, gap.state)).fetchone()
+        start, newest_batch, absent_seconds = row or (None, None, None)
+        return start, newest_batch, absent_seconds or 0.0
 
     def new_topics(self, connection: Connection, topics: Sequence[str]) -> list[str]:
         """Return the topics for which `Retention.register` has not run."""

@@ -90,6 +90,15 @@ class GroupQueries(Queries):
         )
         return sorted(stream for (stream,) in rows)
 
+    def is_older_than(self, connection: Connection, stream: str, name: str, seconds: float) -> bool:
+        """Return whether a group has been declared for that long without a break. Uses outbox_group_pkey."""
+        query = self._sql("""
+            SELECT 1 FROM {outbox_group}
+            WHERE stream = %s AND name = %s
+              AND (declared_at IS NULL OR declared_at < clock_timestamp() - make_interval(secs => %s))
+        """)
+        return connection.execute(query, (stream, name, seconds)).fetchone() is not None
+
     def ages(self, connection: Connection) -> dict[tuple[str, str], float]:
         """Return the seconds since `acked` last advanced, by stream and group."""
         rows = connection.execute(

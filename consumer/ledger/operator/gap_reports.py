@@ -49,7 +49,7 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
         return None
     reason = {
         "restored": _RESTORED,
-        "late": "the outbox is new to it" if outbox_of(stream) else 'it is new and has start="earliest"',
+        "late": "the outbox is new to it" if outbox_of(stream) else "the topic is new to it",
         "unverified": "a restore of its database could not be ruled out",
     }[gap.cause]
     work = "check" if gap.cause == "unverified" or is_queue(stream) else "backfill"

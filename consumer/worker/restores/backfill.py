@@ -4,7 +4,7 @@
   group was dropped) or ``late`` (the consumer began to read after the stream was trimmed, and needs earlier events).
 * An ``unverified`` gap is only compared with the ledger, and becomes ``restored`` if an event is missing.
 * A queue's gap is compared too. Missing jobs may have had outside effects, so they are dead-lettered instead of run.
-* A ``skipped`` gap is counted once.
+* A ``skipped`` gap is counted once. With ``start="latest"``, its events after the start are republished instead.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Backfiller:
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
         """Return the request for a gap's next page."""
-        start, newest_batch = self._ledger.gaps.bounds(connection, gap)
+        start, newest_batch, absent_seconds = self._ledger.gaps.bounds(connection, gap)
         return BackfillRequest(
             id=gap.request,
             mode=mode_of(gap),
@@ -65,6 +65,7 @@ class Backfiller:
             wanted=gap.sample,
             start=start,
             newest_batch=newest_batch,
+            absent_seconds=absent_seconds,
             start_ms=self._ledger.retention.start_times(connection).get(topic_of(gap.stream)),
         )
 
@@ -75,7 +76,9 @@ class Backfiller:
             psycopg.errors.LockNotAvailable: Another session has locked the gap or the page's ledger rows.
         """
         mode = mode_of(gap)
-        if mode == "count":
+        if mode == "count" and reply.honors_start and (reply.events or gap.through is None):
+            self._ledger.gaps.reopen_skipped(connection, gap)
+        elif mode == "count":
             if gap.through is None and self._has_backlog(gap.stream, reply.through):
                 return False  # the estimate may include events that the group is about to process
             self._store_count(connection, gap, reply)

@@ -37,6 +37,7 @@ class BackfillRange:
         self.consumer, self.stream, self.request, self._state = consumer, stream, request, state
         self.after = self.through = self.listable = self._events = 0
         self.is_published = False
+        self._honors_start = False
         self._position: str | None = None
         self._acknowledged: str | None = None
         self._expired: Literal["certain", "possible"] | None = None
@@ -95,6 +96,15 @@ class BackfillRange:
         passed = finished if is_queue(self.stream) else max(finished, acked)
         if self.after < passed and self.after + 1 < oldest:
             self._record_expiry(finished if finished < oldest else 0)
+        if self._was_dropped_beyond_retention():
+            self._expired = "certain"
+
+    def _was_dropped_beyond_retention(self) -> bool:
+        """Whether events may have expired while nothing retained them. Redis need not show any trace of those."""
+        retention = self._context.settings.retention_seconds
+        if is_queue(self.stream) or self.request.absent_seconds <= retention:
+            return False
+        return not self._context.store.groups.is_older_than(self._connection, self.stream, self.consumer, retention)
 
     def _skip_before_start(self) -> None:
         """Advance past the batches that a consumer with ``start="latest"`` does not want."""
@@ -106,6 +116,7 @@ class BackfillRange:
         elapsed_seconds = (times.now([self.stream]) - self.request.start_ms) / 1000
         if elapsed_seconds < 0:  # the clock was set back
             return
+        self._honors_start = True
         last = self._batches.last_sealed_before(self._connection, self.after, now - elapsed_seconds)
         if last > self.after and (basis := self._batches.up_to(self._connection, last)):
             self._advance(last, basis)
@@ -204,7 +215,13 @@ class BackfillRange:
                 rows = rows[: max(0, len(rows) - remainder)] if batch.seq == last else rows
                 sample |= {uuid.UUID(row[1]): row[2] for row in rows[:1] + rows[-1:]}
         events = max(0, self._events - remainder)
-        return BackfillReply(self.request.id, through=self.through, events=events, listed=list(sample.items()))
+        return BackfillReply(
+            self.request.id,
+            through=self.through,
+            events=events,
+            listed=list(sample.items()),
+            honors_start=self._honors_start,
+        )
 
     def reply(self, **contents: Any) -> BackfillReply:
         """Return the reply for the page that was read."""

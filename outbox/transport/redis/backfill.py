@@ -38,6 +38,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
         newest_batch: The newest batch of the topic that the consumer's database had seen acknowledged when the gap was
             detected, if known.
         start_ms: The range excludes the batches sealed before this time (see `outbox.transport.stream.times`).
+        absent_seconds: For how long the consumer had not read the stream when the gap was detected.
     """
 
     id: uuid.UUID
@@ -49,6 +50,7 @@ class BackfillRequest(msgspec.Struct, frozen=True):
     start: str | None = None
     newest_batch: Number | None = None
     start_ms: Number | None = None
+    absent_seconds: float = 0.0
 
 
 class BackfillReply(msgspec.Struct, frozen=True):
@@ -64,9 +66,11 @@ class BackfillReply(msgspec.Struct, frozen=True):
         entries: The fields of some of the wanted events, at least one if any is listed.
         expired: Set if retention has deleted batches or events of the range. It is ``certain`` if the group has
             finished one of them that is later than `BackfillRequest.newest_batch`, which proves that the consumer's
-            database lost commits. Otherwise it is ``possible``.
+            database lost commits, or if the group was dropped for longer than the retention period. Otherwise it is
+            ``possible``.
         retained_since: Recording time of the oldest retained event in Unix seconds, if `expired` is set.
         acknowledged: The position through which the group has finished the range, unless it has finished none of it.
+        honors_start: For ``count``, the relay applied `BackfillRequest.start_ms`, which earlier releases ignore.
     """
 
     id: uuid.UUID
@@ -80,6 +84,7 @@ class BackfillReply(msgspec.Struct, frozen=True):
     expired: Literal["certain", "possible"] | None = None
     retained_since: Number | None = None
     acknowledged: str | None = None
+    honors_start: bool = False
 
 
 class BackfillChannel:

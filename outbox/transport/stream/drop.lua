@@ -7,7 +7,7 @@
 -- Returns 1 if the group existed. Both steps are atomic, so a worker that sees the note knows that the group was gone.
 
 local destroyed = redis.call('EXISTS', KEYS[1]) == 1 and redis.call('XGROUP', 'DESTROY', KEYS[1], ARGV[1]) or 0
-if redis.call('EXISTS', KEYS[2]) == 1 then
+if destroyed == 1 or redis.call('EXISTS', KEYS[2]) == 1 then
   local now = redis.call('TIME')
   local milliseconds = string.format('%d', now[1] * 1000 + math.floor(now[2] / 1000))
   -- A worker that does not know `dropped` compares its ledger with the outbox, because `verified` has changed.

@@ -204,3 +204,15 @@ def test_outbox_run_applies_the_events_that_the_test_has_recorded(outbox_databas
         record(connection, Event(topic=TOPIC, type="credited", payload={}))
     assert outbox_run(consumer) == {"applied": 1}
     assert consumer.start == "latest"
+
+
+def test_events_trimmed_while_the_worker_starts_are_applied(services):
+    publish_old(services)
+    services.start_other()
+    worker = services.scene.worker(consumer=mailer())
+    new = services.outbox.write(2)
+    services.settle()
+    services.workers.append(worker)
+    worker.run_once()
+    services.run_until(lambda: not services.database.gaps() or "skipped" in services.conditions())
+    assert services.settle() == sorted(new)

@@ -7,6 +7,7 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.ledger.gaps import Gaps
+from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.cli import app
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.operations import drop_group
@@ -14,7 +15,7 @@ from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
 from tests.support import cached_cli
 from tests.support.membership import services as services
-from tests.support.relay_harness import TOPIC, note
+from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.restores import actions, check
 from tests.support.waiting import eventually
 
@@ -153,3 +154,48 @@ def test_missed_events_that_have_expired_are_reported(services, is_flushed):
     services.start(billing())
     assert services.settle() == sorted(applied)
     assert services.conditions() == ["expired"]
+
+
+def test_consumer_dropped_before_its_first_checkpoint_receives_the_missed_events(services, monkeypatch):
+    services.start_other()
+    services.outbox.write(1, key="k")
+    services.settle()
+
+    def crash(*_, **__):
+        raise DatabaseUnavailable("PostgreSQL: connection lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Checkpointer, "verify", crash)
+        with pytest.raises(DatabaseUnavailable):
+            services.start(billing())
+    services.stop(services.workers[-1])
+    drop_group(services.outbox.settings(), "ledger", force=True)
+    missed = services.outbox.write(3, key="k")
+    services.settle()
+    services.run_until(lambda: not services.outbox.length())
+    services.start(billing())
+    assert set(services.settle()) >= set(missed)
+
+
+@pytest.mark.parametrize(
+    ("is_dropped", "is_flushed", "days", "conditions"),
+    [(True, False, 30, ["expired"]), (True, True, 30, ["expired"]), (True, True, 1, []), (False, True, 30, [])],
+)
+def test_only_consumer_is_told_if_it_was_dropped_beyond_retention(services, is_dropped, is_flushed, days, conditions):
+    """No other group's progress shows that events have expired, behind a pause or before a flush."""
+    worker = services.start(billing())
+    ids = services.outbox.write(2, key="k")
+    services.settle()
+    check(worker)
+    services.stop(worker)
+    if is_dropped:
+        drop_group(services.outbox.settings(), "ledger")
+    services.database.db.execute("UPDATE consumer_positions SET updated_at = now() - %s * interval '1 day'", [days])
+    services.outbox.db.execute("UPDATE outbox_group SET declared_at = now() - %s * interval '1 day'", [days])
+    if is_flushed:
+        services.flush()
+    ids += services.outbox.write(1, key="k")
+    drain(services.relay)
+    services.start(billing())
+    assert services.settle() == sorted(ids)
+    assert services.conditions() == conditions
