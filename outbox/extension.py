@@ -82,11 +82,34 @@ class PastFailure:
 
 
 @dataclass(frozen=True, slots=True)
+class KeyVersion:
+    """The highest version of a key that a consumer has applied.
+
+    Attributes:
+        type: The event type whose versions are compared, or None if they span types.
+        event_id: The event that set it. None if an operator or an earlier release did.
+        recorded_at: When that event was recorded, by the producer's clock. Without an event, when the version was set.
+        is_reused: Whether the consumer has seen a reused version, and has applied no later event.
+        skipped: The first and last version of each range that an operator has skipped.
+    """
+
+    consumer: str
+    topic: str
+    type: str | None
+    version: int
+    event_id: uuid.UUID | None
+    recorded_at: datetime
+    is_reused: bool
+    skipped: list[tuple[int, int]]
+
+
+@dataclass(frozen=True, slots=True)
 class EventRecords:
     """The rows that one database's consumer tables have for some events, by event ID.
 
     Attributes:
         consumers: The consumers that use this database.
+        versions: The versions of the requested key.
     """
 
     consumers: list[str]
@@ -94,13 +117,19 @@ class EventRecords:
     dead: dict[uuid.UUID, list[FailureRecord]]
     waiting: dict[uuid.UUID, list[FailureRecord]]
     history: dict[uuid.UUID, list[PastFailure]]
+    versions: list[KeyVersion]
 
 
 class ConsumerExtension(Protocol):
     """Read-only access to the consumer tables. None means that a table is missing from `schema` or unreadable."""
 
     def event_records(
-        self, connection: Connection[Any], schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str]
+        self,
+        connection: Connection[Any],
+        schema: str,
+        ids: Sequence[uuid.UUID],
+        consumers: Iterable[str],
+        key: str | None = None,
     ) -> EventRecords | None:
         """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes."""
 

@@ -64,8 +64,7 @@ def create_blueprint(
 
     @blueprint.get("/")
     def overview() -> ResponseReturnValue:
-        results, errors = databases.query_all(_read_pauses)
-        pauses = {name: pause for result in results for name, pause in result.items()}
+        pauses, errors = databases.query_by_consumer(_read_pauses)
         status = snapshot.get()
         states = summary.states(status.value)
         return render_template(

@@ -16,6 +16,7 @@ from consumer.ledger import Connection, Operations, registered_queues
 from consumer.ledger.operator.inspection import consumer_names
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, OutboxError
+from outbox.operations.leftovers import read_leftover_consumers
 from outbox.operations.rates import StatusSnapshot
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
@@ -74,13 +75,15 @@ class ConsumerDatabase:
         return connections.connect(url, "outbox dashboard", autocommit=True)
 
     def read_names(self) -> set[str] | None:
-        """Return its consumers and the topics of their queues, or None if it has no consumer tables."""
+        """Return its current consumers and the topics of their queues, or None if it has no consumer tables."""
         with self.connect() as connection, connections.response_timeout(connection, QUERY_TIMEOUT_SECONDS):
             if not self._tables_required and schemas.read_revision(connection, "consumer", self.schema) is None:
                 return None
             schemas.check_revision(connection, "consumer", self.schema)
-            queues = {topic for _, topic in registered_queues(connection, self.schema)}
-            return consumer_names(connection, self.schema) | queues
+            names = consumer_names(connection, self.schema)
+            leftovers = read_leftover_consumers(connection, self.schema, self.settings, names)
+            queues = {topic for name, topic in registered_queues(connection, self.schema) if name not in leftovers}
+            return (names - leftovers) | queues
 
 
 class ConsumerDatabases:
@@ -163,6 +166,17 @@ class ConsumerDatabases:
             elif not found and all_available:
                 errors.append(str(ConsumerElsewhere(name)))
         return results, errors
+
+    def query_by_consumer(self, function: Callable[[Connection, str], dict[str, T]]) -> tuple[dict[str, T], list[str]]:
+        """Like `query_all`, but merge results that are keyed by consumer, and omit those from leftover rows."""
+
+        def read_current(connection: Connection, schema: str) -> dict[str, T]:
+            values = function(connection, schema)
+            leftovers = read_leftover_consumers(connection, schema, self.default.settings, values)
+            return {name: value for name, value in values.items() if name not in leftovers}
+
+        results, errors = self.query_all(read_current)
+        return {name: value for result in results for name, value in result.items()}, errors
 
     def _survey(self) -> dict[ConsumerDatabase, CachedResult[set[str] | None]]:
         """Return the names in each database, read concurrently. A failing database keeps its last known names."""

@@ -115,8 +115,7 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
 
     @blueprint.get("/")
     def consumers() -> ResponseReturnValue:
-        results, errors = databases.query_all(_totals)
-        totals = {name: rows for result in results for name, rows in result.items()}
+        totals, errors = databases.query_by_consumer(_totals)
         return render_template("dead_letter_totals.html", totals=dict(sorted(totals.items())), errors=errors)
 
     @blueprint.get("/<name>/")

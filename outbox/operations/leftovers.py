@@ -90,4 +90,5 @@ def current_records(records: EventRecords, leftovers: Collection[str]) -> EventR
         dead=current(records.dead),
         waiting=current(records.waiting),
         history=current(records.history),
+        versions=[each for each in records.versions if each.consumer not in leftovers],
     )

@@ -375,7 +375,8 @@ def _cleanup_delays(
     stream: StreamStatus, retention: float, max_age: float, remedies: _GroupRemedies
 ) -> Iterator[tuple[str, str]]:
     """Yield each reason that a stream's events outlast their retention, and its remedy."""
-    if (age := stream.unpublished_seconds or 0) > retention:
+    expires_unread = stream.paused and not stream.groups and not is_queue(stream.stream)
+    if (age := stream.unpublished_seconds or 0) > retention and not expires_unread:
         cause = f"unpublished events of stream {stream.stream}, oldest {format_duration(age)}"
         yield cause, "Check that a relay is running, and that the stream is neither paused nor unusable."
     if (age := stream.oldest_seconds or 0) > retention:

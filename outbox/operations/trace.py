@@ -18,12 +18,12 @@ import psycopg
 from outbox import clock
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
-from outbox.extension import EventRecords, consumer_extension
+from outbox.extension import EventRecords, KeyVersion, consumer_extension
 from outbox.operations import Status, opened
 from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.states import consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
-from outbox.operations.trace_report import GroupTrace, KeyVersion, Trace, creation_time
+from outbox.operations.trace_report import GroupTrace, Trace, creation_time
 from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, OutboxRow, Store, read_only_transaction
@@ -172,8 +172,7 @@ class _Tracer:
                 return None
             consumers = names.union(stored.consumers, (each.consumer for each in stored.versions))
             leftovers = leftover_consumers(database, schema, self.transport, consumers)
-            versions = [each for each in stored.versions if each.consumer not in leftovers]
-            return replace(current_records(stored, leftovers), versions=versions)
+            return current_records(stored, leftovers)
 
         records, errors = self._query_databases(read_records)
         status = self.cached_status() or self._collect_status()

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from outbox.envelope import is_queue
-from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure
+from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
 from outbox.operations.failures import describe_reason
 from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
@@ -26,35 +26,6 @@ State = Literal["done", "open", "wrong", "unknown", "past"]
 
 #: Consumer states in which an event makes no progress without intervention.
 _STUCK = ("paused", "absent", "failing")
-
-
-@dataclass(frozen=True, slots=True)
-class KeyVersion:
-    """The highest version of a key that a consumer has applied.
-
-    Attributes:
-        type: The event type whose versions are compared, or None if they span types.
-        event_id: The event that set it. None if an operator or an earlier release did.
-        recorded_at: When that event was recorded, by the producer's clock. Without an event, when the version was set.
-        is_reused: Whether the consumer has seen a reused version, and has applied no later event.
-        skipped: The first and last version of each range that an operator has skipped.
-    """
-
-    consumer: str
-    topic: str
-    type: str | None
-    version: int
-    event_id: uuid.UUID | None
-    recorded_at: datetime
-    is_reused: bool
-    skipped: list[tuple[int, int]]
-
-
-@dataclass(frozen=True, slots=True)
-class VersionedRecords(EventRecords):
-    """The rows of some events, with the versions of their key."""
-
-    versions: list[KeyVersion]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,7 @@ from consumer.ledger.operator.inspection import consumer_names
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from consumer.ledger.versions import SEQUENCE, SHARED
-from outbox.extension import FailureRecord, LedgerRow, PastFailure
-from outbox.operations.trace_report import KeyVersion, VersionedRecords
+from outbox.extension import EventRecords, FailureRecord, KeyVersion, LedgerRow, PastFailure
 from outbox.postgres.schema import is_readable
 
 T = TypeVar("T")
@@ -70,7 +69,7 @@ _VERSIONS: LiteralString = """
 
 def event_records(
     connection: Connection, schema: str, ids: Sequence[uuid.UUID], consumers: Iterable[str], key: str | None = None
-) -> VersionedRecords | None:
+) -> EventRecords | None:
     """Return the events' rows for `consumers` and the schema's own consumers, from one snapshot. Uses indexes.
 
     Args:
@@ -90,7 +89,7 @@ def event_records(
 
     # An event that moves between the tables must appear in exactly one state.
     with read_only_snapshot(connection):
-        return VersionedRecords(
+        return EventRecords(
             sorted(names),
             by_event(_LEDGER, LedgerRow),
             by_event(_DEAD, FailureRecord),

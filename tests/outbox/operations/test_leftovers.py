@@ -16,11 +16,13 @@ from consumer.worker import Worker
 from outbox.operations import detailed_overview, failure_counts, status
 from outbox.operations.problems import problems
 from outbox.operations.states import consumer_states
+from outbox.operations.trace import trace
 from outbox.postgres import schema
 from outbox.transport.reports import REPORTS_KEY
 from tests.outbox.operations.status import command
 from tests.support import cached_cli
 from tests.support.clocks import advance_clock
+from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, drain
 from tests.support.restores import TAKEOVER, check, refusal
 from tests.support.waiting import eventually
@@ -110,6 +112,20 @@ def test_leftover_rows_do_not_override_the_report(harness, start, own_url):
         servers = {"DATABASE_URL": url, "REDIS_URL": harness.redis_url, "OUTBOX_KEY_PREFIX": harness.prefix}
         text = cached_cli.invoke(consumer_cli, ["status", "billing"], env=servers).stdout
         assert ("out of date" in text) == (url != own_url)
+
+
+def test_trace_and_dashboard_ignore_leftover_rows(harness, start, own_url):
+    move(harness, start, database_url=own_url).close()
+    [(event_id,)] = harness.db.execute("SELECT event_id FROM public.dead_letters")
+    traced = trace(harness.settings(), event_id)
+    assert (traced.dead, traced.ledger, traced.unreadable) == ([], [], ["billing"])
+    servers = harness.database_url, harness.redis_url
+    alone = log_in(client(*servers, key_prefix=harness.prefix))
+    assert "/dead/billing/" not in alone.get("/dead/").text
+    assert "is in none of the" in alone.get("/dead/billing/").text
+    both = log_in(client(*servers, key_prefix=harness.prefix, dashboard_consumer_databases=own_url))
+    assert both.get("/dead/billing/3").status_code == 200
+    assert "Pause billing" in both.get("/consumers/").text
 
 
 def test_schemas_are_distinguished_through_a_pooler_by_a_read_only_role(harness, start, own_bouncer):
