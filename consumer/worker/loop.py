@@ -143,12 +143,12 @@ class Worker:
             jobs=consumer.has_queues,
         )
         self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
-        self._listing = WorkerListing(context, progress.running_calls)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         processor.reporter.advise_on_versions()
         self._state.begin(self._name)
         self._gaps = gaps = GapTracker(context, subscription)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
+        self._listing = WorkerListing(context, progress.running_calls, lambda: self._checkpointer.server)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)

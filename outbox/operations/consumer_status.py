@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import combinations
 
 from outbox.envelope import is_queue
-from outbox.errors import TransportError
+from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.extension import consumer_extension
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
@@ -69,6 +70,7 @@ def merge_consumers(
                 reported_seconds=report.reported_seconds,
                 refused_seconds=report.refused_seconds,
                 absent_outboxes=report.absent_outboxes,
+                is_name_shared=report.is_name_shared,
             )
         elif any(topic not in foreign_topics for topic in report.topics):
             merged[name] = report
@@ -85,6 +87,27 @@ def count_workers(transport: Router, consumers: Iterable[ConsumerStatus]) -> dic
     """
     store = capabilities_of(transport).checkpoints
     return store.count_workers({each.name: first_streams(each.topics) for each in consumers}) if store else {}
+
+
+def shared_names(transport: Router) -> dict[str, list[str]]:
+    """Return the names that run on several databases, with all their topics. A common topic causes a refusal instead.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    try:
+        workers = transport.workers.read() if transport.workers else []
+    except (AccessDenied, WrongKeyType):
+        return {}
+    services: dict[tuple[str, str], set[str]] = {}
+    for worker in workers:
+        if worker.database and not worker.is_overdue:
+            services.setdefault((worker.consumer, worker.database), set()).update(worker.topics)
+    shared: dict[str, list[str]] = {}
+    for ((name, _), topics), ((other_name, _), other_topics) in combinations(services.items(), 2):
+        if name == other_name and topics.isdisjoint(other_topics):
+            shared[name] = sorted(topics.union(other_topics, shared.get(name, ())))
+    return shared
 
 
 def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:

@@ -54,6 +54,7 @@ BY_HARM: Final = (
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
     *("schedule-overdue:warning", "events-parked"),
     # Advice.
+    "name-shared",
     *("topic-unknown", "topic-unread", "outbox-absent", "oldest-transaction", "cleanup-delayed", "doctor:warning"),
 )
 
@@ -80,6 +81,12 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
             "Run consumer doctor with either database to see which. If two services share this name, rename the "
             "consumer of the refused one. Otherwise stop the consumers of the copy, and give it "
             "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
+        ).about(name)
+    if consumer.is_name_shared:
+        yield warning(
+            "name-shared",
+            f"two services with different databases use the consumer name {name}, so each hides the other's failures",
+            "Rename one of them. It then counts as a new consumer, so let it finish its events first.",
         ).about(name)
     if consumer.paused_at:
         yield operator_pause(consumer)

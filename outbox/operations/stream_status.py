@@ -20,6 +20,7 @@ from outbox.operations.consumer_status import (
     outdated_consumers,
     published_topics,
     reported_counts,
+    shared_names,
     stored_consumers,
 )
 from outbox.operations.leftovers import current_counts, leftover_consumers
@@ -99,6 +100,9 @@ def collect_status(
         in_both = consumers.keys() & reports.keys()
         leftovers = with_timeout(lambda: leftover_consumers(connection, consumer_schema, transport, in_both))
         consumers = {name: each for name, each in consumers.items() if name not in leftovers}
+        for name, topics in shared_names(transport).items():
+            if name in reports:
+                reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)

@@ -199,6 +199,7 @@ class ConsumerStatus:
         workers: Running workers. None if unknown.
         is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
         schedules: Its periodic jobs. Empty unless `is_local`.
+        is_name_shared: Workers on different databases read different topics under its name.
     """
 
     name: str
@@ -216,6 +217,7 @@ class ConsumerStatus:
     is_local: bool = False
     schedules: list[ScheduleSummary] = field(default_factory=list)
     reused_versions: list[ReuseSummary] = field(default_factory=list)
+    is_name_shared: bool = False
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""

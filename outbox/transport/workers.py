@@ -84,6 +84,7 @@ class WorkerReport:
         process: ``HOST-PID``, which a configured name may lack.
         calls: The longest of its `running` handler calls, longest first.
         handlers: Its calls that finished in the last `RECENT_MINUTES`. None if its version is 0.4.0 or earlier.
+        database: Identifies its ledger and the run of its PostgreSQL server. Empty if unknown.
     """
 
     consumer: str
@@ -96,6 +97,7 @@ class WorkerReport:
     calls: list[RunningCall]
     age_seconds: float = 0.0
     handlers: list[HandlerTotals] | None = None
+    database: str = ""
 
     @property
     def is_overdue(self) -> bool:

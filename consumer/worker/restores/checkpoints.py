@@ -102,6 +102,7 @@ class Checkpointer:
 
     Attributes:
         is_replaced: During a handler, this worker cannot commit to its database, while another worker can.
+        server: Identifies the PostgreSQL server and the database at the last completed check.
     """
 
     def __init__(self, context: WorkerContext, subscription: Subscription, on_gap: Callable[[], None]) -> None:
@@ -120,7 +121,7 @@ class Checkpointer:
         self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
         self._batches: dict[str, int] = {}  # by `batch_source`, the newest batch whose last entry this worker finished
-        self._server = ""  # the PostgreSQL server at the last completed check
+        self.server = ""
         self._has_lost_commits = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign = ForeignActivity()  # since this database was last admitted
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
@@ -150,7 +151,7 @@ class Checkpointer:
         if not (self._store and writer):
             return False
         stored = self._gateway.query(self._queries.load, [writer.id])
-        if stored.server != self._server or stored.seqs.get(writer.id, -1) < writer.seq:
+        if stored.server != self.server or stored.seqs.get(writer.id, -1) < writer.seq:
             return False
         return self._store.rest(self._group, self._subscription.published, writer.id, self._takeover_seconds)
 
@@ -171,7 +172,7 @@ class Checkpointer:
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)
         if not (self._store and streams):
             return ()
-        if not (self._writer and self._writer.advance(self._batches) and self._writer.server == self._server):
+        if not (self._writer and self._writer.advance(self._batches) and self._writer.server == self.server):
             self._check(self._store, has_unacknowledged=True)
         if not self._writer:
             return streams.difference(self._rejected)
@@ -237,7 +238,7 @@ class Checkpointer:
         takes_over = self._has_lost_commits or (bool(comparison.foreign) and not comparison.is_contested)
         if takes_over:
             self._take_over(stored)
-        elif has_unacknowledged and self._server != stored.server:  # a promoted standby may lack those outcomes
+        elif has_unacknowledged and self.server != stored.server:  # a promoted standby may lack those outcomes
             self._open_gaps(self._subscription.published, stored, "unverified")
         else:
             lost = [name for name, stream in found.items() if not stream.is_complete]
@@ -252,7 +253,7 @@ class Checkpointer:
         if not writer.advance(self._batches) or writer.server != stored.server:
             raise DatabaseUnavailable("PostgreSQL: the server changed while the checkpoints were being verified")
         self._writer = writer
-        self._server = writer.server
+        self.server = writer.server
         self._has_lost_commits = False
         obsolete = {each for each in comparison.known if each.writer != writer.id and not comparison.is_active(each)}
         if takes_over:  # the new gaps cover them

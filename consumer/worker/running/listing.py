@@ -34,8 +34,11 @@ _MAX_TYPE_LENGTH = 200
 class WorkerListing:
     """Samples the running calls in its own thread, so that handlers and reports never wait for each other."""
 
-    def __init__(self, context: WorkerContext, running_calls: Callable[[], list[HandlerCall]]) -> None:
+    def __init__(
+        self, context: WorkerContext, running_calls: Callable[[], list[HandlerCall]], database: Callable[[], str]
+    ) -> None:
         self._context = context
+        self._database = database
         self._running_calls = running_calls
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
@@ -89,6 +92,7 @@ class WorkerListing:
             running=len(calls),
             calls=[_describe(call, now) for call in longest],
             handlers=handlers[:_MAX_HANDLERS] + others,
+            database=self._database(),
         )
 
 

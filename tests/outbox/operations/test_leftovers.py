@@ -18,6 +18,7 @@ from outbox.operations.problems import problems
 from outbox.operations.states import consumer_states
 from outbox.operations.trace import trace
 from outbox.postgres import schema
+from outbox.transport import Router
 from outbox.transport.reports import REPORTS_KEY
 from tests.outbox.operations.status import command
 from tests.support import cached_cli
@@ -210,3 +211,14 @@ def test_leftover_group_is_dropped_only_from_its_topic(harness, start, state):
     assert {each.code for each in findings} == {"consumer-absent", "cleanup-delayed", "group-missing"}
     for each in findings:
         assert re.findall("`(outbox drop-group.*?)`", each.do) == ["outbox drop-group billing --topic clicks"]
+
+
+@pytest.mark.parametrize("has_own_database", [True, False])
+def test_services_that_share_a_name_but_no_topic_are_told_to_rename_one(harness, start, own_url, has_own_database):
+    url = own_url if has_own_database else harness.database_url
+    for worker in (start(), start(billing("clicks"), database_url=url)):
+        worker._listing.start()  # as `run` does
+    with closing(Router.from_url(harness.redis_url, prefix=harness.prefix)) as transport:
+        eventually(lambda: len(transport.workers.read()) == 2)
+    remedies = [each.do for each in current(harness) if each.code == "name-shared"]
+    assert ["Rename" in each for each in remedies] == [True] * has_own_database
