@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Sequence, Set
+from itertools import starmap
 
 from consumer.handlers import Consumer, Order
 from consumer.ledger import Connection, Entity, Ledger
@@ -65,7 +66,7 @@ def find_unrestorable(
     # Another event may have set the same version, as after the restart of a sequence.
     wanted = set(map(version_of, suspects))
     history = store.events.versions_of(outbox, {(event.topic, event.key) for event in suspects})
-    peers = [event for event in map(VersionedEvent._make, history) if version_of(event) in wanted]
+    peers = [event for event in starmap(VersionedEvent, history) if version_of(event) in wanted]
     outcomes = actions.outcomes(ledger, {event.id for event in peers}, lock=False)
     explained = {version_of(event) for event in peers if outcomes.get(event.id) == "applied"}
     return certain | {event.id for event in suspects if version_of(event) not in explained}

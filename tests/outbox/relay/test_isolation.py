@@ -57,6 +57,7 @@ def assert_others_flow(harness, relay):
     assert not paused(harness) & {"orders", "queue/orders"}
 
 
+@pytest.mark.core
 def test_stopped_topics_and_queues_pause_one_after_another(harness):
     relay = eager_relay(harness, lanes={"clicks": 8})
     ManualGroup(harness)

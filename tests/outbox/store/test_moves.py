@@ -304,7 +304,7 @@ def downgrade(harness: RelayHarness) -> None:
         DROP FUNCTION public.outbox_wake CASCADE;
         ALTER TABLE public.outbox_batch DROP COLUMN sealed_by;
         ALTER TABLE public.outbox_epoch DROP COLUMN adopted;
-        ALTER TABLE public.outbox_group DROP COLUMN backfill_since;
+        ALTER TABLE public.outbox_group DROP COLUMN backfill_since, DROP COLUMN declared_at;
         UPDATE public.outbox_schema_version SET version_num = 'outbox_0006'
     """)
 

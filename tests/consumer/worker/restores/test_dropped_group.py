@@ -112,6 +112,7 @@ def test_missed_events_arrive_after_redis_has_lost_its_data(services):
     assert services.settle() == sorted(applied + missed)
 
 
+@pytest.mark.core
 def test_missed_events_arrive_after_a_crash_before_the_gap_is_stored(services, monkeypatch):
     applied, missed = miss_events(services)
 

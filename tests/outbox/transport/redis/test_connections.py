@@ -184,7 +184,8 @@ def test_doctor_names_each_missing_permission(own_valkey: Callable[..., ValkeySe
     create_users([client], TOPIC)
     with closing(StreamTransport.from_url(with_user(server.url, "relay"))) as transport:
         (rules,) = (command.split() for command in users([TOPIC]) if "outbox_relay" in command)
-        for permission in set(rules) - {"+cluster|slots", "+cluster|info", "+asking"}:
+        # The relay estimates sizes without MEMORY USAGE, which the ACLs of earlier releases lack.
+        for permission in set(rules) - {"+cluster|slots", "+cluster|info", "+asking", "+memory|usage"}:
             if permission.startswith("+"):
                 client.execute_command("ACL", "SETUSER", "outbox_relay", permission.replace("+", "-"))
                 assert transport.refused(TOPIC, "relay") == [permission[1:].replace("|", " ").upper()]
