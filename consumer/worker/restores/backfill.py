@@ -66,8 +66,11 @@ class Backfiller:
             start=start,
             newest_batch=newest_batch,
             absent_seconds=absent_seconds,
-            start_ms=self._ledger.retention.start_times(connection).get(topic_of(gap.stream)),
+            start_ms=self._start_ms(connection, gap),
         )
+
+    def _start_ms(self, connection: Connection, gap: Gap) -> int | None:
+        return self._ledger.retention.start_times(connection).get(topic_of(gap.stream))
 
     def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
         """Update or close the gap. Return False if the page is still being processed.
@@ -82,6 +85,13 @@ class Backfiller:
             if gap.through is None and self._has_backlog(gap.stream, reply.through):
                 return False  # the estimate may include events that the group is about to process
             self._store_count(connection, gap, reply)
+            if not reply.honors_start and self._start_ms(connection, gap) is not None:
+                _log.warning(
+                    'the relay of stream %s does not support start="latest", so old events can arrive after a pause, '
+                    "a restore or a loss of Redis data. Upgrade that relay",
+                    gap.stream,
+                    extra={"action": "relay_outdated", "stream": gap.stream},
+                )
         elif mode == "list":
             self._compare(connection, gap, reply)
         else:

@@ -12,6 +12,7 @@ from consumer.worker import Worker
 from outbox import Event, record
 from outbox.errors import SettingsError, TransportUnavailable
 from outbox.operations.replay import Selection, replay
+from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.transport import MemoryTransport
 from outbox.transport.stream.times import PublicationTimes
@@ -216,3 +217,14 @@ def test_events_trimmed_while_the_worker_starts_are_applied(services):
     worker.run_once()
     services.run_until(lambda: not services.database.gaps() or "skipped" in services.conditions())
     assert services.settle() == sorted(new)
+
+
+def test_relay_that_ignores_the_start_is_named_and_asked_for_no_backfill(services, monkeypatch, caplog):
+    monkeypatch.setattr(BackfillRange, "_skip_before_start", lambda _: None)
+    services.start_other()
+    services.outbox.write(5)
+    services.settle()
+    services.start(mailer())
+    services.run_until(services.conditions)
+    assert "relay_outdated" in actions(caplog)
+    assert services.settle() == []
