@@ -38,7 +38,7 @@ def publish_old(services: Services, **fields):
         old += services.outbox.write(3, **fields)
         old += services.outbox.write(1, id=uuid.uuid4(), **fields)
         drain(services.relay)
-    time.sleep(0.5)  # a delayed request of the relay makes an event appear that much newer
+    time.sleep(2)  # a delayed request of the relay makes an event appear that much newer
     return old
 
 
@@ -104,7 +104,7 @@ def test_trimmed_history_is_not_reported_as_skipped(services, caplog):
     services.start_other()
     services.outbox.write(5)
     services.settle()
-    time.sleep(0.5)
+    time.sleep(2)
     services.start(mailer())
     services.run_until(lambda: not services.database.gaps())
     assert not actions(caplog)
