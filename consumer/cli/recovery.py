@@ -181,7 +181,7 @@ def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: 
         if times and streams:
             # In this order, a delay makes the start later, so a skipped event never appears to be missing.
             redis_seconds = times.now(streams) / 1000
-            offsets[topic] = store.batches.now(outbox) - redis_seconds
+            offsets[topic] = store.events.now(outbox).timestamp() - redis_seconds
     return offsets
 
 

@@ -178,11 +178,6 @@ class BatchQueries(Queries):
         [(seq,)] = connection.execute(query, {"after": after, "time": unix_seconds})
         return int(seq)
 
-    def now(self, connection: Connection) -> float:
-        """Return the Unix time by the clock that seals batches."""
-        [(seconds,)] = connection.execute("SELECT extract(epoch FROM clock_timestamp())::float8")
-        return float(seconds)
-
     def last_of_stream(self, connection: Connection, stream: str, seq: int) -> int:
         """Return the number of a stream's newest batch up to `seq`, or 0 if it has none. Uses outbox_stream_pkey."""
         query = self._sql("SELECT coalesce(max(seq), 0) FROM {outbox_stream} WHERE stream = %s AND seq <= %s")

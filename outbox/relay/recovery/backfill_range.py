@@ -112,7 +112,7 @@ class BackfillRange:
         if self.request.start_ms is None or times is None:
             return
         # In this order, a delay between the two clocks makes the range longer, never shorter.
-        now = self._batches.now(self._connection)
+        now = self._context.store.events.now(self._connection).timestamp()
         elapsed_seconds = (times.now([self.stream]) - self.request.start_ms) / 1000
         if elapsed_seconds < 0:  # the clock was set back
             return
