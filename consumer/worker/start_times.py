@@ -29,8 +29,7 @@ _SURELY_NEW_MS = 60_000
 class StartTimes:
     """Owns a worker's knowledge of its consumer's start times.
 
-    Attributes:
-        by_topic: Unix milliseconds by the Redis clock. A stored time applies even if the option is removed later.
+    A stored time applies even if the option is removed later.
 
     Raises:
         SettingsError: The transport has no publication times.
@@ -43,13 +42,13 @@ class StartTimes:
         self._times = context.capabilities.publication_times
         self._subscription = subscription
         self._created_at = clock.monotonic()
-        self.by_topic: dict[str, int] = {}
+        self._by_topic: dict[str, int] = {}  # Unix milliseconds by the Redis clock
         if self._start == "latest" and self._times is None:
             raise SettingsError(f'start: transport {type(context.transport).__name__} does not support "latest"')
 
     def propose(self, connection: Connection) -> dict[str, int]:
         """Return the times to store with the topics that the database does not know, or has lost in a restore."""
-        proposed = dict(self.by_topic)
+        proposed = dict(self._by_topic)
         if self._start != "latest" or self._times is None:
             return proposed
         for topic in self._ledger.gaps.new_topics(connection, self._topics):
@@ -63,7 +62,7 @@ class StartTimes:
         """Adopt the stored times, which may be another worker's. ``start="earliest"`` replaces them with backfills."""
         stored = self._ledger.retention.start_times(connection)
         if self._start != "earliest":
-            self.by_topic = stored
+            self._by_topic = stored
             return
         for topic in stored.keys() & self._topics:
             for stream in self._streams_of(topic):
@@ -77,7 +76,7 @@ class StartTimes:
             TransportError: Repeat the call before processing the deliveries.
         """
         unchecked = set[str]()
-        if not (self.by_topic and self._times):
+        if not (self._by_topic and self._times):
             return unchecked
         candidates = defaultdict[str, list[Delivery]](list)
         for delivery in filter(self._may_be_old, claimed(deliveries)):
@@ -91,11 +90,11 @@ class StartTimes:
                 unchecked.add(stream)
                 continue
             for entry, published_ms in zip(entries, times, strict=True):
-                entry.precedes_start = published_ms < self.by_topic[topic_of(stream)]
+                entry.precedes_start = published_ms < self._by_topic[topic_of(stream)]
         return unchecked
 
     def _may_be_old(self, delivery: Delivery) -> bool:
-        start_ms = self.by_topic.get(topic_of(delivery.stream))
+        start_ms = self._by_topic.get(topic_of(delivery.stream))
         if start_ms is None or delivery.stream not in self._subscription.published:  # a replay is deliberate
             return False
         try:
