@@ -131,7 +131,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Redis memory is {{ $value | humanizePercentage }} full"
-          description: "The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80% by default."
+          description: "The relay pauses all streams at OUTBOX_MAX_MEMORY_SHARE, 80% by default."
 
       - alert: OutboxOldTransaction
         expr: max(outbox_oldest_transaction_seconds) > 3600

@@ -213,7 +213,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Redis memory is 75% full
-              description: The relay pauses at OUTBOX_MAX_MEMORY_SHARE, 80% by default.
+              description: The relay pauses all streams at OUTBOX_MAX_MEMORY_SHARE, 80% by default.
       - eval_time: 15m
         alertname: OutboxOldTransaction
         exp_alerts:

@@ -2,7 +2,7 @@
 
 The group begins at the first entry like any other, because Redis may lose it and the relay may publish old events again
 for another group. The starting point is a time instead (see `outbox.transport.stream.times`), which the consumer's
-database stores.
+database stores. Redis has a copy, because that database may be restored or replaced.
 
 Invariant: an event whose transaction commits after that time is never skipped.
 """
@@ -14,12 +14,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from consumer.ledger import Connection
+from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.origins import Origin
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import claimed
 from consumer.worker.subscription import Subscription
 from outbox import clock
-from outbox.errors import NodeUnavailable, SettingsError, UndecodableEntry
+from outbox.errors import NodeUnavailable, SettingsError, TransportError, UndecodableEntry
 from outbox.transport import Delivery, topic_of
 
 #: An event that its producer recorded this long after the start is new, and needs no lookup. It allows for clock skew.
@@ -40,6 +41,7 @@ class StartTimes:
         self._start = context.consumer.start
         self._ledger = context.gateway.ledger
         self._times = context.capabilities.publication_times
+        self._store = context.capabilities.checkpoints
         self._subscription = subscription
         self._created_at = clock.monotonic()
         self._by_topic: dict[str, int] = {}  # Unix milliseconds by the Redis clock
@@ -52,22 +54,42 @@ class StartTimes:
         if self._start != "latest" or self._times is None:
             return proposed
         for topic in self._ledger.gaps.new_topics(connection, self._topics):
-            now = self._times.now(self._streams_of(topic))
-            # The worker may have waited for a server, while producers continued.
-            waited_ms = math.ceil((clock.monotonic() - self._created_at) * 1000)
-            proposed.setdefault(topic, now - waited_ms)
+            streams = self._streams_of(topic)
+            if copies := self._copies(streams):
+                proposed.setdefault(topic, min(copies))
+            elif not self._has_read(connection, streams):
+                now = self._times.now(streams)
+                # The worker may have waited for a server, while producers continued.
+                waited_ms = math.ceil((clock.monotonic() - self._created_at) * 1000)
+                proposed.setdefault(topic, now - waited_ms)
         return proposed
+
+    def _copies(self, streams: Sequence[str]) -> list[int]:
+        replies = self._store.read(self._ledger.consumer, streams) if self._store else {}
+        return [each.start_ms for each in replies.values() if not isinstance(each, TransportError) and each.start_ms]
+
+    def _has_read(self, connection: Connection, streams: Sequence[str]) -> bool:
+        """Whether the consumer is returning. Its positions outlast `consumer forget`."""
+        stored = Checkpoints(self._ledger.consumer, self._ledger.schema).load(connection, [])
+        return any(stream in stored.positions for stream in streams)
 
     def load(self, connection: Connection) -> None:
         """Adopt the stored times, which may be another worker's. ``start="earliest"`` replaces them with backfills."""
         stored = self._ledger.retention.start_times(connection)
-        if self._start != "earliest":
-            self._by_topic = stored
+        stored = {topic: stored[topic] for topic in self._topics if topic in stored}
+        if self._start == "earliest":
+            for topic in stored:
+                self._request_history(connection, topic)
             return
-        for topic in stored.keys() & self._topics:
-            for stream in self._streams_of(topic):
-                self._ledger.gaps.open(connection, stream, None, "late")
-            self._ledger.retention.clear_start_time(connection, topic)
+        self._by_topic = stored
+        if self._store:
+            for topic, start_ms in stored.items():
+                self._store.save_start(self._ledger.consumer, self._streams_of(topic), start_ms)
+
+    def _request_history(self, connection: Connection, topic: str) -> None:
+        for stream in self._streams_of(topic):
+            self._ledger.gaps.open(connection, stream, None, "late")
+        self._ledger.retention.clear_start_time(connection, topic)
 
     def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
         """Set `Delivery.precedes_start`. Return the streams whose deliveries must not run, because that is unknown.

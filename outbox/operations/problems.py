@@ -230,7 +230,10 @@ class _GroupRemedies:
         topic = topic_of(stream)
         leave = f"`outbox drop-group {name} --topic {topic}`"
         if consumer.has_left(topic):
-            return f"Subscribe the consumer to {_source(topic)} again, or leave it for good with {leave}."
+            return (
+                f"Subscribe the consumer to {_source(topic)} again, or leave it for good with {leave}. "
+                "If a stopped service shares this name, start it instead, and rename one of them."
+            )
         if name not in self._absent:
             return if_subscribed
         if consumer.reported_seconds is None and self._known_topics(consumer) - {topic}:

@@ -46,7 +46,7 @@ def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequ
         return "", ""
     groups = [group for lane in lanes for group in lane.groups]
     if not groups:
-        remedy = "Start a consumer before the events expire from the outbox. To discard them, let it ignore them."
+        remedy = "Start a consumer before the events expire. To discard them now, let it ignore them."
         return "no consumer reads it", remedy
     behind = [group for group in groups if group.outstanding != 0]
     if not behind:

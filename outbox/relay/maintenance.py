@@ -6,10 +6,11 @@ Each task resets its timer before it starts, so a task that keeps failing does n
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 
 import psycopg
 
-from outbox.errors import TransportError
+from outbox.errors import StreamUnusable, TransportError
 from outbox.relay.context import RelayContext
 from outbox.relay.pending_gaps import PendingGaps
 from outbox.relay.retention import purge_expired
@@ -19,6 +20,8 @@ from outbox.scheduler import Timer
 from outbox.store import Connection, Expiry
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
+from outbox.transport import Marker
+from outbox.transport.capabilities import capabilities_of
 
 _log = logging.getLogger("outbox.relay")
 
@@ -70,13 +73,18 @@ class OutboxMaintenance:
         if self.retention_timer.is_due():
             self._apply_retention(awaiting_backfill)
 
-    def _warn_if_expiring(self, name: str) -> None:
-        stream = self._streams[name]
-        unpublished = (name, stream.marker.seq if stream.marker else 0, stream.seq)
-        _, age = self._context.store.batches.range_totals(self._context.connect(), [unpublished])[unpublished]
-        if (age or 0) > self._context.settings.retention_seconds and self._expiry_log.allows(name):
+    def _discard_if_expired(self, name: str, marker: Marker) -> None:
+        """Empty an unread stream once its newest entry has expired. It then resumes with the next events.
+
+        Its backlog would otherwise grow without limit. Expiring the backlog instead would leave a hole in the stream.
+        """
+        discard = capabilities_of(self._context.transport).discard_unread
+        newest = (name, marker.seq - 1, marker.seq)
+        _, age = self._context.store.batches.range_totals(self._context.connect(), [newest])[newest]
+        has_expired = age is None or age > self._context.settings.retention_seconds
+        if has_expired and discard and discard(name, marker) and self._expiry_log.allows(name):
             _log.warning(
-                "events of stream %s expire without being published, because it is paused and has no consumer",
+                "expired events were removed from stream %s unread, because it is paused and has no consumer",
                 name,
                 extra={"action": "unread_events_expire", "stream": name},
             )
@@ -86,8 +94,10 @@ class OutboxMaintenance:
         self.retention_timer.reset(_RETENTION_SECONDS)
         settled = {name: 0 if name in awaiting_backfill else stream.settled for name, stream in self._streams.items()}
         for name in set(self._streams.paused_unread()) - awaiting_backfill:
-            del settled[name]  # its backlog would grow without limit, and delay the cleanup of every ledger
-            self._warn_if_expiring(name)
+            if marker := self._streams[name].marker:
+                with suppress(StreamUnusable):  # the inspection reports it
+                    self._discard_if_expired(name, marker)
+                    settled[name] = marker.seq
         backlogs = {name: int(seq) for name, seq in settled.items() if seq < self._sealer.seq}
         expiry = Expiry(self._sealer.window, self._context.settings.retention_seconds, backlogs)
         try:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
     from outbox.transport.stream.times import PublicationTimes
-    from outbox.transport.types import StreamState
+    from outbox.transport.types import Marker, StreamState
     from outbox.transport.workers import WorkerRegistry
 
 
@@ -47,6 +47,7 @@ class Capabilities:
         drop_results: Frees the memory that the results of completed jobs occupy. Never raises `TransportError`.
         publication_times: When entries were published, which ``start="latest"`` requires.
         memory_usage: Lets the relay pause only the streams that fill the memory.
+        discard_unread: Empties a stream that has this marker and no group, and returns the number of entries.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -63,6 +64,7 @@ class Capabilities:
     drop_results: Callable[[], None] | None = None
     publication_times: PublicationTimes | None = None
     memory_usage: MemoryUsage | None = None
+    discard_unread: Callable[[str, Marker], int] | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -5,6 +5,7 @@
 --            verified       run_id of the server on which a worker last compared the hash with its database
 --            changed        when a worker last joined, acknowledged, ran a slow handler, left or was refused
 --            dropped        when the group was dropped (see drop.lua), until a gap covers what it has missed
+--            start          a copy of the start time of a consumer with start="latest"
 -- ARGV[1]  'read', 'save', 'touch', 'leave' or 'rest'
 --
 -- 'read'   Returns {time, run_id, flat field list}.

@@ -54,12 +54,14 @@ class StreamCheckpoints:
         is_complete: Redis cannot have lost a checkpoint since a worker last verified them: the hash still exists, and
             the server has not restarted or failed over.
         dropped: The note that `outbox drop-group` left, if no worker has acted on it yet.
+        start_ms: See `CheckpointStore.save_start`.
     """
 
     checkpoints: Sequence[Checkpoint]
     server: str
     is_complete: bool
     dropped: str = ""
+    start_ms: int | None = None
 
 
 class CheckpointStore:
@@ -125,6 +127,11 @@ class CheckpointStore:
         """Record that the writer has stopped. Its checkpoint remains."""
         return self._write(group, dict.fromkeys(streams, ("leave", writer.hex)))
 
+    def save_start(self, group: str, streams: Sequence[str], start_ms: int) -> None:
+        """Store a copy of a consumer's start time in each stream that accepts it."""
+        keys = [self.key(group, stream) for stream in streams]
+        self._servers.run([(key, (b"HSET", key, "start", start_ms)) for key in keys])
+
     def _write(self, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, TransportError]:
         replies = self._run(_WRITE, group, calls)
         return {stream: reply for stream, reply in replies.items() if isinstance(reply, TransportError)}
@@ -158,4 +165,6 @@ def _parse(now: bytes, server: bytes, flat: Sequence[bytes]) -> StreamCheckpoint
             checkpoints.append(Checkpoint(uuid.UUID(name.decode()), seq, joined, seen, abs(int(now) - seen) / 1000))
     is_complete = fields.get(b"verified") == server
     dropped = fields.get(b"dropped", b"").decode(errors="replace")
-    return StreamCheckpoints(checkpoints, server.decode(), is_complete, dropped)
+    start = fields.get(b"start", b"")
+    start_ms = int(start) if start.isdigit() else None
+    return StreamCheckpoints(checkpoints, server.decode(), is_complete, dropped, start_ms)

@@ -1,4 +1,4 @@
--- Prepended to publish.lua, inspect.lua and times.lua. Reads the stream's state and validates its publish marker.
+-- Prepended to other scripts. Reads the stream's state and validates its publish marker.
 --
 -- KEYS[1]  stream   the event stream
 -- KEYS[2]  hash     its marker and metadata:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-* Only publish.lua adds entries, together with the marker, and only inspect.lua trims them.
+* Only publish.lua adds entries, together with the marker, and only inspect.lua and discard.lua trim them.
 * A pending entry is changed only by its owner, by a dead owner's replacement (hold.lua), or by an idle-time claim.
 * Groups are created at ID 0, so they receive entries published earlier.
 * The invariants of `outbox.transport.redis.relayed` also apply.
@@ -36,6 +36,7 @@ from outbox.transport.types import (
     Claim,
     Delivery,
     DeliveryState,
+    Marker,
     ServerFacts,
     Settled,
     StreamState,
@@ -44,6 +45,7 @@ from outbox.transport.types import (
 
 _INSPECT = Script.of("stream/marker", "stream/inspect")
 _FORGET = Script.of("stream/forget")
+_DISCARD = Script.of("stream/marker", "stream/discard", flags="allow-oom")
 _DROP = Script.of("stream/drop", flags="allow-oom")
 _HOLD = Script.of("stream/hold")
 #: Idle time set on released deliveries, so that any worker can claim them immediately.
@@ -65,6 +67,7 @@ class StreamTransport(RelayedTransport):
             pending_entries=self.pending_entries,
             lost_entries=LostEntries(self._servers, self._key),
             publication_times=PublicationTimes(self._script),
+            discard_unread=self._discard_unread,
         )
 
     def close(self) -> None:
@@ -80,6 +83,10 @@ class StreamTransport(RelayedTransport):
         arguments = (keep, "" if needed is None else needed, *groups)
         (reply,) = self._script(_INSPECT, [(stream, arguments)])
         return parse_stream_state(*or_raise(reply))
+
+    def _discard_unread(self, stream: str, marker: Marker) -> int:
+        (reply,) = self._script(_DISCARD, [(stream, (marker,))])
+        return int(or_raise(reply))
 
     def look(self, streams: Sequence[str]) -> dict[str, StreamState | TransportError]:
         """Inspect several streams in one round trip, without trimming."""

@@ -7,10 +7,12 @@ import psycopg
 import pytest
 
 from consumer import Consumer, Order
+from consumer.ledger import Ledger
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
 from outbox.errors import SettingsError, TransportUnavailable
+from outbox.operations import drop_group
 from outbox.operations.replay import Selection, replay
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
@@ -228,3 +230,34 @@ def test_relay_that_ignores_the_start_is_named_and_asked_for_no_backfill(service
     services.run_until(services.conditions)
     assert "relay_outdated" in actions(caplog)
     assert services.settle() == []
+
+
+def test_start_survives_the_loss_of_the_database(services):
+    publish_old(services)
+    worker = services.start(mailer())
+    new = services.outbox.write(2)
+    services.settle()
+    services.stop(worker)
+    new += services.outbox.write(2)
+    drain(services.relay)
+    services.database = services.scene.database()
+    services.start(mailer(), services.database)
+    assert services.settle() == sorted(new)
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_forgotten_consumer_receives_what_it_missed(services, is_flushed):
+    publish_old(services)
+    services.start_other()
+    worker = services.start(mailer())
+    services.settle()
+    check(worker)
+    services.stop(worker)
+    drop_group(services.outbox.settings(), "ledger")
+    assert Ledger("ledger").retention.deregister(services.database.db, 0) == (1, None)
+    missed = services.outbox.write(3)
+    services.settle()
+    if is_flushed:
+        services.flush()
+    services.start(mailer())
+    assert services.settle() == sorted(missed)

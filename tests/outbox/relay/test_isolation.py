@@ -144,8 +144,14 @@ def test_only_an_unread_paused_topic_expires(harness, caplog):
         harness.write(40, topic=topic)
     drain(relay)
     assert paused(harness) == {"audit", TOPIC, "queue/mail"}
+    published = harness.ids("audit")
+    eager_relay(harness, max_stream_length=5)()
+    assert harness.ids("audit") == published
+    recorded = harness.outbox("audit")
     harness.db.execute("UPDATE outbox SET created_at = now() - interval '30 days'")
-    harness.db.execute("UPDATE outbox_batch SET sealed_at = now() - interval '30 days'")
+    harness.db.execute(
+        "UPDATE outbox_batch SET sealed_at = now() - interval '30 days', sealed_by = pg_current_xact_id()"
+    )
     recent = harness.write(2, topic="audit")
 
     def has_expired():
@@ -157,6 +163,10 @@ def test_only_an_unread_paused_topic_expires(harness, caplog):
     assert len(harness.outbox()) == len(harness.outbox("queue/mail")) == 40
     relay = eager_relay(harness)
     eventually(lambda: relay() and harness.ids("audit")[-2:] == recent)
+    remaining = harness.ids("audit")
+    assert set(remaining).isdisjoint(published)
+    assert remaining == (recorded + recent)[-len(remaining) :], "a first consumer finds no hole"
+    assert not logged(caplog, "entries_missing")
 
 
 def test_a_full_cluster_node_pauses_only_its_streams(database_url):

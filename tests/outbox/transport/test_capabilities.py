@@ -20,7 +20,7 @@ NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
 REPORTS = {"reports", "workers"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
-ALL |= {"drop_results", "publication_times", "memory_usage"}
+ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread"}
 
 
 class Forwarding:
