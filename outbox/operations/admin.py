@@ -48,7 +48,7 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False, topic
         if not force:
             _require_inactive(transport, name, sorted(candidates))
         # First, because the relay of a named outbox declares a group for each report.
-        reported = _delete_report(transport, name, topic)
+        reported = _withdraw_report(transport, name, topic)
         for _ in range(_DROP_ATTEMPTS):
             found = {stream for stream in sorted(candidates) if transport.drop_group(name, stream)}
             found.update(store.groups.drop(connection, name, topic))
@@ -63,14 +63,17 @@ def drop_group(settings: RelaySettings, name: str, *, force: bool = False, topic
     return sorted(streams)
 
 
-def _delete_report(transport: Router, name: str, topic: str | None) -> bool:
-    """Delete a consumer's report, unless it shows that the consumer has left `topic`. Return whether it was deleted."""
+def _withdraw_report(transport: Router, name: str, topic: str | None) -> bool:
+    """Remove one topic or all from a consumer's report, and return whether the report changed."""
     if transport.reports is None:
         return False
     if topic is not None:
         report = transport.reports.read().get(name)
         if report is None or topic not in report.topics:
             return False
+        if len(report.topics) > 1:  # the status still needs the failures of the other topics
+            transport.reports.remove_topic(name, topic)
+            return True
     return transport.reports.delete(name)
 
 

@@ -337,6 +337,19 @@ class ConsumerReports:
             return 0, {}
         return int(now), dict(zip(flat[::2], flat[1::2], strict=True))
 
+    def remove_topic(self, name: str, topic: str) -> None:
+        """Remove a topic from a report that `read` has returned, and keep its age.
+
+        This may overwrite a newer report, which its running worker soon writes again.
+        """
+        values = self._read_all()[1]
+        if value := values.get(name.encode()):
+            written_at, _, text = value.partition(b" ")
+            report = json.loads(text)
+            report["topics"] = [each for each in report["topics"] if each != topic]
+            value = written_at + b" " + json.dumps(report).encode()
+            run_command(self._servers, self._key, (b"HSET", self._key, name, value))
+
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
         fields = name, name + _REFUSED, name + _GAPS

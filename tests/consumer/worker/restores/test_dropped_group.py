@@ -13,6 +13,7 @@ from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.operations import drop_group
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
+from tests.outbox.operations.status import command as outbox_command
 from tests.support import cached_cli
 from tests.support.membership import services as services
 from tests.support.relay_harness import TOPIC, drain, note
@@ -78,6 +79,18 @@ def test_suggested_command_leaves_one_topic_while_the_consumer_runs(services, mo
     ids += services.outbox.write(key="k")
     assert services.settle() == sorted(ids)
     assert "group_rejoined" not in actions(caplog)
+
+
+def test_stopped_consumer_that_leaves_a_topic_keeps_its_failures_in_the_status(services):
+    worker = services.start(billing(TOPIC, "clicks"))
+    services.outbox.write(key="k", topic="clicks")
+    services.outbox.write(3, type="unknown")
+    services.settle()
+    services.stop(worker)
+    services.stop(services.start(billing(TOPIC, "clicks")))  # a new worker reports at once
+    drop_group(services.outbox.settings(), "ledger", topic="clicks")
+    assert "3 waiting events" in outbox_command(services.outbox, "status").output
+    assert groups(services) == [(TOPIC,)]
 
 
 @pytest.mark.parametrize(("topic", "message"), [(TOPIC, "is active"), ("clikcs", "does not exist in topic 'clikcs'")])
