@@ -53,6 +53,8 @@ def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequ
         return "", ""
     name = max(behind, key=lambda group: group.unacknowledged).name
     leave = f"leave the topic for good with `outbox drop-group {name} --topic {topic}`."
+    if all(group.name == name for group in groups):
+        leave += " Leaving frees no memory, because no other consumer reads the topic."
     if any(each.name == name and each.state == "absent" for each in consumer_states(status, thresholds)):
         return f"consumer {name} is not running", f"Start it, or {leave}"
     unsubscribed = [delay.backlog for delay in delays(status, thresholds) if delay.cause == "unsubscribed"]
