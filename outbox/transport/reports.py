@@ -46,6 +46,8 @@ _GAPS: Final = " gaps"
 #: Scripts that write a field with the Redis time, and read that time with all fields.
 WRITE_SCRIPT: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
 READ_SCRIPT: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+#: Works when Redis is out of memory, because dropping a group is a remedy for that.
+_REPLACE_SCRIPT: Final = "#!lua flags=allow-oom\nreturn redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])"
 
 
 @dataclass(frozen=True, slots=True)
@@ -348,7 +350,7 @@ class ConsumerReports:
             report = json.loads(text)
             report["topics"] = [each for each in report["topics"] if each != topic]
             value = written_at + b" " + json.dumps(report).encode()
-            run_command(self._servers, self._key, (b"HSET", self._key, name, value))
+            run_command(self._servers, self._key, (b"EVAL", _REPLACE_SCRIPT, 1, self._key, name, value))
 
     def delete(self, name: str) -> bool:
         """Delete a consumer's report, unless the ACL denies access. Return whether it existed."""
