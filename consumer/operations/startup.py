@@ -29,8 +29,8 @@ def log_handlers(consumers: Sequence[Consumer]) -> None:
             _log.info(message, consumer.name, sources, ", ".join(types), extra={"action": "consumer_handlers"})
         else:
             message = (
-                "consumer %s has no handlers or tasks, so the work in %s will be parked. Import the modules that "
-                "define them from the module that the worker loads"
+                "consumer %s has no handlers or tasks, so the work in %s will be parked unless it is ignored. "
+                "Import the modules that define them from the module that the worker loads"
             )
             _log.warning(message, consumer.name, sources, extra={"action": "consumer_without_handlers"})
         for schedule in consumer.schedules:

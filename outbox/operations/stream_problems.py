@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from outbox.doctor import Finding, error, split_remedy
 from outbox.operations.models import Overview, Status, StreamStatus, Thresholds
-from outbox.operations.states import consumer_states, delays
+from outbox.operations.states import consumer_states
 from outbox.text.formatting import format_duration
 from outbox.transport import is_queue, queue_of, topic_of
 
@@ -46,7 +46,7 @@ def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequ
         return "", ""
     groups = [group for lane in lanes for group in lane.groups]
     if not groups:
-        remedy = "Start a consumer before the events expire. To discard them now, let it ignore them."
+        remedy = "Start a consumer before the events expire. To discard them now, pass their types to its `ignore`."
         return "no consumer reads it", remedy
     behind = [group for group in groups if group.outstanding != 0]
     if not behind:
@@ -57,8 +57,7 @@ def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequ
         leave += " Leaving frees no memory, because no other consumer reads the topic."
     if any(each.name == name and each.state == "absent" for each in consumer_states(status, thresholds)):
         return f"consumer {name} is not running", f"Start it, or {leave}"
-    unsubscribed = [delay.backlog for delay in delays(status, thresholds) if delay.cause == "unsubscribed"]
-    if any(each.consumer == name and topic_of(each.stream) == topic for each in unsubscribed):
+    if any(each.name == name and each.has_left(topic) for each in status.consumers):
         return f"consumer {name} no longer reads it", f"Subscribe it again, or {leave}"
     return _behind(name)
 

@@ -10,7 +10,8 @@ from consumer.ledger.gaps import Gaps
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.cli import app
 from outbox.errors import DatabaseUnavailable, SettingsError
-from outbox.operations import drop_group
+from outbox.operations import detailed_overview, drop_group
+from outbox.operations.problems import problems
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
 from tests.outbox.operations.status import command as outbox_command
@@ -213,3 +214,15 @@ def test_only_consumer_is_told_if_it_was_dropped_beyond_retention(services, is_d
     services.start(billing())
     assert services.settle() == sorted(ids)
     assert services.conditions() == conditions
+
+
+def test_pause_names_a_consumer_that_has_just_left_the_topic(services):
+    services.restart_relay(max_stream_length=2, batch_rows=2)
+    services.stop(services.start(billing(TOPIC, "clicks")))
+    worker = services.start(billing())
+    services.outbox.write(20, topic="clicks")
+    services.run_until(lambda: services.outbox.one("SELECT count(*) FROM outbox_pause"))
+    check(worker)
+    overview = detailed_overview(services.outbox.settings(), redis_seconds=30)
+    (pause,) = (each for each in problems(overview) if each.code == "stream-paused")
+    assert pause.what.endswith("consumer ledger no longer reads it")
