@@ -147,10 +147,6 @@ class Retention(ConsumerQueries):
         """
         return dict(self._run(connection, statement, (self.consumer,)).fetchall())
 
-    def clear_start_time(self, connection: Connection, topic: str) -> None:
-        statement = "UPDATE {consumer_retention} SET start_time = NULL WHERE consumer = %s AND topic = %s"
-        self._run(connection, statement, (self.consumer, topic))
-
     def deregister(self, connection: Connection, unseen_seconds: float) -> tuple[int, float | None]:
         """Deregister this consumer unless it was active within `unseen_seconds`. Uses the primary key.
 

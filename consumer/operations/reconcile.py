@@ -238,8 +238,6 @@ def _start_seconds(
     consumer: Consumer, ledger: Connection, schema: str, clock_offsets: Mapping[str, float]
 ) -> dict[str, float]:
     """Return the Unix time, by the outbox's clock, before which the consumer skips each topic's events."""
-    if consumer.start == "earliest":
-        return {}
     queries = Ledger(consumer.name, schema)
     stored = queries.retention.start_times(ledger)
     starts = {topic: start_ms / 1000 + clock_offsets.get(topic, 0) for topic, start_ms in stored.items()}

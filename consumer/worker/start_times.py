@@ -30,7 +30,7 @@ _SURELY_NEW_MS = 60_000
 class StartTimes:
     """Owns a worker's knowledge of its consumer's start times.
 
-    A stored time applies even if the option is removed later.
+    A stored time applies even if the option is removed or changed later.
 
     Raises:
         SettingsError: The transport has no publication times.
@@ -74,22 +74,12 @@ class StartTimes:
         return any(stream in stored.positions for stream in streams)
 
     def load(self, connection: Connection) -> None:
-        """Adopt the stored times, which may be another worker's. ``start="earliest"`` replaces them with backfills."""
+        """Adopt the stored times, which may be another worker's, and copy them to Redis."""
         stored = self._ledger.retention.start_times(connection)
-        stored = {topic: stored[topic] for topic in self._topics if topic in stored}
-        if self._start == "earliest":
-            for topic in stored:
-                self._request_history(connection, topic)
-            return
-        self._by_topic = stored
+        self._by_topic = {topic: stored[topic] for topic in self._topics if topic in stored}
         if self._store:
-            for topic, start_ms in stored.items():
+            for topic, start_ms in self._by_topic.items():
                 self._store.save_start(self._ledger.consumer, self._streams_of(topic), start_ms)
-
-    def _request_history(self, connection: Connection, topic: str) -> None:
-        for stream in self._streams_of(topic):
-            self._ledger.gaps.open(connection, stream, None, "late")
-        self._ledger.retention.clear_start_time(connection, topic)
 
     def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
         """Set `Delivery.precedes_start`. Return the streams whose deliveries must not run, because that is unknown.

@@ -144,7 +144,7 @@ def test_events_before_the_start_are_neither_missing_nor_repaired(services, reco
     services.database.db.execute(shift, (skew_ms,))
 
     assert reconcile(mailer, "--json", "--repair", exit_code=0)["before_start"] == len(old)
-    assert reconcile(consumer_with("earliest"), "--json", exit_code=3)["missing"] == sorted(old)
+    assert reconcile(consumer_with("earliest"), "--json", exit_code=0)["before_start"] == len(old)
     outbox.db.execute("DELETE FROM outbox_batch WHERE seq = 1")  # retention deletes batches before their events
     reconcile(consumer_with(), exit_code=0)  # the start outlasts the option
     services.database.db.execute("DELETE FROM processed_messages")

@@ -129,15 +129,16 @@ def test_option_does_not_skip_the_backlog_of_an_existing_consumer(services):
 
 
 @pytest.mark.parametrize("start", [None, "earliest"])
-def test_only_earliest_undoes_the_start(services, start):
-    old = publish_old(services)
+def test_start_outlasts_a_change_of_the_option(services, start):
+    """A consumer may need ``earliest`` for another topic that it adds."""
+    publish_old(services)
     worker = services.start(mailer())
     assert services.settle() == []
     services.stop(worker)
-    if start is None:
-        services.flush()
+    services.flush()
     services.start(mailer(start))
-    assert services.settle() == (sorted(old) if start else [])
+    new = services.outbox.write()
+    assert services.settle() == new
 
 
 def test_replay_delivers_old_events(services):
