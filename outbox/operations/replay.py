@@ -29,6 +29,7 @@ from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
 from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stream, stream_of
+from outbox.transport.capabilities import memory_share_of
 from outbox.transport.types import or_raise
 
 _log = logging.getLogger("outbox.replay")
@@ -339,8 +340,10 @@ class _ReplayPublisher:
 
     def _full(self, stream: str) -> str | None:
         """Return the reason that the stream cannot accept entries, or None."""
-        share, max_share = self._transport.memory_share(), self._settings.max_memory_share
-        if share is not None and share > max_share - (_RESUME_BELOW if self._waiting else 0):
+        max_share = self._settings.max_memory_share
+        if self._waiting:
+            max_share -= _RESUME_BELOW
+        if memory_share_of(self._transport, stream) > max_share:
             return "Redis memory usage exceeds OUTBOX_MAX_MEMORY_SHARE"
         limit = self._settings.max_stream_length
         if self._waiting:

@@ -80,6 +80,15 @@ def capabilities_of(transport: Transport) -> Capabilities:
     return replace(capabilities, pending_entries=pending_entries)
 
 
+def memory_share_of(transport: Transport, stream: str) -> float:
+    """Return the used fraction of the memory of the node that stores a stream, or 0 if it has no limit."""
+    usage = capabilities_of(transport).memory_usage
+    if usage is None:
+        return transport.memory_share() or 0.0
+    node = usage.nodes().get(usage.node_of(stream))
+    return node.share if node else 0.0
+
+
 def warn_if_undeclared(transport: Transport, log: logging.Logger) -> None:
     """Log a warning if the transport declares no capabilities. Call once, when a relay or worker starts."""
     if _declared(transport) is None:

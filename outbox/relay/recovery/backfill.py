@@ -21,7 +21,7 @@ from outbox.scheduler import Timer
 from outbox.store import Row
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
-from outbox.transport.capabilities import capabilities_of
+from outbox.transport.capabilities import capabilities_of, memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
 from outbox.transport.types import or_raise
 
@@ -131,7 +131,7 @@ class BackfillServer:
         target = replay_stream(topic_of(span.stream), span.consumer)
         state = transport.inspect(target, groups=[span.consumer], keep_seconds=0)
         capacity = min(_PAGE_EVENTS, settings.max_stream_length - state.length)
-        if capacity <= 0 or (transport.memory_share() or 0) > settings.max_memory_share:
+        if capacity <= 0 or memory_share_of(transport, target) > settings.max_memory_share:
             return None
         marker, restart, published = state.marker, bool(state.missing), False
         for rows in span.page(span.through, capacity, _PAGE_BATCHES * self._context.batch_bytes):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import uuid
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 
@@ -10,8 +11,11 @@ import pytest
 
 from consumer import Order
 from outbox import Job, record
-from outbox.transport import topic_of
+from outbox.operations.replay import Selection, replay
+from outbox.store import Store
+from outbox.transport import replay_stream, topic_of
 from outbox.transport.redis import acl
+from outbox.transport.redis.backfill import BackfillRequest
 from tests.outbox.operations.status import command
 from tests.outbox.relay.groups import ManualGroup, eager_relay
 from tests.support.cluster import Cluster
@@ -183,6 +187,19 @@ def test_a_full_cluster_node_pauses_only_its_streams(database_url):
             client.set(f"{{b}}:cache:{number}", PAYLOAD)
         relay()
         assert paused(harness) == {"b"}
+
+        transport = harness.transport()
+        for name in ("search", "mail"):  # their replay streams have the slots 612 and 8970
+            transport.open(name, ["a"])
+            transport.ack(name, transport.read(name, "one", ["a"], 10, 0.01))
+        relay()
+        for name in ("search", "mail"):
+            transport.capabilities.backfills.send(name, "a", BackfillRequest(uuid.uuid4(), "publish"))
+        eventually(lambda: relay() and harness.ids(replay_stream("a", "mail")), 15)
+        assert not harness.ids(replay_stream("a", "search"))
+
+        steps = replay(Store(), harness.db, transport, harness.settings(), Selection(topic="a"))
+        assert list(steps), "a replay does not wait for another node"
 
 
 @pytest.mark.parametrize(

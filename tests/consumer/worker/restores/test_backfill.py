@@ -27,8 +27,9 @@ from outbox.operations.trace import trace
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.telemetry import OpenGaps
-from outbox.transport import MemoryTransport, Router, streams_of
+from outbox.transport import MemoryTransport, streams_of
 from outbox.transport.redis import acl
+from outbox.transport.redis.usage import MemoryUsage, NodeMemory
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers
 from tests.support.clocks import advance_clock
@@ -211,7 +212,7 @@ def test_nothing_is_backfilled_while_redis_is_low_on_memory(
     site.open_gap(position, "restored")
     site.start_worker(handlers()).run_once()
     with monkeypatch.context() as patch:
-        patch.setattr(Router, "memory_share", lambda _: 0.99)
+        patch.setattr(MemoryUsage, "nodes", lambda _: {"": NodeMemory(0.99, 1 << 30)})
         eventually(lambda: site.running[0].run_once() and not site.redis.exists(f"{site.key()}:backfill"))
         assert not site.length(REPLAY)
     site.run_until(lambda: not site.gaps())
