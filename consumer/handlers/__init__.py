@@ -4,7 +4,7 @@
 * `table`: its handlers by event type.
 * `tasks`, `arguments`: functions registered with `Consumer.task`, and their arguments as payloads.
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
-* `enqueueing`, `spare_pool`: the recording of their calls.
+* `enqueueing`, `separate_commit`: the recording of their calls.
 * `options`: `Order`, `Retry` and `Execute`.
 * `schedules`: the ticks of periodic jobs.
 * `retry_later`: `RetryLater`.

@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session, SessionTransactionOrigin, scoped_session
 from sqlalchemy.util import ThreadLocalRegistry
 
-from consumer.handlers import spare_pool
+from consumer.handlers import separate_commit
 from consumer.ledger import admission
 from outbox.envelope import RUN_AT, Envelope, Job, rfc3339
 from outbox.envelope.validation import check_run_at, check_text, key_text
@@ -144,7 +144,7 @@ def current_caller(database: Any, task: str) -> Any:
 
 
 def _is_in_handler(scoped: scoped_session[Any]) -> bool:
-    return spare_pool.is_lent(drivers.session_bind(scoped.session_factory(), "delay"))
+    return separate_commit.is_lent(drivers.session_bind(scoped.session_factory(), "delay"))
 
 
 def refuse_django_in_coroutine(task: str, method: str) -> None:
@@ -170,7 +170,7 @@ def delay(database: Any, consumer: str, job: Job) -> None:
     caller = current_caller(database, job.type)
     if caller is None:
         # Committing the application's Session would expire its objects, run its hooks, and end its cursors.
-        spare_pool.commit_separately(drivers.session_bind(drivers.unscoped(scoped_of(database)), "delay"), write)
+        separate_commit.commit_separately(drivers.unscoped(scoped_of(database)), write)
         return
     write(caller)
     if isinstance(caller, Session):

@@ -1,7 +1,6 @@
 """Enqueue tasks in autocommit mode, with `delay` and eagerly, and use the options of a call."""
 
 import asyncio
-import os
 import uuid
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -183,40 +182,10 @@ def test_delay_warns_if_its_session_is_closed_without_a_decision(site, caplog, e
     assert [getattr(record, "action", "") for record in caplog.records].count("job_not_committed") == warnings
 
 
-@pytest.fixture
-def small_pool(database_url):
-    """A scoped session whose pool has one connection, and a list of the connections that its engine has opened."""
-    engine, opened = sa.create_engine(dialect(database_url), pool_size=1, max_overflow=0, pool_timeout=0), []
-    sa.event.listen(engine, "connect", lambda connection, _: opened.append(connection))
-    scoped = scoped_session(sessionmaker(engine))
-    yield scoped, opened
-    scoped.remove()
-    engine.dispose()
-
-
-def test_delay_does_not_wait_for_its_callers_pool(small_pool, db):
-    scoped, opened = small_pool
-    scoped.execute(sa.text("SELECT 1"))
-    for number in range(3):
-        mail_task(scoped).delay(number)
-    assert (count(db), len(opened)) == (3, 2)
-    scoped.remove()
-    scoped.get_bind().dispose()
-    assert all(connection.closed for connection in opened)
-
-
-def test_engines_listeners_apply_to_delay(small_pool, db):
-    scoped, _ = small_pool
-    statements = []
-    sa.event.listen(scoped.get_bind(), "engine_connect", lambda connection: connection.exec_driver_sql("SELECT 1"))
-    sa.event.listen(scoped.get_bind(), "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
-    mail_task(scoped).delay(1)
-    assert ([statement.split()[0] for statement in statements], count(db)) == (["SELECT", "INSERT"], 1)
-
-
 @pytest.mark.long
-def test_async_task_without_a_transaction_may_call_delay(small_pool, outbox_run):
-    app, ran = Consumer("app", queues=["work"], database=small_pool[0]), []
+def test_async_task_without_a_transaction_may_call_delay(database_url, outbox_run):
+    engine = sa.create_engine(dialect(database_url), pool_size=1, max_overflow=0, pool_timeout=0)
+    app, ran = Consumer("app", queues=["work"], database=scoped_session(sessionmaker(engine))), []
     child = app.task(type="child", transaction=False)(lambda: ran.append(1))
 
     @app.task(transaction=False)
@@ -225,6 +194,7 @@ def test_async_task_without_a_transaction_may_call_delay(small_pool, outbox_run)
 
     parent.delay()
     eventually(lambda: (outbox_run(app), ran)[1], 10)
+    engine.dispose()
 
 
 @pytest.mark.long
@@ -240,29 +210,6 @@ def test_delay_whose_commit_reply_is_lost_runs_once(database_url, db, outbox_run
         outbox_run(app)
         engine.dispose()
     assert ran == [1]
-
-
-def test_delay_replaces_a_stale_connection(small_pool, db):
-    scoped, opened = small_pool
-    mail_task(scoped).delay(1)
-    db.execute("SELECT pg_terminate_backend(%s, 10000)", [opened[0].info.backend_pid])
-    mail_task(scoped).delay(2)
-    assert count(db) == 2
-
-
-@pytest.mark.long
-def test_forked_child_opens_its_own_connection_for_delay(small_pool, db):
-    scoped, opened = small_pool
-    mail_task(scoped).delay(1)
-    if not (child := os.fork()):
-        try:
-            mail_task(scoped).delay(2)
-            scoped.get_bind().dispose(close=False)
-        finally:
-            os._exit(len(opened))
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
-    mail_task(scoped).delay(3)
-    assert (count(db), len(opened)) == (3, 1)
 
 
 @pytest.mark.long

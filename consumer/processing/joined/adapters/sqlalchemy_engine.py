@@ -15,7 +15,7 @@ from sqlalchemy import Connection, Engine, Pool, event
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
-from consumer.handlers import Consumer, spare_pool
+from consumer.handlers import Consumer, separate_commit
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing import other_connections
 from consumer.processing.joined import database, leftovers
@@ -275,7 +275,7 @@ def _lend(pool: Pool) -> PooledView | None:
     return scope.checkouts.check_out() if scope else None
 
 
-spare_pool.lenders.append(_borrower)
+separate_commit.lenders.append(_borrower)
 
 
 class _AfterCommit(_ListenerCollection[Session]):

@@ -1,0 +1,117 @@
+"""Commit a call of ``delay`` at once, on another connection than its caller's.
+
+The caller often holds a connection of the application's pool, so waiting for that pool could deadlock. A call uses the
+pool if it has a connection to give, and otherwise opens an extra connection and closes it afterwards.
+
+SQLAlchemy has no public API for a checkout that does not wait. This module is the adapter for the private one.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
+from sqlalchemy.orm import Session
+
+from outbox.postgres import drivers
+
+#: Extra connections per process, so that a burst of callers cannot exhaust ``max_connections``.
+_EXTRA_CONNECTIONS = 2
+
+#: Functions that tell whether the running handler has borrowed a pool. A worker adds its own.
+lenders: list[Callable[[Pool], object]] = []
+_turns = threading.Semaphore(_EXTRA_CONNECTIONS)
+
+
+def _reset_turns() -> None:
+    global _turns  # a forked child lacks the threads that would release their turns
+    _turns = threading.Semaphore(_EXTRA_CONNECTIONS)
+
+
+os.register_at_fork(after_in_child=_reset_turns)
+
+
+def is_lent(bind: Engine | Connection) -> bool:
+    """Return whether the running handler gets its own transaction from this bind."""
+    return any(lender(bind.engine.pool) for lender in lenders)
+
+
+def commit_separately(caller: Session, write: Callable[[Session], None]) -> None:
+    """Call `write`, which must be safe to repeat, in a new Session on the caller's database, and commit that."""
+    bind = drivers.session_bind(caller, "delay")
+    options = _schema_options(caller, bind)
+
+    def commit(target: Engine | Connection) -> None:
+        with Session(target) as session, session.begin():
+            session.connection(execution_options=options)
+            write(session)
+
+    if isinstance(bind, Connection) or bind.dialect.name != "postgresql" or is_lent(bind):
+        commit(bind)  # a test's or a handler's transaction
+        return
+    try:
+        _commit_on(bind, commit)
+    except exc.DBAPIError as error:
+        if not error.connection_invalidated:
+            raise
+        _commit_on(bind, commit)  # the engine now replaces its stale connections
+
+
+def _schema_options(caller: Session, bind: Engine | Connection) -> dict[str, Any]:
+    """Return the caller's ``schema_translate_map``. Its ``connection()`` could wait, and fails in a commit's hooks."""
+    options = getattr(caller, "execution_options", {})  # since SQLAlchemy 2.1
+    transaction = caller.get_transaction()
+    if transaction and bind in transaction._connections:
+        options = transaction._connections[bind][0].get_execution_options()
+    return {name: value for name, value in options.items() if name == "schema_translate_map"}
+
+
+def _commit_on(engine: Engine, commit: Callable[[Connection], None]) -> None:
+    driver_error = engine.dialect.loaded_dbapi.Error
+    try:
+        with _checked_out(engine.pool) as pooled, Connection(engine, pooled) as connection:
+            commit(connection)
+            connection.commit()  # a listener may have begun the transaction, which the Session then leaves open
+    except driver_error as error:
+        raise exc.DBAPIError.instance(None, None, error, driver_error) from error
+
+
+@contextmanager
+def _checked_out(pool: Pool) -> Iterator[PoolProxiedConnection]:
+    if pooled := _free_connection(pool):
+        yield pooled
+        return
+    with _turns:  # a turn's holder never waits for the pool
+        yield _free_connection(pool) or _extra_connection(pool)
+
+
+def _free_connection(pool: Pool) -> PoolProxiedConnection | None:
+    if type(pool) is not QueuePool:  # another class may wait in its own way, or return the caller's connection
+        return None
+    try:
+        return Pool.connect(_NoWaitView(pool))  # type: ignore[arg-type]  # a view of the pool
+    except exc.TimeoutError:
+        return None
+
+
+def _extra_connection(pool: Pool) -> PoolProxiedConnection:
+    unpooled = NullPool(pool._creator, dialect=pool._dialect)
+    unpooled.dispatch = pool.dispatch  # a copy would run the ``first_connect`` listeners again
+    return unpooled.connect()
+
+
+class _NoWaitView:
+    """Runs a pool's own checkout, under its own locks, with a timeout of zero for this caller only."""
+
+    _timeout = 0
+    _do_get = QueuePool._do_get
+
+    def __init__(self, pool: QueuePool) -> None:
+        self._viewed = pool
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._viewed, name)
