@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
-from outbox.envelope.deferred import DeferredJob
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, insert, insert_expression, insert_parameters
 from outbox.postgres import drivers
@@ -149,8 +148,6 @@ class Writer:
         for event in events:
             if not isinstance(event, Event):
                 raise TypeError(f"record takes Events (a list as *events), not {type(event).__name__}")
-            if isinstance(event, DeferredJob):
-                event.encode(self.max_payload_bytes)
             if len(event.data) > self.max_payload_bytes:
                 raise InvalidEvent(
                     "payload",

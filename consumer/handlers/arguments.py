@@ -12,7 +12,6 @@ import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 from types import UnionType
 from typing import Any
 
@@ -21,8 +20,7 @@ import msgspec
 from consumer.handlers.payloads import Payload, value_converter, value_reader
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
-from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, decode_json, encode_json
-from outbox.envelope.deferred import DeferredJob
+from outbox.envelope import Job, decode_json, encode_json
 from outbox.envelope.size import check_size, min_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -68,7 +66,7 @@ class Arguments(Payload):
         """Return a job with these fields that carries the arguments from `by_name`.
 
         Args:
-            max_bytes: The limit of the writer that will record the job, or None for no limit.
+            max_bytes: The limit of the writer that will record the job, or None if the writer is not known yet.
 
         Raises:
             InvalidEvent: A field is invalid, a value cannot be encoded, the payload is too large, or as for `check`.
@@ -78,12 +76,6 @@ class Arguments(Payload):
         if max_bytes is not None and len(job.data) > max_bytes:
             raise _too_large(max_bytes)
         return job
-
-    def job_for_any_writer(self, given: Mapping[str, Any], **fields: Any) -> Job:
-        """Like `job`. Encoding is slow, so a payload that may exceed the default limit waits for its writer's."""
-        if min_size(given, DEFAULT_MAX_PAYLOAD_BYTES, MIN_TAG_BYTES) <= DEFAULT_MAX_PAYLOAD_BYTES:
-            return self.job(given, None, **fields)
-        return DeferredJob.of(Job(payload={}, **fields), partial(self.job, given, **fields))
 
     def _encode(self, given: Mapping[str, Any], max_bytes: int | None, fields: Mapping[str, Any]) -> Job:
         with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below

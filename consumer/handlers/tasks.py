@@ -153,7 +153,7 @@ class Task(Generic[P, R]):
         """
         if "unique" in self._options:
             raise InvalidEvent("unique", "cannot be part of a Job; use enqueue, enqueue_async or delay")
-        return self.arguments.job_for_any_writer(self._by_name(args, kwargs), **self._fields())
+        return self.arguments.job(self._by_name(args, kwargs), max_bytes=None, **self._fields())
 
     def _job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Job:
         return self.arguments.job(self._by_name(args, kwargs), DEFAULT_MAX_PAYLOAD_BYTES, **self._fields())

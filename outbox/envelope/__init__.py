@@ -26,7 +26,6 @@ No I/O here, and no third-party types other than msgspec's.
 Modules:
 
 - `events`: The `Event`, `Job` and `Envelope` types.
-- `deferred`: A large job that is encoded when its writer is known.
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
 - `size`: Rejection of oversized payloads before they are encoded.

@@ -1,6 +1,5 @@
 """A task's arguments arrive as they were sent, or the call fails with the path of the value that would not."""
 
-import dataclasses
 import enum
 import functools
 import json
@@ -21,7 +20,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consumer import Consumer
-from consumer.handlers import arguments
 from consumer.handlers import arguments as arguments_module
 from consumer.handlers.arguments import Arguments
 from outbox import Envelope, Event, InvalidEvent, Writer
@@ -209,7 +207,7 @@ def cycle():
 )
 def test_error_names_the_nested_value(kind, value, field):
     with pytest.raises(InvalidEvent) as caught:
-        len(job_of(taking(kind), value).data)  # an oversized job is encoded on demand
+        job_of(taking(kind), value)
     assert caught.value.field == field
 
 
@@ -397,20 +395,24 @@ def test_limit_is_exact(kind, value):
         build(size - 1)
 
 
-def test_oversized_job_is_refused_by_its_writer_before_it_is_tagged(monkeypatch):
-    monkeypatch.setattr(arguments, "tag", None)
-    job = Consumer("app", queues=["work"]).task(type="take")(lambda values: None).job([[Decimal(0)] * 1000] * 1000)
+@pytest.mark.parametrize("size", [1, 2 * DEFAULT_MAX_PAYLOAD_BYTES])
+def test_job_keeps_the_arguments_of_its_call(size):
+    rows = ["a" * size]
+    job = job_of(taking(list[str]), rows)
+    rows[0] = "b"
+    assert set(run(taking(list[str]), job.data)[0]) == {"a"}
+
+
+def test_oversized_job_is_checked_at_the_call():
+    with pytest.raises(InvalidEvent) as caught:
+        job_of(taking(list[str]), ["x" * 2 * DEFAULT_MAX_PAYLOAD_BYTES, 1])
+    assert caught.value.field == "payload.value[1]"
+
+
+def test_oversized_job_is_refused_by_its_writer():
+    job = job_of(taking(str), "x" * DEFAULT_MAX_PAYLOAD_BYTES)
     with pytest.raises(InvalidEvent, match="larger max_payload_bytes"):
         Writer().record(None, job)
-
-
-def test_oversized_job_is_an_ordinary_job_for_other_code():
-    job_id, text = uuid.uuid4(), "x" * 2 * DEFAULT_MAX_PAYLOAD_BYTES
-    task = Consumer("app", queues=["work"]).task(type="take")(lambda text: None)
-    job = task.using(id=job_id, priority="high").job(text)
-    assert (job.id, job.topic, job.all_headers) == (job_id, "queue/work", {"priority": "high"})
-    assert job.payload == {"text": text}
-    assert dataclasses.replace(job, key="a").data == job.data
 
 
 def test_only_a_job_for_a_larger_writer_may_exceed_the_default_limit(database_url):
