@@ -2,6 +2,7 @@
 
 The usual cause is a call after the commit, which begins a transaction that is never committed. SQLAlchemy has no event
 before ``close()``, so that method of the one Session is wrapped. Only a close that discards events asks the server.
+In a handler, the server's locks are those of the whole event, so the handler's view of the connection decides instead.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import logging
 import weakref
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -35,10 +37,21 @@ def warn_if_discarded(session: Session, connection: Connection, type: str, *, de
     close = vars(session).setdefault("close", _Close(session))
     if not isinstance(close, _Close):  # other code has wrapped it
         return
+    if note_event := getattr(connection.connection, "note_event", None):  # a handler's view
+        note_event(despite_other_writes=despite_other_writes)
     if despite_other_writes or close.connection() is not connection:
         close.connection = weakref.ref(connection)
         close.type = type
         close.despite_other_writes = despite_other_writes
+
+
+def log_discarded(type: str) -> None:
+    _log.warning(
+        "the job or event %s was discarded, because its Session was closed without a commit; "
+        "enqueue or record it before the commit",
+        type,
+        extra={"action": "job_not_committed"},
+    )
 
 
 class _Close:
@@ -65,19 +78,13 @@ class _Close:
                 type(session).close(session)
 
     def _check(self, session: Session, connection: Connection | None) -> None:
-        from sqlalchemy import PoolProxiedConnection
-
-        if connection is None or connection.closed or connection.dialect.name != "postgresql":
+        if connection is None or connection.closed or connection.invalidated or connection.dialect.name != "postgresql":
             return
         if connection is session.bind:  # its transaction outlives the Session
             return
-        if connection.invalidated or not isinstance(connection.connection, PoolProxiedConnection):  # a handler's view
+        if report_events := getattr(connection.connection, "report_events", None):  # a handler's view
+            report_events(partial(log_discarded, self.type))
             return
         has_events, has_only_events = connection.exec_driver_sql(_WRITES).one()
         if has_events and (has_only_events or self.despite_other_writes):
-            _log.warning(
-                "the job or event %s was discarded, because its Session was closed without a commit; "
-                "enqueue or record it before the commit",
-                self.type,
-                extra={"action": "job_not_committed"},
-            )
+            log_discarded(self.type)

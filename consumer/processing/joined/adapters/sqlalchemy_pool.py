@@ -14,7 +14,8 @@ from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.leftovers import STILL_IN_USE
-from consumer.processing.joined.loan import Loan
+from consumer.processing.joined.loan import Hook, Loan
+from consumer.processing.joined.savepoints import Work
 
 _IN_TRANSACTION = "25001"
 #: What a ``reset`` listener's DISCARD ALL does to later sessions. That statement cannot run in a transaction.
@@ -129,6 +130,7 @@ class PooledView:
     def __init__(self, checkouts: Checkouts, connection: LentConnection) -> None:
         self._checkouts = checkouts
         self.dbapi_connection = connection
+        self._work_with_events: set[Work] = set()
 
     def __getattr__(self, name: str) -> Any:
         if name in ("info", "record_info", "_connection_record"):
@@ -139,6 +141,18 @@ class PooledView:
     def driver_connection(self) -> Any:
         connection = self.dbapi_connection
         return driver_connection(connection) if connection.loan.driver.is_async else connection
+
+    def note_event(self, *, despite_other_writes: bool) -> None:
+        """Follow an event for `outbox.postgres.discarded`. Only earlier writes count as other writes."""
+        with self.dbapi_connection.loan.driver.lock:
+            work = self.dbapi_connection.begin_work()
+            if despite_other_writes or not work.first_write:
+                self._work_with_events.add(work)
+
+    def report_events(self, warn: Callable[[], None]) -> None:
+        """If a close would discard events, warn after the event's commit. A failed attempt loses nothing."""
+        if any(work.root.is_open and not work.is_undone for work in self._work_with_events):
+            self.dbapi_connection.loan.hooks.append(Hook(warn))
 
     def close(self) -> None:
         self._checkouts.check_in(self)
