@@ -9,6 +9,7 @@ from typing import Any
 from consumer.handlers import Consumer, tasks
 from consumer.ledger import Operations
 from consumer.operations.jobs import Cancelled, cancel, open_queues
+from consumer.operations.jobs.cancellation import Cancellation
 from consumer.processing.django_requests import is_configured
 from consumer.processing.joined.startup import default_settings, open_database
 from consumer.settings import ConsumerSettings
@@ -45,9 +46,9 @@ def cancel_job(consumer: Consumer, job_id: uuid.UUID) -> bool:
     url = settings.database_url.get_secret_value()
     with open_queues(settings) as lists, connections.connect(url, "consumer jobs", autocommit=True) as connection:
         queues = [queue_of(topic) for topic in consumer.topics]
-        # An unpublished job may reach any of the queues meanwhile.
-        candidates = [queue for queue in queues if lists.job(queue, job_id)] or queues
-        return all(cancel(connection, operations, lists, queue, job_id).status == "cancelled" for queue in candidates)
+        transactional = lists.reports.is_transactional(consumer.name)
+        cancellation = Cancellation(connection, operations, lists, queues, transactional=transactional)
+        return cancellation.run([job_id])[job_id].status == "cancelled"
 
 
 def _overrides(consumer: Consumer) -> dict[str, Any]:

@@ -174,6 +174,11 @@ _INSERT_FROM_BACKLOG = with_settings(
 )
 
 
+def cancellation_lock(schema: str, consumer: str) -> int:
+    """Return the advisory lock that orders a consumer's cancellations and the starts of jobs without a transaction."""
+    return lock_id(schema, consumer, ("", ""))  # no topic or type is empty
+
+
 class ProcessedMessages(ConsumerQueries):
     """The ledger rows of one consumer."""
 
@@ -289,6 +294,15 @@ class ProcessedMessages(ConsumerQueries):
         array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
         values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
         return qualify(self.schema, statement), values
+
+    def wait_for_cancellations(self) -> tuple[str, dict[str, str]]:
+        """Return a statement and its values. The next statement sees every cancellation that had begun before it."""
+        statement = """
+            SELECT pg_advisory_xact_lock_shared(%(lock)s::bigint)
+            FROM set_config('lock_timeout', %(lock_timeout)s, true)
+        """
+        lock = cancellation_lock(self.schema, self.consumer)
+        return statement, {"lock": str(lock), "lock_timeout": milliseconds(LOCK_TIMEOUT_SECONDS)}
 
     def would_remember(self, connection: Connection, event: Origin, applied: Origin) -> bool:
         """Whether the ledger would still have the row of `event`, had it been processed before. Uses the primary key.

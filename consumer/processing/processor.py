@@ -194,7 +194,8 @@ class Processor:
             return
         with closing(self._transactions):
             try:
-                stored = self._transactions.barrier(list(ids.values()))  # a row that it finds is then durable
+                # A row that the barrier finds is then durable.
+                stored = self._transactions.barrier(list(ids.values()), after_cancellations=True)
             except psycopg.Error as error:
                 self._transactions.disconnect()
                 raise unavailable(error) from error

@@ -112,11 +112,14 @@ class Transactions(ABC):
         """Return the context for the hooks that follow a transaction."""
 
     @abstractmethod
-    def barrier(self, ids: Sequence[uuid.UUID]) -> Mapping[uuid.UUID, str]:
+    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> Mapping[uuid.UUID, str]:
         """Roll back, make every commit so far durable, and return the outcome of each event that is in the ledger.
 
         The rows are checked because the server may have crashed or failed over since their commits. Behind a pooler,
         that does not even close the connection.
+
+        Args:
+            after_cancellations: First wait for a cancellation in progress, whose rows are not visible yet.
         """
 
     @abstractmethod

@@ -109,7 +109,7 @@ class SessionTransactions(Transactions):
     def after_transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def barrier(self, _ids: object) -> Mapping[uuid.UUID, str]:
+    def barrier(self, *_ids: object, **_options: object) -> Mapping[uuid.UUID, str]:
         return self._ledger.processed.outcomes
 
     def _end(self, *, commit: bool) -> None:

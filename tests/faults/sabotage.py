@@ -100,7 +100,7 @@ def skips_row_check() -> None:
     confirm, barrier = UnitRunner._confirm, OwnTransactions.barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
     _patch(UnitRunner, "_confirm", lambda self, items, **_: confirm(self, items))
-    _patch(OwnTransactions, "barrier", lambda self, ids: dict.fromkeys(ids, "applied") | barrier(self, ids))
+    _patch(OwnTransactions, "barrier", lambda self, ids, **_: dict.fromkeys(ids, "applied") | barrier(self, ids))
 
 
 def keeps_no_ledger() -> None:

@@ -3,7 +3,7 @@
 Invariants, which prevent deadlocks with workers:
 
 * No method waits for a worker while holding a lock that workers need, except on new ledger rows, which both insert in
-  ID order.
+  ID order, and during `begin_cancellation`'s transaction, whose waits are bounded.
 * Dead letters are locked first, with SKIP LOCKED. They are deleted last, because a worker that dead-letters the same
   delivery waits for the deletion.
 """
@@ -17,6 +17,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from typing import LiteralString
 
+from consumer.ledger.processed import cancellation_lock
 from consumer.ledger.statements import (
     IS_RUNNING,
     Connection,
@@ -35,6 +36,8 @@ _PRIORITY: LiteralString = """coalesce((
 ), 'normal')"""
 _UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 _SKIP_LOCKED = " FOR UPDATE SKIP LOCKED"
+#: The longest that a cancellation waits for another, and that it may be idle while workers wait for it.
+_CANCELLATION_SECONDS = 10.0
 #: Copies the dead letters in ``removed``. A discard erases the error message, which may quote the payload.
 _RECORD_HISTORY: LiteralString = f"""
     INSERT INTO {{failure_history}} (
@@ -153,6 +156,19 @@ class OperatorActions(ConsumerQueries):
             "DELETE FROM {processed_messages} WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome = %s"
         )
         self._run(connection, statement, (self.consumer, uuid_array(ids), outcome))
+
+    def begin_cancellation(self, connection: Connection) -> None:
+        """Take the consumer's `cancellation_lock` until the transaction ends.
+
+        Workers wait for that lock, so the server ends the session of a frozen caller.
+        """
+        statement = """
+            SELECT pg_advisory_xact_lock(%(lock)s::bigint)
+            FROM set_config('lock_timeout', %(timeout)s, true) AS lock_timeout,
+                 set_config('idle_in_transaction_session_timeout', %(timeout)s, true) AS idle_timeout
+        """
+        lock = cancellation_lock(self.schema, self.consumer)
+        self._run(connection, statement, {"lock": lock, "timeout": milliseconds(_CANCELLATION_SECONDS)})
 
     def cancel(
         self, connection: Connection, ids: Sequence[uuid.UUID], *, leased: bool = True

@@ -1,13 +1,12 @@
 """Cancel jobs.
 
-Cancellation first writes a ledger row, which prevents the job from running even if Redis loses data and the relay
-republishes it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job;
-cancelling again also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that
-later opens the queue inherits it.
+The ledger decides. A job is cancelled when its ledger row commits, even if Redis loses data and the relay republishes
+it. The job is then removed from Redis. If that step fails, a worker finds the row and skips the job; cancelling again
+also removes it. In a queue without a consumer, the row has a placeholder name, and a consumer that later opens the
+queue inherits it.
 
-A job without a transaction does not lock its row, so only Redis can decide between its claim and its cancellation. Its
-row is therefore committed only after Redis has answered, and is withdrawn if the job was claimed. A crash before that
-commit leaves the job removed from Redis without a row.
+A job without a transaction does not lock its row. Its worker claims it, waits for any cancellation in progress, and
+then reads the ledger. A job that is unclaimed once the cancellation has begun therefore cannot start before it ends.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import logging
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Literal, Protocol
 
 import psycopg
@@ -72,6 +71,7 @@ def cancel(
         operations: For the consumer that owns the queue.
 
     Raises:
+        TransportError: Redis failed while it was asked for such claims. Nothing was changed.
         psycopg.Error: PostgreSQL is unavailable; the job may not be cancelled.
     """
     return cancel_batch(connection, operations, transport, queue, [job_id])[job_id]
@@ -81,72 +81,90 @@ def cancel_batch(
     connection: Connection, operations: Operations, transport: Queues, queue: str, ids: Sequence[uuid.UUID]
 ) -> dict[uuid.UUID, Cancelled]:
     """Like `cancel`, for up to 500 jobs. Among several, claimed jobs count as running, so as not to wait for each."""
-    # A consumer that has just opened the queue does not see the placeholder's row.
-    transactional = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
-    claimed: set[str] = set()
-    if transactional and isinstance(transport, ListTransport):
+    has_consumer = operations.consumer != placeholder_consumer(QUEUE_PREFIX + queue)
+    transactional = has_consumer
+    claimed: set[uuid.UUID] = set()
+    if has_consumer and isinstance(transport, ListTransport):
         with suppress(TransportError):  # the results then have no previous status
             transactional = transport.reports.is_transactional(operations.consumer)
-            if not transactional or len(ids) > 1:
-                claimed.update(transport.bulk.types(queue, "running"))
-            if not transactional:  # a job keeps running when Redis loses its claim
-                workers = [each for each in transport.workers.read() if each.consumer == operations.consumer]
-                claimed.update(str(call.id) for each in workers if not each.is_overdue for call in each.calls)
-    lock_seconds = _LOCK_TIMEOUT_SECONDS if len(ids) == 1 else _BATCH_LOCK_TIMEOUT_SECONDS
-    cancellation = _Cancellation(connection, operations, transport, queue, transactional, lock_seconds)
+            if transactional and len(ids) > 1:
+                claimed = _claimed(transport, [queue], ids)
+    cancellation = Cancellation(connection, operations, transport, [queue], transactional=transactional)
     results = dict.fromkeys(ids, Cancelled("running"))
-    cancelled: dict[uuid.UUID, str | None] = {}
-    for job_id, (before, done) in cancellation.record([each for each in ids if str(each) not in claimed]).items():
-        if done or before == "cancelled":  # an earlier cancellation may not have reached Redis
-            cancelled[job_id] = before
-        elif before != "waiting":
-            results[job_id] = Cancelled(JOB_STATUS.get(before, "completed"))
-    for job_id, before in cancellation.remove(cancelled).items():
-        if transactional or before != "running":  # otherwise published and claimed during the commit
-            results[job_id] = Cancelled("cancelled", before)
+    for job_id, result in cancellation.run([each for each in ids if each not in claimed]).items():
+        if has_consumer or result.before != "running":  # a new consumer may have missed the placeholder's row
+            results[job_id] = result
     return results
 
 
-@dataclass(slots=True)
-class _Cancellation:
-    """The two steps of `cancel_batch`.
+@dataclass(frozen=True, slots=True)
+class Cancellation:
+    """Cancels the jobs of one consumer.
 
     Attributes:
-        dequeued: The previous status of the jobs that `record` has already removed from Redis.
+        queues: Every queue in which the jobs may be, or may yet be published.
+        transactional: Whether every handler of the consumer has a transaction.
     """
 
     connection: Connection
     operations: Operations
     transport: Queues
-    queue: str
+    queues: Sequence[str]
     transactional: bool
-    lock_seconds: float
-    dequeued: dict[uuid.UUID, str | None] = field(default_factory=dict)
 
-    def record(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, tuple[str | None, bool]]:
-        """Commit `OperatorActions.cancel`. The result omits the jobs that a worker has started."""
-        connection, actions = self.connection, self.operations.actions
+    def run(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, Cancelled]:
+        """Return the result for each job. Raises as `cancel` does."""
+        lock_seconds = _LOCK_TIMEOUT_SECONDS if len(ids) == 1 else _BATCH_LOCK_TIMEOUT_SECONDS
+        results = dict.fromkeys(ids, Cancelled("running"))
+        cancelled: dict[uuid.UUID, str | None] = {}
+        for job_id, (before, done) in self._record(ids, lock_seconds).items():
+            if done or before == "cancelled":  # an earlier cancellation may not have reached Redis
+                cancelled[job_id] = before
+            elif before != "waiting":
+                results[job_id] = Cancelled(JOB_STATUS.get(before, "completed"))
+        for job_id, before in self._remove(cancelled).items():
+            results[job_id] = Cancelled("cancelled", before)
+        return results
+
+    def _record(self, ids: Sequence[uuid.UUID], lock_seconds: float) -> dict[uuid.UUID, tuple[str | None, bool]]:
+        """Commit `OperatorActions.cancel`. The result omits the jobs that a worker may have started."""
+        connection = self.connection
+        actions = self.operations.actions
         with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected), read_committed(connection):
-            actions.set_lock_timeout(connection, self.lock_seconds)
-            results = actions.cancel(connection, ids, leased=self.transactional)
-            new = [job_id for job_id, (before, done) in results.items() if done and before is None]
-            if not self.transactional and (claimed := self._dequeue_unclaimed(new)):
-                actions.delete_ledger_rows(connection, claimed, "cancelled")
-                return {job_id: result for job_id, result in results.items() if job_id not in claimed}
+            started = self._exclude_starts(ids)
+            actions.set_lock_timeout(connection, lock_seconds)
+            unstarted = [job_id for job_id in ids if job_id not in started]
+            results = actions.cancel(connection, unstarted, leased=self.transactional)
+            if started:  # a worker also claims a job that is already cancelled
+                outcomes = actions.outcomes(connection, started, lock=False)
+                results.update((job_id, (outcome, False)) for job_id, outcome in outcomes.items())
             return results
         results = {}
         for job_id in ids if len(ids) > 1 else ():
-            results.update(self.record([job_id]))
+            results.update(self._record([job_id], lock_seconds))
         return results
 
-    def remove(self, outcomes: dict[uuid.UUID, str | None]) -> dict[uuid.UUID, str | None]:
+    def _exclude_starts(self, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Keep jobs without a transaction from starting until the commit. Return those that may have started."""
+        if self.transactional or not isinstance(self.transport, ListTransport):
+            return set()
+        self.operations.actions.begin_cancellation(self.connection)
+        started = _claimed(self.transport, self.queues, ids)
+        for worker in self.transport.workers.read():  # a job keeps running when Redis loses its claim
+            if worker.consumer == self.operations.consumer and not worker.is_overdue:
+                started.update(call.id for call in worker.calls if call.id in ids)
+        return started
+
+    def _remove(self, outcomes: dict[uuid.UUID, str | None]) -> dict[uuid.UUID, str | None]:
         """Tell Redis of cancelled jobs, given their previous ledger outcomes, and return their previous statuses."""
         retries = {job_id: Settled("cancelled") for job_id, outcome in outcomes.items() if outcome == "waiting"}
-        queued = [job_id for job_id in outcomes if job_id not in retries and job_id not in self.dequeued]
+        queued = [job_id for job_id in outcomes if job_id not in retries]
+        previous = outcomes | dict.fromkeys(queued)
         try:
-            for stream in self._streams() if retries else ():
-                self.transport.settle(stream, retries)
-            return outcomes | self.dequeued | self._dequeue(queued)
+            for queue in self.queues:
+                for stream in self._streams(queue) if retries else ():
+                    self.transport.settle(stream, retries)
+                previous.update(self._dequeue(queue, queued))
         except TransportError as error:
             _log.warning(
                 "job %s is cancelled and will not run, but could not be removed from Redis "
@@ -154,25 +172,24 @@ class _Cancellation:
                 f"{min(outcomes)} (with {len(outcomes) - 1} others)" if len(outcomes) > 1 else min(outcomes),
                 error,
             )
-            return outcomes | self.dequeued
+            return outcomes
+        return previous
 
-    def _dequeue_unclaimed(self, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Remove jobs from Redis, and return those that a worker has claimed instead."""
-        previous = {}
-        with suppress(TransportError):  # `remove` tries again
-            previous = self._dequeue(ids)
-        self.dequeued.update((job_id, each) for job_id, each in previous.items() if each in ("ready", "delayed"))
-        return {job_id for job_id, status in previous.items() if status == "running"}
-
-    def _dequeue(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str | None]:
+    def _dequeue(self, queue: str, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+        """Remove jobs from a queue, and return the previous status of those that it knows."""
         if isinstance(self.transport, ListTransport):
-            return {**dict.fromkeys(ids), **self.transport.bulk.cancel(self.queue, ids)}
-        return {job_id: self.transport.cancel(self.queue, job_id) for job_id in ids}
+            return self.transport.bulk.cancel(queue, ids)
+        return {job_id: status for job_id in ids if (status := self.transport.cancel(queue, job_id))}
 
-    def _streams(self) -> Iterable[str]:
+    def _streams(self, queue: str) -> Iterable[str]:
         if isinstance(self.transport, ListTransport):
-            return self.transport.bulk.streams(self.queue)
-        return [QUEUE_PREFIX + self.queue]
+            return self.transport.bulk.streams(queue)
+        return [QUEUE_PREFIX + queue]
+
+
+def _claimed(transport: ListTransport, queues: Sequence[str], ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+    states = [state for queue in queues for state in transport.bulk.states(queue, list(map(str, ids)))]
+    return {state.id for state in states if state.status == "running"}
 
 
 def predict_cancellation(job: JobDetails, consumer: str) -> Cancelled:

@@ -259,10 +259,10 @@ class JoinedTransactions(Transactions):
             except psycopg.Error:
                 self._release(discard=True)
 
-    def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> dict[uuid.UUID, str]:
         self.rollback()
         self.is_reused = False
-        stored = self._own.barrier(ids)
+        stored = self._own.barrier(ids, after_cancellations=after_cancellations)
         self._scripts.may_prepare = self._own.raw.prepare_threshold is not None and not self._loses_prepared
         return stored
 

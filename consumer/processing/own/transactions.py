@@ -189,14 +189,17 @@ class OwnTransactions(Transactions):
         except DATABASE_ERRORS:
             self.disconnect()
 
-    def barrier(self, ids: Sequence[uuid.UUID]) -> dict[uuid.UUID, str]:
+    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> dict[uuid.UUID, str]:
         self.rollback()
         self._connect()
+        statements = [_BEGIN_READ_COMMITTED]
+        if after_cancellations:
+            statements.append(self._encode(*self._ledger.processed.wait_for_cancellations()))
         check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
-        results, error = self._pipeline.execute([_BEGIN_READ_COMMITTED, check, _COMMIT])
+        results, error = self._pipeline.execute([*statements, check, _COMMIT])
         if error:
             raise error
-        _, rows, _ = results
+        *_, rows, _ = results
         return {
             ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
         }

@@ -69,7 +69,7 @@ def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
 
 
 def test_a_job_without_a_transaction_that_starts_during_the_cancellation_completes(jobs, monkeypatch):
-    """It starts after it was selected, and before the ledger records its cancellation."""
+    """It starts after it was selected, and before its cancellation begins."""
     consumer, ran, started, cancelled = Consumer("mailer", queues=["mail"]), [], threading.Event(), threading.Event()
 
     @consumer.job("survey")
@@ -78,7 +78,7 @@ def test_a_job_without_a_transaction_that_starts_during_the_cancellation_complet
         started.set()
         assert cancelled.wait(60)
 
-    worker, cancel = jobs.worker(consumer), OperatorActions.cancel
+    worker, begin = jobs.worker(consumer), OperatorActions.begin_cancellation
     worker.run_once()
     eventually(lambda: worker.run_once() is not None and not jobs.lists.reports.is_transactional("mailer"))
     (first,), second = surveys(jobs, 1), surveys(jobs, 1, run_at=timedelta(days=1))[0]
@@ -87,9 +87,9 @@ def test_a_job_without_a_transaction_that_starts_during_the_cancellation_complet
         def start_the_job_first(*arguments, **options):
             pool.submit(eventually, lambda: worker.run_once() is not None and cancelled.is_set())
             assert started.wait(60)
-            return cancel(*arguments, **options)
+            return begin(*arguments, **options)
 
-        monkeypatch.setattr(OperatorActions, "cancel", start_the_job_first)
+        monkeypatch.setattr(OperatorActions, "begin_cancellation", start_the_job_first)
         try:
             output = jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=3)
         finally:
@@ -112,7 +112,7 @@ def without_transaction(jobs):
 
 
 def after_redis_cancels(monkeypatch, action):
-    """Call `action` once, when Redis has removed jobs and the ledger has not committed their cancellation."""
+    """Call `action` once, when Redis has removed cancelled jobs."""
     cancel, actions = BulkJobs.cancel, [action]
 
     def cancel_and_act(*arguments):
@@ -160,16 +160,14 @@ def test_cancellation_survives_a_lost_reply_and_data_loss(jobs, without_transact
 
 @pytest.mark.long
 @pytest.mark.usefixtures("without_transaction")
-def test_a_crash_before_the_commit_is_repaired_by_cancelling_the_ids(jobs, monkeypatch):
+def test_a_job_that_has_left_redis_is_cancelled_in_the_ledger_after_a_crash(jobs, monkeypatch):
     def crash():
         raise SystemExit(1)
 
     ids = surveys(jobs, 3)
     after_redis_cancels(monkeypatch, crash)
     jobs.output("cancel", "mailer", "--type", "survey", "--yes", code=1)
-    assert (counts(jobs), cancelled_in_ledger(jobs)) == ({}, set())
-    jobs.output("cancel", "mailer", *(job_id for _, job_id in jobs.listed("--status", "cancelled")))
-    assert cancelled_in_ledger(jobs) == set(ids)
+    assert (counts(jobs), cancelled_in_ledger(jobs)) == ({}, set(ids))
 
 
 def test_the_queue_filter_spares_the_other_queues(jobs):
