@@ -6,6 +6,7 @@ import dataclasses
 import enum
 import json
 import math
+import sys
 import uuid
 from collections.abc import Mapping
 from datetime import date, datetime, time
@@ -174,7 +175,7 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         budget.spend_on_object(value)
         try:
             value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth, budget=budget))
-            encode_other = partial(_date_subclass_to_json, path, depth, budget)
+            encode_other = partial(_struct_field_to_json, path, depth, budget)
             fields = msgspec.to_builtins(value, builtin_types=_LEAVES, enc_hook=encode_other)
         except InvalidEvent:
             raise
@@ -187,12 +188,20 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     if hasattr(kind, "model_dump") and hasattr(kind, "model_fields"):  # imitates a pydantic model
         budget.has_objects = True
         return _to_json(value.model_dump(by_alias=True), path, depth + 1, budget)
+    if _is_lazy_text(value):
+        return _to_json(str(value), path, depth + 1, budget)
     raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
 
 
-def _date_subclass_to_json(path: str, depth: int, budget: Budget, value: object) -> Any:
-    """msgspec refuses subclasses of date and datetime, which a test's frozen clock may return."""
-    if not isinstance(value, date):
+def _is_lazy_text(value: object) -> bool:
+    """Return whether it is one of Django's lazy strings, such as a translation. Other lazy values share their class."""
+    functional = sys.modules.get("django.utils.functional")
+    return functional is not None and isinstance(value, functional.Promise) and value == str(value)
+
+
+def _struct_field_to_json(path: str, depth: int, budget: Budget, value: object) -> Any:
+    """msgspec refuses lazy strings, and the subclasses of date and datetime that a test's frozen clock may return."""
+    if not isinstance(value, date) and not _is_lazy_text(value):
         raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
     return _to_json(value, path, depth + 1, budget)
 
