@@ -3,6 +3,8 @@
 An argument is plain JSON if its annotation restores it from that. Any other is written with `tags`, and listed in the
 member ``$tagged``. No parameter can have this name, so plain data is never read as a tag, and a worker that does not
 know tags dead-letters the job.
+
+Pydantic's constraints on a parameter are checked at the call only, so a job that was accepted stays readable.
 """
 
 from __future__ import annotations
@@ -11,16 +13,22 @@ import inspect
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from datetime import datetime
+from datetime import date, datetime
 from types import UnionType
 from typing import Any
 
 import msgspec
+import pydantic
+from annotated_types import BaseMetadata, GroupedMetadata
+from pydantic.fields import FieldInfo
+from pydantic_core import SchemaError
 
-from consumer.handlers.payloads import Payload, value_converter, value_reader
+from consumer.handlers.payloads import Payload, is_pydantic_type, value_converter, value_reader
+from consumer.handlers.pydantic_reader import PydanticReader
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
 from outbox.envelope import Job, decode_json, encode_json
+from outbox.envelope.pydantic_json import is_pydantic
 from outbox.envelope.size import check_size, min_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
@@ -28,6 +36,20 @@ _TAGGED = "$tagged"
 _MEMBERS = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _NAMES = msgspec.json.Decoder(set[str])
 _FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__"
+#: msgspec refuses Iterable, and pydantic reads it lazily.
+_AS_LISTS: dict[type, type] = {Iterable: list, Collection: list}
+#: Metadata that describes encoded input. A caller passes the decoded value.
+_ENCODINGS = pydantic.Json, pydantic.EncodedBytes, pydantic.EncodedStr
+#: Pydantic's types that only constrain a standard type.
+_UNCONSTRAINED: dict[type, type] = {
+    pydantic.EmailStr: str,
+    pydantic.AwareDatetime: datetime,
+    pydantic.NaiveDatetime: datetime,
+    pydantic.PastDatetime: datetime,
+    pydantic.FutureDatetime: datetime,
+    pydantic.PastDate: date,
+    pydantic.FutureDate: date,
+}
 
 
 class Arguments(Payload):
@@ -98,6 +120,9 @@ class Arguments(Payload):
         """
         try:
             received = self._read(data)
+            for name, value in received.items():
+                if constraints := self._readers[name].constraints:
+                    constraints.convert(value, f"payload.{name}")
         except PayloadMismatch as error:
             raise InvalidEvent(error.field, error.rule) from None
         for name, value in given.items():
@@ -140,11 +165,15 @@ class Arguments(Payload):
 
 
 class _Reader:
-    """Decodes the values of one parameter. `plain` and `tagged` raise PayloadMismatch."""
+    """Decodes the values of one parameter. `plain` and `tagged` raise PayloadMismatch.
+
+    Attributes:
+        constraints: Validates a decoded value, if the annotation has pydantic's scalar types or constraints.
+    """
 
     def __init__(self, function: Callable[..., object], parameter: inspect.Parameter) -> None:
         annotation = Any if parameter.annotation is parameter.empty else resolve_annotation(function, parameter)
-        kind: Any = _iterables_as_lists(annotation)
+        kind: Any = _replace_types(annotation, _AS_LISTS)
         self._takes_sets = kind != annotation
         if kind is object or isinstance(kind, typing.TypeVar) or _is_ambiguous_union(kind):
             kind = Any
@@ -154,11 +183,29 @@ class _Reader:
             kind = tuple[kind, ...]
         elif parameter.kind is parameter.VAR_KEYWORD:
             kind = dict[str, kind]
+        self.constraints: PydanticReader | None = None
         try:
-            self.plain = value_reader(kind)
-            self._convert = value_converter(Any if _decorator_takes(function, parameter.name) else kind)
+            self._choose_decoders(function, parameter.name, kind)
         except Exception as error:
             raise SettingsError(f"cannot receive {parameter.name} from a job: {error}; pass an ID instead") from error
+
+    def _choose_decoders(self, function: Callable[..., object], name: str, kind: Any) -> None:
+        is_for_decorator = _decorator_takes(function, name)
+        # Beside a model, pydantic reads the whole value and so applies the constraints already.
+        if not is_for_decorator and not is_pydantic_type(kind) and _has_constraints(kind):
+            with suppress(pydantic.PydanticUserError, SchemaError):  # no model could have this field, such as a Struct
+                self.constraints = PydanticReader(kind)
+        try:
+            self.plain = value_reader(kind)
+            self._convert = value_converter(Any if is_for_decorator else kind)
+        except (TypeError, SettingsError):
+            if self.constraints is None:
+                raise
+            reader = PydanticReader(_replace_types(kind, _UNCONSTRAINED))
+            self.plain = reader.read
+            self._convert = reader.convert
+            if hasattr(function, "__wrapped__"):  # a decorator such as validate_call converts the caller's text
+                self.plain = value_reader(Any)
 
     def tagged(self, data: bytes) -> Any:
         sent = untag(decode_json(data), "payload")
@@ -182,15 +229,32 @@ def _too_large(max_bytes: int) -> InvalidEvent:
     )
 
 
-def _iterables_as_lists(kind: Any) -> Any:
-    """Replace Iterable and Collection in an annotation. msgspec refuses the first, and pydantic reads it lazily."""
+def _replace_types(kind: Any, replacements: Mapping[type, type]) -> Any:
+    """Replace classes in an annotation, at any depth."""
     origin: Any = typing.get_origin(kind) or kind
-    arguments = tuple(map(_iterables_as_lists, typing.get_args(kind)))
-    if origin is Iterable or origin is Collection:
-        origin, arguments = list, arguments or (Any,)
+    arguments = tuple(_replace_types(each, replacements) for each in typing.get_args(kind))
+    if isinstance(origin, type) and origin in replacements:
+        origin = replacements[origin]
     elif arguments == typing.get_args(kind):
         return kind
+    if not arguments:
+        return origin
     return (typing.Union if origin is UnionType else origin)[arguments]
+
+
+def _has_constraints(kind: Any, enclosing: tuple[Any, ...] = ()) -> bool:
+    """Return whether an annotation has pydantic's scalar types or metadata, outside the fields of classes."""
+    if type(kind) in _ENCODINGS:
+        return False
+    if isinstance(kind, FieldInfo | BaseMetadata | GroupedMetadata):
+        return True
+    origin = typing.get_origin(kind) or kind
+    if hasattr(origin, "__get_pydantic_core_schema__"):
+        return not is_pydantic(origin)
+    parts = list(typing.get_args(kind))
+    if origin not in enclosing:  # an alias may be recursive
+        parts += [getattr(origin, name) for name in ("__value__", "__supertype__") if hasattr(origin, name)]
+    return any(_has_constraints(part, (*enclosing, origin)) for part in parts)
 
 
 def _is_ambiguous_union(kind: Any) -> bool:

@@ -56,11 +56,14 @@ class PydanticReader:
         try:
             return self._validate(self._adapter, data)
         except ValidationError as error:
-            # Pydantic's messages may quote the value, so only the error type is reported.
-            first, *more = error.errors(include_url=False, include_context=False, include_input=False)
-            path += "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
-            others = f", and {len(more)} more" if more else ""
-            raise PayloadMismatch(path[:200], f"{first['type']}{others}") from None
+            raise _mismatch(error, path) from None
+
+    def convert(self, value: Any, path: str = "payload") -> Any:
+        """`read` for a Python value."""
+        try:
+            return self._adapter.validate_python(value)
+        except ValidationError as error:
+            raise _mismatch(error, path) from None
 
     def _inspect(self) -> _Schema:
         """Index the schema on first use: forward references may be unresolved when a handler is registered."""
@@ -284,6 +287,14 @@ class _Layout:
         validated = self.cls.model_validate(data)
         for field in self._fields:
             setattr(row, field.name, getattr(validated, field.name))
+
+
+def _mismatch(error: ValidationError, path: str) -> PayloadMismatch:
+    """Report only the error's type, because pydantic's messages may quote the value."""
+    first, *more = error.errors(include_url=False, include_context=False, include_input=False)
+    path += "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+    others = f", and {len(more)} more" if more else ""
+    return PayloadMismatch(path[:200], f"{first['type']}{others}")
 
 
 def _fields_schema(node: _Schema) -> _Schema | None:

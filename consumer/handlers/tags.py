@@ -13,9 +13,12 @@ import uuid
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import PurePath
 from typing import Any
 
 import msgspec
+from pydantic import AnyUrl, MongoDsn, NameEmail, NatsDsn, PostgresDsn
 
 from outbox.envelope import decode_json, encode_json
 from outbox.envelope.payload import BYTES_TYPES
@@ -35,6 +38,9 @@ _SCALARS: dict[str, tuple[Any, Callable[[Any], str], Callable[[str], Any]]] = {
 _COLLECTIONS: dict[str, type[Any]] = {"$tuple": tuple, "$set": set, "$frozenset": frozenset}
 #: The types that are strings in plain JSON.
 TEXT_TYPES = (str, bytes, uuid.UUID, Decimal, datetime, date, time, timedelta)
+#: The values of pydantic's scalar types that it restores from their text.
+_URLS = (AnyUrl, MongoDsn, NatsDsn, PostgresDsn)
+_PYDANTIC_VALUES = (*_URLS, NameEmail, IPv4Address, IPv4Network, IPv6Address, IPv6Network, PurePath)
 #: The fewest bytes that a tag adds to a scalar.
 MIN_TAG_BYTES = len('{"$uuid":}')
 #: A level takes up to three in JSON, where the limit is 64.
@@ -56,6 +62,8 @@ def tag(value: Any, path: str, depth: int = 0) -> Any:
     for name, (kind, write, _) in _SCALARS.items():
         if isinstance(value, kind):
             return {name: write(value)}
+    if isinstance(value, _PYDANTIC_VALUES):
+        return str(value)
     if isinstance(value, list | tuple | set | frozenset):
         items = [tag(item, f"{path}[{index}]", depth + 1) for index, item in enumerate(value)]
         return next(({name: items} for name, kind in _COLLECTIONS.items() if isinstance(value, kind)), items)

@@ -9,13 +9,16 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Any
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import msgspec
 import psycopg
 import pydantic
 import pytest
+from django.utils.functional import lazy
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -345,6 +348,128 @@ def test_event_refuses_the_naive_times_that_a_task_takes(payload):
     assert run(taking(type(payload)), job_of(taking(type(payload)), payload).data) == payload
     with pytest.raises(InvalidEvent, match="naive"):
         Event(topic="shifts", type="planned", payload=payload)
+
+
+URL = pydantic.HttpUrl("https://shop.example/hook")
+AWARE = NAIVE.replace(tzinfo=UTC)
+#: A type, a valid value and an invalid one.
+PYDANTIC_SCALARS = [
+    (pydantic.HttpUrl, URL, pydantic.AnyUrl("ftp://shop.example")),
+    (pydantic.PostgresDsn, pydantic.PostgresDsn("postgresql://a.example,b.example/shop"), URL),
+    (pydantic.IPvAnyAddress, ip_address("192.0.2.7"), "secret"),
+    (pydantic.IPvAnyNetwork, ip_network("2001:db8::/32"), "secret"),
+    (pydantic.FilePath, Path(__file__), Path(__file__).parent),
+    (pydantic.AwareDatetime, AWARE, NAIVE),
+    (pydantic.NaiveDatetime, NAIVE, AWARE),
+    (pydantic.PastDate, date.min, date.max),
+    (pydantic.AwareDatetime | pydantic.PositiveInt, AWARE, 0),
+    (pydantic.UUID4, uuid.UUID(int=1, version=4), ID),
+    (pydantic.PositiveInt, 3, -3),
+    (Annotated[int, pydantic.Field(gt=0)], 3, 0),
+    (Annotated[Decimal, pydantic.Field(decimal_places=2)], Decimal("1.50"), Decimal("1.505")),
+    (Annotated[str, pydantic.StringConstraints(to_lower=True, max_length=3)], "EUR", "secret"),
+    (pydantic.conbytes(max_length=1), b"\xff", b"secret"),
+    (typing.NewType("Quantity", pydantic.PositiveInt), 3, -3),
+]
+#: Each puts a type, and a value of it, in the same container.
+NESTINGS = {
+    "alone": (lambda kind: kind, lambda value: value),
+    "optional": (lambda kind: kind | None, lambda value: value),
+    "iterable": (lambda kind: Iterable[kind], lambda value: [value]),
+    "values": (lambda kind: dict[str, list[kind]], lambda value: {"a": [value]}),
+    "keys": (lambda kind: dict[kind, bytes], lambda value: {value: b"\xff"}),
+}
+
+
+@pytest.mark.parametrize("nesting", NESTINGS)
+@pytest.mark.parametrize(("kind", "valid", "invalid"), PYDANTIC_SCALARS)
+def test_pydantic_scalar_arrives_equal_or_is_refused_at_the_call(kind, valid, invalid, nesting):
+    nest_type, nest = NESTINGS[nesting]
+    function = taking(nest_type(kind))
+    assert run(function, job_of(function, nest(valid)).data) == nest(valid)
+    with pytest.raises(InvalidEvent) as caught:
+        job_of(function, nest(invalid))
+    assert caught.value.field.startswith("payload.value")
+    assert "secret" not in caught.value.rule
+
+
+def test_pydantic_checks_variadic_parameters():
+    def function(*counts: pydantic.PositiveInt, **hooks: pydantic.HttpUrl):
+        return counts, hooks
+
+    assert run(function, job_of(function, 1, paid=URL).data) == ((1,), {"paid": URL})
+    with pytest.raises(InvalidEvent) as caught:
+        job_of(function, 1, -1)
+    assert caught.value.field == "payload.counts[1]"
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Any, URL), (str, URL), (pydantic.HttpUrl, str(URL)), (pydantic.SecretStr, pydantic.SecretStr("secret"))],
+)
+def test_pydantic_scalar_that_would_change_is_refused(kind, value):
+    with pytest.raises(InvalidEvent):
+        job_of(taking(kind), value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "data", "value"),
+    [
+        (pydantic.PositiveInt, b'{"value":-3}', -3),
+        (pydantic.StrictBytes, b'{"value":{"$bytes":"/w=="},"$tagged":["value"]}', b"\xff"),
+        (Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)], b'{"value":3}', 3),
+        (pydantic.FutureDate, b'{"value":"0001-01-01"}', date.min),
+    ],
+)
+def test_worker_does_not_apply_constraints_to_a_stored_job(kind, data, value):
+    assert run(taking(kind), data) == value
+
+
+def test_decorator_may_convert_text_to_a_pydantic_scalar():
+    function = pydantic.validate_call(taking(pydantic.HttpUrl))
+    assert job_of(function, str(URL)).data == b'{"value":"https://shop.example/hook"}'
+    for value in URL, str(URL):
+        assert run(function, job_of(function, value).data) == URL
+    with pytest.raises(InvalidEvent):
+        job_of(function, "no address")
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Annotated[Shift, pydantic.Field(description="A shift")], Shift(AWARE)),
+        (Annotated[str, pydantic.Field(pattern="(?!a)b")], "b"),
+        (pydantic.Json[list[int]], [1]),
+        (pydantic.Base64Str, "hello"),
+    ],
+)
+def test_metadata_that_pydantic_cannot_check_is_ignored(kind, value):
+    assert run(taking(kind), job_of(taking(kind), value).data) == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "nest"),
+    [
+        (str, lambda text: text),
+        (Any, lambda text: text),
+        (Any, lambda text: {text: 1}),
+        (Any, lambda text: {"subject": [text], "id": ID}),
+        (set[str], lambda text: {text}),
+        (Line, lambda text: Line(Decimal(1), text)),
+        (Shift, lambda text: Shift(AWARE, note=text)),
+        (Slot, lambda text: Slot(starts=NAIVE, note=text)),
+    ],
+)
+def test_lazy_translation_arrives_as_its_text_at_the_call(kind, nest):
+    translations = ["Montag"]
+    job = job_of(taking(kind), nest(lazy(lambda: translations[-1], str)()))
+    translations.append("lundi")
+    assert described(run(taking(kind), job.data)) == described(nest("Montag"))
+
+
+def test_lazy_value_that_is_not_text_is_refused():
+    with pytest.raises(InvalidEvent):
+        Event(topic="shifts", type="planned", payload=lazy(lambda: 3, int)())
 
 
 class CountedId(uuid.UUID):
