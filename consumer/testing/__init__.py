@@ -5,6 +5,7 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 
 * `rehearsal`: delivers events repeatedly and in random order.
 * `eager_tasks`: runs the calls of tasks at once.
+* `driver_calls`: finds the eager calls whose transactions a driver has discarded.
 * `events`: converts events to envelopes.
 * `transactions`: runs each handler in a savepoint of the test's Session.
 * `joined`: runs it on the consumer's ``database`` instead.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -20,10 +21,12 @@ from sqlalchemy.util import await_only
 from consumer.handlers import enqueueing, tasks
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing import django_requests
+from consumer.testing.driver_calls import DriverCalls
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job
 from outbox.errors import NoTransaction
 from outbox.postgres import drivers
+from outbox.postgres.discarded import log_discarded
 from outbox.testing.capturing import Capture
 from outbox.writer import JobWriter
 
@@ -33,7 +36,8 @@ def eager() -> Iterator[None]:
     """Within the block, ``delay``, ``enqueue`` and ``enqueue_async`` run the task and record nothing, in any thread.
 
     A call is checked as a real one is, and runs when its SQLAlchemy or Django transaction commits. On a driver's own
-    connection, which does not report its commits, it runs at once.
+    connection, which does not report its commits, it runs at once. If psycopg or psycopg2 then discards its
+    transaction, the end of the block issues a `RuntimeWarning`.
 
     Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Retries,
     timeouts, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
@@ -43,11 +47,14 @@ def eager() -> Iterator[None]:
         tasks.eager_modes.append(mode)
         cleanup.callback(tasks.eager_modes.remove, mode)
         yield
+    for task in mode.commits.driver_calls.discarded():
+        message = f"task {task} ran, but its transaction was not committed, so production would discard the call"
+        warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
 class _EagerMode:
     def __init__(self, cleanup: ExitStack) -> None:
-        self._commits = _Commits(cleanup)
+        self.commits = _Commits(cleanup)
 
     def delay(self, task: tasks.Task[..., Any], job: Job, database: object) -> None:
         has_no_django = isinstance(database, str) and not django_requests.is_configured()
@@ -55,7 +62,7 @@ class _EagerMode:
 
     def enqueue(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
         call = partial(_call, task, job, database)
-        writer = _CheckingWriter(self._commits, call)
+        writer = _CheckingWriter(self.commits, call)
         if hasattr(session, "in_atomic_block"):
             enqueueing.refuse_django_in_coroutine(task.type, "enqueue")
         if session is None or getattr(session, "in_atomic_block", None) is False:  # a test may have no database
@@ -65,9 +72,10 @@ class _EagerMode:
             writer.record(session, job)
 
     async def enqueue_async(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
-        writer = _CheckingWriter(self._commits, lambda: await_only(_call_async(task, job, database)))
+        writer = _CheckingWriter(self.commits, lambda: await_only(_call_async(task, job, database)))
         if session is None or drivers.is_async_driver(session):
             writer.check(job)
+            await self.commits.driver_calls.follow_async(session, job.type)
             await _call_async(task, job, database)
         else:
             await writer.record_async(session, job)
@@ -90,7 +98,10 @@ class _CheckingWriter(JobWriter):
         if isinstance(connection, Connection) and not connection.in_transaction():
             connection.begin()  # as the INSERT would
         is_driver = connection is session and not isinstance(connection, Connection)
-        if is_driver or _is_autocommit(session):
+        if _is_autocommit(session):
+            self._call()
+        elif is_driver:
+            self._commits.driver_calls.follow(connection, events[0].type)
             self._call()
         else:
             self._commits.follow(session, connection, events[0], self._call)
@@ -115,6 +126,9 @@ class _Commits:
         cleanup.callback(self._stop_following)
         #: By the Session, SQLAlchemy Connection or Django connection that ends their transaction.
         self._calls: dict[object, list[tuple[Event, Callable[[], None]]]] = {}
+        #: The calls in each Session's transaction, except for those that the application has rolled back.
+        self._awaiting_commit: dict[Session, list[Event]] = {}
+        self.driver_calls = DriverCalls()
         if "django.db" in sys.modules:
             self._follow_atomic_blocks()
 
@@ -128,6 +142,8 @@ class _Commits:
             self._listen(connection, "commit", self._connection_commits)
         else:
             self._listen(owner, "after_transaction_end", self._session_ended)
+            self._listen(owner, "after_rollback", self._session_rolled_back)
+            self._awaiting_commit.setdefault(owner, []).append(job)
             if owner.bind is connection:  # the Session's commit counts, and so does that of the outer transaction
                 owner = connection
                 self._listen(connection, "commit", self._connection_commits)
@@ -156,9 +172,20 @@ class _Commits:
             self._following.callback(event.remove, target, name, listener)
 
     def _session_ended(self, session: Session, transaction: SessionTransaction) -> None:
-        if transaction.parent is None:
-            self._run(session)
-            self._run(session.bind)
+        if transaction.parent is not None:
+            return
+        jobs = self._awaiting_commit.pop(session, [])
+        rolled_back = {id(job) for job in self._capture.events("rolled back")}
+        if discarded := [job for job in jobs if id(job) in rolled_back]:
+            log_discarded(discarded[0].type)
+        self._run(session)
+        self._run(session.bind)
+
+    def _session_rolled_back(self, session: Session) -> None:
+        """SQLAlchemy reports a rollback of the transaction or of a savepoint, but not one that is part of a close."""
+        jobs = self._awaiting_commit.get(session, [])
+        still_open = {id(job) for job in self._capture.events("open")}
+        jobs[:] = [job for job in jobs if id(job) in still_open]
 
     def _connection_commits(self, connection: Connection) -> None:
         if self._calls[connection]:

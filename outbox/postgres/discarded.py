@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    import psycopg
     from sqlalchemy import Connection
     from sqlalchemy.orm import Session
 
@@ -26,6 +27,14 @@ _WRITES = """
         LATERAL (SELECT starts_with(relname, 'outbox') OR relname = 'consumer_unique_calls' AS is_ours) AS named
     WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock' AND relkind IN ('r', 'p')
 """
+#: Assigns an ID to the transaction, as a write would.
+TRANSACTION_ID = "SELECT pg_current_xact_id()::text"
+
+
+def transaction_status(connection: psycopg.Connection[Any], transaction_id: str) -> str:
+    """Return ``in progress``, ``committed`` or ``aborted`` for a recent result of `TRANSACTION_ID`."""
+    [(status,)] = connection.execute("SELECT pg_xact_status(%s::xid8)", [transaction_id])
+    return str(status)
 
 
 def warn_if_discarded(session: Session, connection: Connection, type: str, *, despite_other_writes: bool) -> None:

@@ -14,7 +14,15 @@ from sqlalchemy.orm import Session, SessionTransaction
 from outbox.envelope import Event
 from outbox.errors import SettingsError
 from outbox.postgres import drivers
-from outbox.testing.trackers import DjangoTracker, ServerTracker, SQLAlchemyTracker, SQLiteTracker, Tracker, Write
+from outbox.testing.trackers import (
+    DjangoTracker,
+    ServerTracker,
+    SQLAlchemyTracker,
+    SQLiteTracker,
+    State,
+    Tracker,
+    Write,
+)
 
 
 @contextmanager
@@ -99,9 +107,12 @@ class Capture:
             return True
 
     def committed(self) -> list[Event]:
+        return self.events("committed")
+
+    def events(self, state: State) -> list[Event]:
         with self._lock:
             self._refresh()
-            return [event for write in self._writes if write.state == "committed" for event in write.events]
+            return [event for write in self._writes if write.state == state for event in write.events]
 
     def has_open_writes(self) -> bool:
         with self._lock:

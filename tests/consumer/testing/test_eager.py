@@ -1,6 +1,7 @@
 """`eager` is the real call up to the insert: each case runs both ways, and the same calls must survive."""
 
 import asyncio
+import warnings
 from contextlib import ExitStack
 
 import psycopg
@@ -17,6 +18,7 @@ from consumer.testing import eager
 from outbox import InvalidEvent, SettingsError
 from outbox.envelope import decode_json
 from tests.support.drivers import dialect, opened, run_on
+from tests.support.restore import records
 
 #: The kinds of connection that report their commits.
 KINDS = [
@@ -107,6 +109,70 @@ def test_savepoint_discards_its_call(shop, kind):
         assert shop.calls() == []
         handle.commit()
     assert shop.calls() == ["kept"]
+
+
+@pytest.mark.parametrize("kind", ["session", "scoped_session", "async_session"])
+@pytest.mark.parametrize(("end", "count"), [("close", 1), ("commit", 0), ("rollback", 0)])
+def test_session_warns_of_a_missing_commit(shop, caplog, kind, end, count):
+    async def scenario(doing):
+        await doing.execute("INSERT INTO orders VALUES (1)")
+        await doing.commit()
+        await enqueue(shop.task(), doing, "late")
+        if end != "close":
+            await getattr(doing, end)()
+
+    run_on(kind, shop.url, scenario)
+    assert len(records(caplog, "job_not_committed")) == count
+
+
+@pytest.mark.parametrize(("is_kept", "count"), [(True, 1), (False, 0)])
+def test_only_a_kept_savepoint_misses_the_commit(shop, caplog, is_kept, count):
+    with opened("session", shop.url) as session:
+        savepoint = session.begin_nested()
+        shop.task().enqueue(session, "nested")
+        if is_kept:
+            savepoint.commit()
+        else:
+            savepoint.rollback()
+    assert len(records(caplog, "job_not_committed")) == count
+
+
+@pytest.mark.parametrize(("mode", "count"), [("create_savepoint", 1), ("rollback_only", 0)])
+@pytest.mark.parametrize("is_sqlite", [False, True])
+def test_missing_commit_in_a_tests_transaction(database_url, caplog, is_sqlite, mode, count):
+    task = Consumer("shop", queues=["shop"]).task(type="note")(lambda: None)
+    url = "sqlite://" if is_sqlite else database_url
+    with eager(), opened("connection", url) as connection:
+        connection.begin()
+        with Session(connection, join_transaction_mode=mode) as session:
+            task.enqueue(session)
+    assert len(records(caplog, "job_not_committed")) == count
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "psycopg2", "async_psycopg"])
+@pytest.mark.parametrize("commits", [True, False])
+def test_driver_warns_if_its_call_ran_without_a_commit(database_url, kind, commits):
+    ran = []
+    task = Consumer("shop", queues=["shop"]).task(type="note")(lambda label: ran.append(label))
+
+    async def scenario(doing):
+        await enqueue(task, doing, "at once")
+        assert ran == ["at once"]
+        if commits:
+            await doing.commit()
+
+    with warnings.catch_warnings(record=True) as issued:
+        warnings.simplefilter("always", RuntimeWarning)
+        with eager():
+            run_on(kind, database_url, scenario)
+    assert [each.filename for each in issued if each.category is RuntimeWarning] == ([] if commits else [__file__])
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_drivers_commit_may_follow_the_block(database_url):
+    task = Consumer("shop", queues=["shop"]).task(type="note")(lambda: None)
+    with opened("psycopg", database_url) as connection, eager():
+        task.enqueue(connection)
 
 
 def test_session_leaves_the_commit_to_its_connection(shop):
