@@ -79,7 +79,8 @@ def check_database(name: str, theirs: Connection, ours: Connection, schema: str)
         raise SettingsError(
             f"consumer {name}: its database is {application.address}, but DATABASE_URL is {before.address}, and the "
             "ledger must be where handlers write. Unset DATABASE_URL, or set it to the application's database and run "
-            "`consumer migrate`. In tests, bind the application to the outbox_engine fixture"
+            "`consumer migrate`. In tests, bind a sessionmaker to the outbox_engine fixture, or connect an engine to "
+            "that fixture's URL with a do_connect listener"
         )
     if missing := missing_privileges(theirs, schema, HANDLING):
         role = sql.Identifier(application.role).as_string(None)
