@@ -38,8 +38,9 @@ _SCALARS: dict[str, tuple[Any, Callable[[Any], str], Callable[[str], Any]]] = {
 _COLLECTIONS: dict[str, type[Any]] = {"$tuple": tuple, "$set": set, "$frozenset": frozenset}
 #: The types that are strings in plain JSON.
 TEXT_TYPES = (str, bytes, uuid.UUID, Decimal, datetime, date, time, timedelta)
+#: Before pydantic 2.10, most of its URL types are not classes.
+_URLS = [kind for kind in (AnyUrl, MongoDsn, NatsDsn, PostgresDsn) if isinstance(kind, type)]
 #: The values of pydantic's scalar types that it restores from their text.
-_URLS = (AnyUrl, MongoDsn, NatsDsn, PostgresDsn)
 _PYDANTIC_VALUES = (*_URLS, NameEmail, IPv4Address, IPv4Network, IPv6Address, IPv6Network, PurePath)
 #: The fewest bytes that a tag adds to a scalar.
 MIN_TAG_BYTES = len('{"$uuid":}')

@@ -356,6 +356,7 @@ AWARE = NAIVE.replace(tzinfo=UTC)
 PYDANTIC_SCALARS = [
     (pydantic.HttpUrl, URL, pydantic.AnyUrl("ftp://shop.example")),
     (pydantic.PostgresDsn, pydantic.PostgresDsn("postgresql://a.example,b.example/shop"), URL),
+    (pydantic.EmailStr, "ann@example.com", "secret"),
     (pydantic.IPvAnyAddress, ip_address("192.0.2.7"), "secret"),
     (pydantic.IPvAnyNetwork, ip_network("2001:db8::/32"), "secret"),
     (pydantic.FilePath, Path(__file__), Path(__file__).parent),
