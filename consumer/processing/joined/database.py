@@ -12,6 +12,7 @@ from typing import Any
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.loan import Hook, Loan
+from outbox.envelope import Envelope
 
 #: The lock timeout in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
 SEPARATE_LOCK_SECONDS = 5
@@ -74,7 +75,7 @@ class Scope(AbstractContextManager[None]):
     def separate(self) -> AbstractContextManager[object]:
         """Return the library's part of `separate_transaction`."""
 
-    def watch_locks(self) -> AbstractContextManager[object]:
+    def watch_locks(self, job: Envelope) -> AbstractContextManager[object]:
         """Return a context that fails a job whose other connections wait for its transaction, if they can be seen."""
         return nullcontext()
 

@@ -72,7 +72,7 @@ class JoinedInvocation:
         in_own_context = driver.call if driver.is_async else own_context().run  # a task has its own context
         try:
             if is_job:
-                with self._scope.watch_locks():
+                with self._scope.watch_locks(events[0]):
                     result = in_own_context(self._call_in_scope, events)
             else:
                 result = in_own_context(self._call_in_scope, events)

@@ -146,8 +146,9 @@ def test_wait_that_may_be_for_its_own_lock_is_only_logged(project, own_bouncer, 
     project.configure("DATABASES['other'] = DATABASES['default']")
     project.sql("INSERT INTO effects VALUES ('')")
     worker = _start(project, _LOCKING, RETRY={"attempts": 1})
-    project.shell(f"from shop.work import *; {name}.enqueue()")
-    eventually(lambda: "waits for a lock of a task's transaction" in project.log.read_text())
+    [[job]] = project.shell(f"from shop.work import *; show({name}.enqueue().id)")
+    eventually(lambda: "waits for a lock" in project.log.read_text())
+    [warning] = [line for line in project.log.read_text().splitlines() if "waits for a lock" in line]
     assert project.sql("SELECT 1 FROM dead_letters") == []
     worker.terminate()
     cancel = """
@@ -155,6 +156,7 @@ def test_wait_that_may_be_for_its_own_lock_is_only_logged(project, own_bouncer, 
         WHERE datname = current_database() AND wait_event = 'transactionid'
     """
     assert project.sql(cancel) == [(True,)]
+    assert f"shop.work.{name} {job}" in warning
 
 
 def test_sql_on_another_alias_is_unchanged(project):

@@ -36,6 +36,7 @@ from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.loan import Hook, Loan, is_separate
 from consumer.processing.other_connections import report_separate_commit
 from consumer.processing.sql_text import Effect, parse
+from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, SettingsError
 from outbox.postgres.connections import connect
 from outbox.settings import address_from_environment, database_address
@@ -172,8 +173,8 @@ class _DjangoScope(Scope):
 
         self._leave_hook = Hook(leave, needs_loop=False)
 
-    def watch_locks(self) -> AbstractContextManager[object]:
-        return django_locks.in_transaction(self.loan)
+    def watch_locks(self, job: Envelope) -> AbstractContextManager[object]:
+        return django_locks.in_transaction(self.loan, job)
 
     async def run_async(self, call: Callable[[], Awaitable[object]]) -> object:
         return await run_with_connections({self.session.alias: self.session}, call)

@@ -25,6 +25,7 @@ from django.db.backends.signals import connection_created
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.loan import Loan, current_loan, is_separate
 from outbox import clock
+from outbox.envelope import Envelope
 
 _log = logging.getLogger("consumer.process")
 
@@ -39,7 +40,7 @@ _CAUSE = (
     f"own transaction. {_REMEDY}"
 )
 _SUSPICION = (
-    "PostgreSQL process %d waits for a lock of a task's transaction. If it executes that task's own statement, from "
+    "PostgreSQL process %d waits for a lock of task %s %s. If it executes that task's own statement, from "
     f"another database alias or thread, the task never ends. {_REMEDY}"
 )
 
@@ -53,20 +54,20 @@ class _Statement:
     started: float
 
 
-#: The tasks that run in a transaction, and the monotonic time at which each began.
-_tasks: dict[Loan, float] = {}
+#: The tasks that run in a transaction, each with its job and the monotonic time at which it began.
+_tasks: dict[Loan, tuple[Envelope, float]] = {}
 _statements: set[_Statement] = set()
 _monitors: dict[int, threading.Thread] = {}  # by process ID
 _is_without_transaction: ContextVar[bool] = ContextVar("is_without_transaction", default=False)
 
 
 @contextmanager
-def in_transaction(loan: Loan) -> Iterator[None]:
+def in_transaction(loan: Loan, job: Envelope) -> Iterator[None]:
     """The context of a task's call in a transaction."""
     connection_created.connect(_watch)  # Django ignores a repeated receiver
     for connection in connections.all(initialized_only=True):  # opened earlier, such as at import
         _watch(connection)
-    _tasks[loan] = clock.monotonic()
+    _tasks[loan] = (job, clock.monotonic())
     try:
         yield
     finally:
@@ -111,13 +112,13 @@ def _monitor() -> None:
         reported &= _tasks.copy().keys()
         slow = [each for each in _statements.copy() if clock.monotonic() - each.started >= _WAIT_SECONDS]
         for statement in slow:
-            for loan, started in _tasks.copy().items():
+            for loan, (job, started) in _tasks.copy().items():
                 if statement.loan in (loan, None) and started < statement.started:
                     with suppress(Exception):  # the task meets the same error
-                        _check(loan, statement, reported)
+                        _check(loan, job, statement, reported)
 
 
-def _check(loan: Loan, statement: _Statement, reported: set[Loan]) -> None:
+def _check(loan: Loan, job: Envelope, statement: _Statement, reported: set[Loan]) -> None:
     with loan.driver.lock:
         if loan.has_ended or loan.is_copying or loan.failure:
             return
@@ -127,4 +128,5 @@ def _check(loan: Loan, statement: _Statement, reported: set[Loan]) -> None:
             loan.driver.abort()
         elif blocked and loan not in reported:
             reported.add(loan)
-            _log.warning(_SUSPICION, blocked[0], extra={"action": "handler_slow"})
+            extra = {"action": "handler_slow", "event_id": str(job.id)}
+            _log.warning(_SUSPICION, blocked[0], job.type, job.id, extra=extra)
