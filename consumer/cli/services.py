@@ -104,10 +104,9 @@ def run(
         if schema:
             os.environ["CONSUMER_SCHEMA"] = schema  # the relay checks the ledger's retention
         reloading = [f"--reload-dir={each}" for each in reload_dir or ()] + (["--reload"] if reload else [])
-        _run_with_relay(
-            [*_forwarded_options(context), *reloading, *targets],
-            [f"--log-level={log_level}", f"--log-format={log_format}", *(["--strict"] if strict else [])],
-        )
+        options = list(_forwarded_options(context))
+        relay_options = [each for each in options if each.startswith(("--log-level=", "--log-format=", "--strict"))]
+        _run_with_relay([*options, *reloading, *targets], relay_options)
     if reload or reload_dir:
         run_with_reload([*_forwarded_options(context), *targets], reload_dir or [Path.cwd()], _drain_seconds())
         return
@@ -180,11 +179,16 @@ def _drain_seconds() -> float:
 
 
 def _forwarded_options(context: typer.Context) -> Iterator[str]:
-    """Yield the command's options, except those that make it the parent of another ``consumer run``."""
+    """Yield the options on the command line, except those that make this the parent of another ``consumer run``.
+
+    A default is omitted, because as an option it would override a child's variable.
+    """
     for parameter in context.command.params:
-        value = context.params.get(parameter.name or "")
-        is_given = value is not None and value is not False
-        if parameter.name not in ("targets", "relay", "reload", "reload_dir") and is_given:
+        name = parameter.name or ""
+        source = context.get_parameter_source(name)
+        is_given = source is not None and source.name == "COMMANDLINE"
+        if name not in ("targets", "relay", "reload", "reload_dir") and is_given:
+            value = context.params[name]
             yield parameter.opts[0] if value is True else f"{parameter.opts[0]}={value}"
 
 

@@ -15,6 +15,7 @@ from typing import Final, Self
 
 from outbox.cli.interpreter import python_command
 from outbox.retry import PARENT_VARIABLE, Stop, is_supervised
+from outbox.settings.values import clean
 from outbox.telemetry.health import HEARTBEAT_BYTES
 from outbox.telemetry.logs import print_error
 
@@ -94,7 +95,13 @@ def relay_heartbeat_memory() -> memoryview | None:
 
 
 def start_relay(*options: str, heartbeat_file: int | None = None) -> ChildCommand:
-    """Start a relay. It stops after the consumers have used up the grace period, and killing it loses nothing."""
+    """Start a relay. It stops after the consumers have used up the grace period, and killing it loses nothing.
+
+    It shares the consumers' log, so its format defaults to theirs.
+    """
+    log_format = clean(os.environ.get("OUTBOX_LOG_FORMAT", "")) or clean(os.environ.get("CONSUMER_LOG_FORMAT", ""))
+    if log_format:
+        options = (f"--log-format={log_format}", *options)  # a later option takes precedence
     return ChildCommand("outbox", "relay", *options, stop_seconds=_RELAY_STOP_SECONDS, heartbeat_file=heartbeat_file)
 
 

@@ -201,6 +201,7 @@ def install_console_handler(log_format: LogFormat, *, processes: int = 1, thread
     """Install or replace the standard error handler. Call it after importing code that may configure logging.
 
     The application's levels and handlers are kept, except that JSON output replaces the root logger's console handlers.
+    JSON output also includes Python's warnings.
 
     Args:
         processes, threads: Number of writers; processes must be forked from this one. If there are several, text lines
@@ -216,6 +217,9 @@ def install_console_handler(log_format: LogFormat, *, processes: int = 1, thread
     handler.setFormatter(JsonFormatter() if is_json else text)
     handler.addFilter(_is_not_duplicate)
     root.addHandler(handler)
+    if is_json:
+        logging.captureWarnings(True)
+        logging.getLogger("py.warnings").disabled = False
     # By default, `logging.config` disables all existing loggers, and ours are created before the application's import.
     for name, logger in list(root.manager.loggerDict.items()):
         if isinstance(logger, logging.Logger) and name.partition(".")[0] in _PACKAGES:

@@ -135,6 +135,23 @@ def test_sigterm_drains_the_consumers_and_then_stops_the_relay(site, drain_secon
 
 
 @pytest.mark.parametrize(
+    ("options", "variables", "as_json"),
+    [
+        ([], {"OUTBOX_LOG_FORMAT": "json"}, {"relay_started"}),
+        ([], {"CONSUMER_LOG_FORMAT": "json"}, {"relay_started", "consumer_started"}),
+        ([], {"CONSUMER_LOG_FORMAT": "json", "OUTBOX_LOG_FORMAT": "text"}, {"consumer_started"}),
+        (["--log-format=text"], {"CONSUMER_LOG_FORMAT": "json", "OUTBOX_LOG_FORMAT": "json"}, set()),
+    ],
+    ids=["relay", "consumer", "both", "option"],
+)
+def test_log_format_of_each_child(site, options, variables, as_json):
+    site.start(*options, **variables)
+    actions = {"relay_started", "consumer_started"}
+    eventually(lambda: all(action in site.log for action in actions))
+    assert {action for action in actions if f'"action": "{action}"' in site.log} == as_json
+
+
+@pytest.mark.parametrize(
     ("variables", "message"),
     [
         ({"OUTBOX_BATCH_ROWS": 0}, "error: OUTBOX_BATCH_ROWS"),

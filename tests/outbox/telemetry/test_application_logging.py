@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -95,3 +96,24 @@ def test_json_replaces_the_root_console_handler(
     configure_logging("info", LogFormat.JSON)
     logging.getLogger("consumer").info("once")
     assert json.loads(capsys.readouterr().err)["message"] == "once"
+
+
+WARNINGS = """
+import logging.config, warnings
+from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler
+
+configure_logging("info", LogFormat.JSON)
+warnings.warn("during the import")
+logging.config.dictConfig({"version": 1})  # disables the existing loggers
+install_console_handler(LogFormat.JSON)
+warnings.warn("in a handler")
+"""
+
+
+@pytest.mark.long
+def test_python_warnings_are_json_records() -> None:
+    """The test needs its own interpreter, because pytest intercepts warnings."""
+    done = subprocess.run([sys.executable, "-c", WARNINGS], cwd=ROOT, capture_output=True, text=True, check=True)
+    first, second = map(json.loads, done.stderr.splitlines())
+    assert "during the import" in first["message"]
+    assert "in a handler" in second["message"]
