@@ -16,6 +16,7 @@ from consumer.ledger.operator.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
 from consumer.operations.views import (
     SKIP_EXPLANATIONS,
+    describe_reason,
     failure_line,
     failure_record,
     format_time,
@@ -79,7 +80,7 @@ def print_selection(
     if as_json:
         return
     for reason, type, count in chosen.kinds:
-        typer.echo(f"{count:>8,}  {plain(reason)}  {plain(type)}")
+        typer.echo(f"{count:>8,}  {describe_reason(reason, waiting=waiting)}  {plain(type)}")
     if (listed := sum(count for _, _, count in chosen.kinds)) < len(chosen):
         typer.echo(f"{len(chosen) - listed:>8,}  with other reasons or types")
     explain_empty(connection, operations, len(chosen), selection, _noun(waiting))

@@ -55,6 +55,11 @@ def describe_attempts(attempts: int) -> str:
     return format_count(attempts, "attempt") if attempts else "no counted attempts"
 
 
+def describe_reason(reason: str, *, waiting: bool) -> str:
+    """The stored reason of a retry is ``failed``, which is also the status of a job that will not run again."""
+    return "retrying" if waiting and reason == "failed" else plain(reason)
+
+
 def format_time(instant: datetime) -> str:
     """Format a time in UTC, to the second."""
     return instant.astimezone(UTC).isoformat(timespec="seconds").replace("+00:00", "Z")
@@ -68,7 +73,7 @@ def failure_line(item: FailedMessage) -> str:
     """Format a dead letter or waiting event as one line."""
     columns = [
         f"{item.number:>6}",
-        plain(item.reason),
+        describe_reason(item.reason, waiting=item.next_attempt_at is not None),
         f"{plain(item.topic)} {plain(item.type)}",
         f"key {plain(item.key)}",
         f"version {'-' if item.version is None else item.version}",

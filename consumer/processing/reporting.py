@@ -24,6 +24,7 @@ from consumer.processing.outcomes import (
     ProcessingLimits,
 )
 from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
+from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
 
 _log = logging.getLogger("consumer.process")  # the name is public: applications configure it
@@ -76,8 +77,9 @@ class Reporter:
         for level, failures in self._failures.items():
             for (event_type, _), number, last in failures.take_summaries(immediately):
                 _log.log(
-                    level, "handler failed %d more times within a minute: %s, most recently %s",
-                    number, event_type, last, extra={"action": "handler_failed", "more": number},
+                    level, "handler failed %s within a minute: %s, most recently %s",
+                    format_count(number, "more time"), event_type, last,
+                    extra={"action": "handler_failed", "more": number},
                 )  # fmt: skip
         for (event_type, _), number, last in self._reuses.take_summaries(immediately):
             _log.warning(
@@ -99,8 +101,8 @@ class Reporter:
     def locked(self, items: Sequence[Item]) -> None:
         if self._locked_log.allows():
             _log.warning(
-                "%d deliveries stay pending: another transaction holds their ledger rows or versions (check "
-                "pg_stat_activity for a frozen process); the first is %s %s",
+                "deliveries stay pending because another transaction holds their ledger rows or versions (check "
+                "pg_stat_activity for a frozen process): %d, and the first is %s %s",
                 len(items), items[0].delivery.stream, items[0].delivery.receipt, extra={"action": "ledger_held"},
             )  # fmt: skip
 

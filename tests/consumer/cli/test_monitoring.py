@@ -40,6 +40,14 @@ def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> No
     assert "no waiting events" in cli.output("status", "third")
 
 
+def test_event_that_will_be_retried_is_not_listed_as_failed(cli: DeadLetterCommands) -> None:
+    cli.add_waiting(reason="failed")
+    cli.add_waiting(reason="gap", version=5)
+    assert [line.split()[1] for line in cli.output("waiting", NAME).splitlines()] == ["retrying", "gap"]
+    assert cli.output("retry", NAME, "--reason", "failed", "--dry-run").split()[:2] == ["1", "retrying"]
+    assert cli.json("waiting", NAME)[0]["reason"] == "failed"
+
+
 def test_status_reports_a_pause_at_the_dead_letter_limit(
     cli: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:

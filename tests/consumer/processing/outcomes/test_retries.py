@@ -173,7 +173,8 @@ def test_repeated_failure_logs_are_rate_limited(
     assert (more[:3], sum(more)) == ([0, 0, 0], 47)
     assert len(failed) < 10  # at most one per iteration
     line = shown("docs/operations/monitoring.md", "more").partition(": ")[2].partition("0197")[0]
-    assert failed[-1].getMessage().startswith(line.replace("812", str(more[-1])).replace("payment.received", "bad"))
+    line = line.replace("812 more times", "1 more time" if more[-1] == 1 else f"{more[-1]} more times")
+    assert failed[-1].getMessage().startswith(line.replace("payment.received", "bad"))
     assert [record.event_id for record in dead] == [fields[b"id"].decode() for fields in dying]  # type: ignore[attr-defined]
     assert [record for record in error_records if record.exc_info] == [failed[0], dead[0]]
     assert not [record for record in error_records if "\n" in record.getMessage()]

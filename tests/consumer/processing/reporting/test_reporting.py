@@ -11,7 +11,9 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Envelope
+from consumer.processing.outcomes import ProcessingLimits
 from consumer.processing.processor import Processor
+from consumer.processing.reporting import Reporter
 from consumer.worker import Worker
 from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (
@@ -100,6 +102,14 @@ def test_dead_letter_log_names_the_event(
         assert (
             f"renamed {delivery.fields[b'id'].decode()}{key} from {delivery.stream} (entry {delivery.receipt})" in line
         )
+
+
+def test_summary_of_one_failure_is_singular(caplog: pytest.LogCaptureFixture) -> None:
+    reporter = Reporter(wallet(), ProcessingLimits())
+    for _ in range(4):
+        reporter._failures[logging.ERROR].record(("bad", "ValueError"), "no")
+    reporter.summarize(immediately=True)
+    assert " 1 more time " in caplog.text
 
 
 def test_one_debug_line_for_each_batch(
