@@ -2,7 +2,7 @@
 
 - `apps`, `checks`: the app's startup, the migration of the outbox and consumer tables, and the system checks.
 - `configuration`: the ``OUTBOX`` setting.
-- `discovery`: the consumers that ``manage.py outbox_worker`` runs. The commands are in `management`.
+- `site_consumers`, `discovery`: the consumers that ``manage.py outbox_worker`` runs. The commands are in `management`.
 - `backend`, `options`: enqueueing the tasks of ``django.tasks``, through `framework`.
 - `execution`, `calls`: running them.
 - `results`, `models`, `migrations`: the tasks' results.

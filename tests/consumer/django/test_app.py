@@ -234,6 +234,72 @@ def test_worker_drains_when_a_service_manager_signals_every_process(project, pro
     assert project.effects() == ["done"]
 
 
+def test_worker_runs_consumers_with_any_name(project):
+    names = ["apps", "settings", "by_name", "annotations", "Consumer", "my-shop/bulk.py"]
+    project.configure("del TASKS")
+    project.module(
+        "consumers",
+        f"""
+        from consumer import Consumer
+        for number, name in enumerate({names}):
+            globals()[f"consumer_{{number}}"] = Consumer(name, topics=["orders"])
+        """,
+    )
+    project.manage("migrate")
+    worker = project.start("outbox_worker")
+    eventually(lambda: worker.poll() is not None or project.log.read_text().count("consumer_started") == len(names))
+    assert worker.poll() is None, project.log.read_text()
+
+
+def _install(project, app, tasks):
+    """Add an app as pip would install it."""
+    project.write(f"site-packages/{app}/__init__.py", "")
+    project.write(f"site-packages/{app}/tasks.py", tasks)
+    project.configure(f"import sys; sys.path.append({str(project.folder / 'site-packages')!r})")
+    project.configure(f"INSTALLED_APPS += [{app!r}]")
+
+
+def test_worker_skips_a_third_party_module_that_needs_a_missing_package(project):
+    _install(project, "thumbnails", "import absent_queue")
+    project.manage("migrate")
+    worker = project.start("outbox_worker")
+    eventually(lambda: worker.poll() is not None or "consumer_started" in project.log.read_text())
+    assert worker.poll() is None, project.log.read_text()
+    assert re.search("thumbnails.tasks.*absent_queue.*action=task_not_imported", project.log.read_text())
+
+
+@pytest.mark.parametrize("place", ["checkout", "package of the URLs", "distribution of the settings"])
+def test_missing_package_in_the_sites_own_module_stops_the_worker(project, place):
+    if place == "checkout":
+        project.module("tasks", "import absent_queue")
+    else:
+        _install(project, "billing", "import absent_queue")
+    if place == "package of the URLs":
+        project.write("site-packages/billing/urls.py", "urlpatterns = []")
+        project.configure("ROOT_URLCONF = 'billing.urls'")
+    if place == "distribution of the settings":
+        project.write("site-packages/site-1.dist-info/METADATA", "Name: site")
+        project.write("site-packages/site-1.dist-info/top_level.txt", "billing\nsite_settings")
+    done = project.manage("outbox_worker", check=False)
+    assert done.returncode == 1
+    assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'absent_queue'"
+
+
+def test_other_error_in_a_third_party_module_stops_the_worker(project):
+    _install(project, "thumbnails", "from os import absent")
+    assert project.manage("outbox_worker", check=False).stderr.splitlines()[-1].startswith("ImportError")
+
+
+def test_worker_and_its_relay_follow_the_consumers_log_format(project):
+    project.configure("OUTBOX['CONSUMER_LOG_FORMAT'] = 'json'")
+    project.module("tasks", "import warnings; warnings.warn('outdated')")
+    project.manage("migrate")
+    project.configure("OUTBOX['OUTBOX_BATCH_ROWS'] = 0")  # ends the relay
+    records = [json.loads(line) for line in project.manage("outbox_worker", check=False).stderr.splitlines()]
+    for text in ("outdated", "OUTBOX_BATCH_ROWS", "`outbox relay` exited"):
+        assert any(text in record["message"] for record in records)
+
+
 def test_worker_stops_although_its_relay_hangs(project):
     project.manage("migrate")
     worker = psutil.Process(project.start("outbox_worker").pid)

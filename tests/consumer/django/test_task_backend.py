@@ -171,7 +171,7 @@ def test_task_that_ends_its_process_fails_with_an_error(site):
     site.start("outbox_worker", "--processes=2")
     assert site.shell("""
         from shop.fatal import crash
-        from consumer.django.discovery import by_name
+        from consumer.django.site_consumers import by_name
         result = finished(crash.enqueue())
         show(result.status, result.errors[-1].exception_class.__name__, by_name["tasks.default"].is_transactional)
     """) == [["FAILED", "OutboxError", True]]

@@ -18,6 +18,8 @@ from outbox.cli.development import take_over_dropped_database
 from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.settings.environment import is_address_set
+from outbox.settings.values import clean
+from outbox.telemetry.logs import LogFormat, install_console_handler
 
 
 class Command(BaseCommand):
@@ -34,10 +36,12 @@ class Command(BaseCommand):
         parser.add_argument("--reload", action="store_true", help="Restart the consumers when a Python file changes.")
 
     def handle(self, *_: str, names: list[str], **options: Any) -> None:
+        os.environ.update(checked_environment())
+        if clean(os.environ.get("CONSUMER_LOG_FORMAT", "")) == LogFormat.JSON:
+            install_console_handler(LogFormat.JSON)
         targets = self._targets(names)
         flags = [f"--{name}={options[name]}" for name in ("processes", "concurrency") if options[name] is not None]
         flags += ["--reload"] if options["reload"] else []
-        os.environ.update(checked_environment())
         if not is_address_set("REDIS_URL"):
             raise CommandError(
                 'Set the Redis server in settings.py: OUTBOX = {"REDIS_URL": "redis://localhost:6379/0"}'
@@ -57,7 +61,7 @@ class Command(BaseCommand):
             self.stdout.flush()
 
     def _take_over_dropped_database(self) -> None:
-        from consumer.django.discovery import by_name
+        from consumer.django.site_consumers import by_name
 
         # The queues of other consumers may belong to another service's outbox.
         queues = [each.topics[0] for name, each in by_name.items() if name.startswith("tasks.") and each.has_queues]
@@ -68,12 +72,12 @@ class Command(BaseCommand):
 
     def _targets(self, names: list[str]) -> list[str]:
         try:
-            from consumer.django import discovery
+            from consumer.django.site_consumers import by_name
         except SettingsError as error:
             raise CommandError(error) from None
-        found = ", ".join(discovery.by_name) or "none"
-        if unknown := [name for name in names if name not in discovery.by_name]:
+        found = ", ".join(by_name) or "none"
+        if unknown := [name for name in names if name not in by_name]:
             raise CommandError(f"There is no consumer {unknown[0]!r}. Found: {found}")
         self.stdout.write(f"Running a relay. Consumers: {', '.join(names) or found}")
         self.stdout.flush()
-        return [f"{discovery.__name__}:{name}" for name in names or discovery.by_name]
+        return [f"consumer.django.discovery:{name}" for name in names or by_name]
