@@ -12,16 +12,19 @@ Invariants:
   letter. Such a call may still be running, so only its own next admission makes it stale in the ledger.
 * A superseded or expired job has a ``stale`` ledger row, so it stays a duplicate if Redis loses data. A
   superseded call keeps its own row until it is due, which may be after its ledger row has expired.
+* A key's oldest failure keeps its ``message_failures`` row after its job has become stale, so that monitoring sees the
+  failure's age. The row is leased like a retry, and deleted once a call of the key has succeeded or none is left.
 * Producers only insert, and their rows never conflict, so they wait for nobody. Workers take turns per key.
 """
 
 from __future__ import annotations
 
 import logging
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final
 
 from consumer.ledger.key_backlog import lock_id
+from consumer.ledger.retries import POSTPONED
 from consumer.ledger.statements import Connection, ConsumerQueries, qualify
 from outbox.envelope import Envelope, is_queue
 from outbox.envelope.validation import to_utc
@@ -33,6 +36,8 @@ _log = logging.getLogger("consumer.worker")
 #: Job headers: the key of a unique call, and the expiry time in RFC 3339.
 UNIQUE: Final = "taskunique"
 EXPIRES: Final = "taskexpires"
+#: Interval at which a replaced call's failure is checked. Its alarm ends at most this long after a success.
+_RECHECK = timedelta(seconds=10)
 
 
 def needs_admission(event: Envelope) -> bool:
@@ -64,8 +69,8 @@ class Admission(ConsumerQueries):
             SELECT job_id, position, expires_at,
                 (SELECT bool_or(state <> 'waiting') FROM {consumer_unique_calls} same
                     WHERE same.consumer = c.consumer AND same.job_id = c.job_id) AS has_started,
-                (SELECT outcome <> 'waiting' FROM {processed_messages} p
-                    WHERE p.consumer = c.consumer AND event_id = c.job_id) IS TRUE AS is_finished
+                coalesce((SELECT outcome FROM {processed_messages} p
+                    WHERE p.consumer = c.consumer AND event_id = c.job_id), 'waiting') AS outcome
             FROM {consumer_unique_calls} c
             WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND state = 'waiting'
                 AND job_id <> %(id)s
@@ -86,7 +91,7 @@ class Admission(ConsumerQueries):
                 WHEN own.has_key IS NOT TRUE THEN 'runs alone'
                 WHEN (%(debounces)s OR own.has_started) AND (
                     SELECT true FROM calls
-                    WHERE position > own.position AND NOT has_started AND NOT is_finished
+                    WHERE position > own.position AND NOT has_started AND calls.outcome = 'waiting'
                         AND coalesce(expires_at > (SELECT clock_timestamp()), true)
                     ORDER BY position LIMIT 1) THEN 'superseded'
                 WHEN own.has_started THEN 'runs alone'
@@ -94,12 +99,16 @@ class Admission(ConsumerQueries):
             END AS decision, outcome
             FROM own LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
         ), others AS MATERIALIZED (
-            SELECT * FROM calls WHERE (SELECT decision = 'starts' FROM decided)
-        ), dropped AS MATERIALIZED (
-            SELECT %(id)s::uuid AS job_id, false AS may_be_running FROM decided
-            WHERE decision IN ('expired', 'superseded')
+            SELECT *, (SELECT id FROM {message_failures}
+                WHERE has_started AND consumer = %(consumer)s AND event_id = calls.job_id) AS retry_id
+            FROM calls WHERE (SELECT decision = 'starts' FROM decided)
+        ), dropped AS MATERIALIZED (  -- a call that has started stays in the index, until a success follows its failure
+            SELECT %(id)s::uuid AS job_id, false AS may_be_running, has_started OR is_superseded AS stays_indexed
+            FROM own, decided WHERE decision IN ('expired', 'superseded')
             UNION ALL
-            SELECT job_id, has_started FROM others WHERE NOT is_finished
+            SELECT job_id, has_started,
+                has_started AND (retry_id IS NULL OR NOT EXISTS (SELECT FROM others WHERE outcome = 'applied'))
+            FROM others WHERE outcome = 'waiting' OR retry_id IS NOT NULL
         ), recorded AS (
             INSERT INTO {processed_messages} AS p (consumer, event_id, outcome)
             SELECT %(consumer)s, job_id, 'stale' FROM dropped WHERE NOT may_be_running ORDER BY job_id
@@ -108,20 +117,28 @@ class Admission(ConsumerQueries):
         ), superseded AS (
             UPDATE {consumer_unique_calls} SET state = 'superseded' WHERE ctid = ANY (ARRAY(
                 SELECT unnest(ARRAY(SELECT ctid FROM {consumer_unique_calls} same
-                    WHERE same.consumer = %(consumer)s AND same.job_id = dropped.job_id))
+                    WHERE same.consumer = %(consumer)s AND same.job_id = dropped.job_id
+                        AND (state = 'started' OR NOT stays_indexed)))
                 FROM dropped))
+        ), hastened AS (  -- or a long backoff would keep the alarm on after this call has succeeded
+            UPDATE {message_failures} SET next_attempt_at = least(next_attempt_at, now() + %(recheck)s)
+            WHERE id = ANY (ARRAY(
+                SELECT (SELECT id FROM {message_failures} WHERE id = retry_id AND lease IS NULL FOR UPDATE SKIP LOCKED)
+                FROM others WHERE retry_id IS NOT NULL))
         ), forgotten AS (  -- or each start would read all that have finished since the last purge
             DELETE FROM {consumer_unique_calls} WHERE ctid = ANY (ARRAY(
                 SELECT unnest(ARRAY(SELECT ctid FROM {consumer_unique_calls} same
                     WHERE same.consumer = %(consumer)s AND same.job_id = others.job_id))
-                FROM others WHERE is_finished))
+                FROM others WHERE outcome <> 'waiting' AND retry_id IS NULL))
         ), started AS (
             INSERT INTO {consumer_unique_calls} (consumer, type, key, job_id, run_at, state)
             SELECT %(consumer)s, %(type)s, %(key)s, %(id)s, run_at, 'started' FROM own, decided
             WHERE decision = 'starts'
         )
         -- A requeued dead letter has a ledger row, and its call's rows may have been purged.
-        SELECT decision, outcome, outcome IS NOT NULL OR own.position IS NOT NULL FROM own, decided
+        SELECT decision, outcome, outcome IS NOT NULL OR own.position IS NOT NULL,
+            EXISTS (SELECT FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = %(id)s)
+        FROM own, decided
     """
 
     def __init__(self, consumer: str, schema: str = "public") -> None:
@@ -134,13 +151,13 @@ class Admission(ConsumerQueries):
         An expired or superseded job becomes stale. So does a call that has ``run_at`` or has started before, if a later
         call of its key is waiting. Any other waiting call starts, and supersedes the rest of its key's.
 
-        Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys and
-        consumer_unique_calls_waiting.
+        Takes the key's advisory lock, and locks the ledger rows of stale jobs in ID order. Uses the primary keys,
+        consumer_unique_calls_waiting and message_failures_event. Skips the locked retries of replaced calls.
         """
         key = event.headers.get(UNIQUE)
         # Keys of `Order.KEY` belong to topics, so they do not share these locks: a consumer has topics or queues.
         lock = lock_id(self.schema, self.consumer, (event.type, key or event.id.hex))
-        [(decision, outcome, is_known)] = self._transact(
+        [(decision, outcome, is_known, has_retry)] = self._transact(
             connection,
             self._ADMIT,
             lock=str(lock),
@@ -149,6 +166,7 @@ class Admission(ConsumerQueries):
             key=key,
             expires=_expiry(event),
             debounces=event.run_at is not None,
+            recheck=_RECHECK,
         )
         if decision == "expired":
             _log.warning(
@@ -164,19 +182,64 @@ class Admission(ConsumerQueries):
             )  # fmt: skip
         if decision in ("starts", "runs alone"):
             return None
-        return str(outcome) if decision == "finished" else "stale"
+        if decision != "finished":
+            outcome = "stale"
+        if key and has_retry and outcome == "stale":
+            self._keep_failure(connection, event, key)
+        return str(outcome)
+
+    def _keep_failure(self, connection: Connection, event: Envelope, key: str) -> None:
+        """Postpone a stale job's retry if it is the oldest failure of a key that is still failing.
+
+        This ends the lease, so the worker does not delete the row. Locks only that row. Reads the key's calls in
+        consumer_unique_calls_waiting, and uses message_failures_event and the ledger's primary key.
+        """
+        statement = """
+            SET LOCAL jit = off;
+            SET LOCAL enable_sort = off;
+            WITH calls AS MATERIALIZED (
+                SELECT job_id,
+                    coalesce((SELECT outcome FROM {processed_messages} p
+                        WHERE p.consumer = c.consumer AND event_id = c.job_id), 'waiting') AS outcome,
+                    (SELECT first_failed_at FROM {message_failures} f
+                        WHERE f.consumer = c.consumer AND event_id = c.job_id
+                            AND tries > 0 AND error_class <> %(postponed)s) AS failed_at
+                FROM {consumer_unique_calls} c
+                WHERE consumer = %(consumer)s AND type = %(type)s AND key = %(key)s AND state = 'waiting'
+                ORDER BY position
+            )
+            UPDATE {message_failures} SET lease = NULL, starts = 0, next_attempt_at = now() + %(recheck)s
+            WHERE consumer = %(consumer)s AND event_id = %(id)s
+                AND event_id IN (SELECT job_id FROM calls WHERE failed_at = (SELECT min(failed_at) FROM calls))
+                AND EXISTS (SELECT FROM calls WHERE outcome = 'waiting')
+                AND NOT EXISTS (SELECT FROM calls WHERE outcome = 'applied')
+        """
+        self._transact(
+            connection, statement, id=event.id, type=event.type, key=key, postponed=POSTPONED, recheck=_RECHECK
+        )
 
     def purge(self, connection: Connection, limit: int) -> int:
-        """Delete up to `limit` rows of jobs that are due and finished. Scans the consumer's, and skips locked ones."""
+        """Delete up to `limit` rows of jobs that are due and finished. Scans the consumer's, and skips locked ones.
+
+        Keeps a call that has a retry, which may outlive its ledger row, and the successes that `_keep_failure` needs.
+        """
         statement = """
+            WITH failed AS MATERIALIZED (
+                SELECT c.type, c.key FROM {message_failures} f
+                JOIN {consumer_unique_calls} c ON c.consumer = f.consumer AND job_id = event_id
+                WHERE f.consumer = %(consumer)s AND tries > 0
+            )
             DELETE FROM {consumer_unique_calls} WHERE ctid = ANY (ARRAY(
                 SELECT ctid FROM {consumer_unique_calls} c
-                WHERE consumer = %s AND coalesce(run_at < now() - interval '1 hour', true) AND EXISTS (
-                    SELECT FROM {processed_messages} p
-                    WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting')
-                LIMIT %s FOR UPDATE SKIP LOCKED))
+                WHERE consumer = %(consumer)s AND coalesce(run_at < now() - interval '1 hour', true)
+                    AND NOT EXISTS (SELECT FROM {message_failures} WHERE consumer = c.consumer AND event_id = c.job_id)
+                    AND EXISTS (
+                        SELECT FROM {processed_messages} p
+                        WHERE p.consumer = c.consumer AND event_id = c.job_id AND outcome <> 'waiting'
+                            AND (outcome <> 'applied' OR (c.type, c.key) NOT IN (SELECT type, key FROM failed)))
+                LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         """
-        return self._run(connection, statement, (self.consumer, limit)).rowcount
+        return self._run(connection, statement, {"consumer": self.consumer, "limit": limit}).rowcount
 
 
 def _expiry(event: Envelope) -> datetime | None:
