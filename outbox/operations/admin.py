@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from outbox.errors import AccessDenied, SettingsError, TransportError, WrongKeyType
 from outbox.operations.connections import opened
-from outbox.operations.consumer_status import count_workers
+from outbox.operations.consumer_status import count_workers, listed_workers
 from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.recovery.lease import RENEW_SECONDS, force_acquire, refusal_reason
 from outbox.relay.recovery.predecessors import PREDECESSORS, Owner, classify_owners, database_recreated
@@ -79,7 +79,8 @@ def _withdraw_report(transport: Router, name: str, topic: str | None) -> bool:
 
 def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
     # A worker does not poll while it is paused, backfills or runs a slow handler.
-    if count_workers(transport, [ConsumerStatus(name, [topic_of(stream) for stream in streams])]).get(name):
+    consumer = ConsumerStatus(name, [topic_of(stream) for stream in streams])
+    if count_workers(transport, [consumer], listed_workers(transport)).get(name):
         raise SettingsError(
             f"group {name!r} is active: its workers are running, and would recreate it. "
             "Stop the consumer, name a topic that it no longer reads with --topic, or use --force"

@@ -6,7 +6,7 @@ Both sources cover all outboxes and use qualified stream names (see `outbox.tran
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from itertools import combinations
@@ -20,6 +20,7 @@ from outbox.transport import Router, StreamState, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
 from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
+from outbox.transport.workers import WorkerReport
 
 Counts = Mapping[tuple[str, str], int]  # by stream and consumer
 
@@ -77,20 +78,8 @@ def merge_consumers(
     return [merged[name] for name in sorted(merged)]
 
 
-def count_workers(transport: Router, consumers: Iterable[ConsumerStatus]) -> dict[str, int]:
-    """Count the running workers of each consumer for which that is known.
-
-    Every worker saves checkpoints in the unnamed outbox's streams, whichever outboxes it reads.
-
-    Raises:
-        TransportError: Redis failed.
-    """
-    store = capabilities_of(transport).checkpoints
-    return store.count_workers({each.name: first_streams(each.topics) for each in consumers}) if store else {}
-
-
-def shared_names(transport: Router) -> dict[str, list[str]]:
-    """Return the names that run on several databases, with all their topics. A common topic causes a refusal instead.
+def listed_workers(transport: Router) -> list[WorkerReport]:
+    """Return the workers whose reports are on time. Returns none if the ACL denies access.
 
     Raises:
         TransportError: Redis failed.
@@ -98,10 +87,36 @@ def shared_names(transport: Router) -> dict[str, list[str]]:
     try:
         workers = transport.workers.read() if transport.workers else []
     except (AccessDenied, WrongKeyType):
-        return {}
+        return []
+    return [worker for worker in workers if not worker.is_overdue]
+
+
+def count_workers(
+    transport: Router, consumers: Collection[ConsumerStatus], listed: Sequence[WorkerReport]
+) -> dict[str, int]:
+    """Count the running workers of each consumer for which that is known.
+
+    Every worker saves checkpoints in the unnamed outbox's streams, whichever outboxes it reads. If Redis loses them,
+    a worker that is in a handler call appears only in `listed` until the call ends.
+
+    Raises:
+        TransportError: Redis failed.
+    """
+    store = capabilities_of(transport).checkpoints
+    counts = store.count_workers({each.name: first_streams(each.topics) for each in consumers}) if store else {}
+    topics = {each.name: set(each.topics) for each in consumers}
+    busy = Counter[str]()
+    for worker in listed:
+        if worker.running and topics.get(worker.consumer, set()).intersection(worker.topics):
+            busy[worker.consumer] += 1
+    return counts | {name: max(count, counts.get(name, 0)) for name, count in busy.items()}
+
+
+def shared_names(workers: Iterable[WorkerReport]) -> dict[str, list[str]]:
+    """Return the names that run on several databases, with all their topics. A common topic causes a refusal."""
     services: dict[tuple[str, str], set[str]] = {}
     for worker in workers:
-        if worker.database and not worker.is_overdue:
+        if worker.database:
             services.setdefault((worker.consumer, worker.database), set()).update(worker.topics)
     shared: dict[str, list[str]] = {}
     for ((name, _), topics), ((other_name, _), other_topics) in combinations(services.items(), 2):

@@ -12,7 +12,7 @@ import psycopg
 from outbox.errors import SchemaError, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
-from outbox.operations.consumer_status import count_workers, merge_consumers
+from outbox.operations.consumer_status import count_workers, listed_workers, merge_consumers
 from outbox.operations.leftovers import current_counts, leftover_consumers, read_leftover_consumers
 from outbox.operations.models import FailureCounts, Overview
 from outbox.operations.states import ConsumerState, backlogs, consumer_states, state_without_outbox
@@ -139,7 +139,7 @@ def stored_consumer_states(
         ):
             leftovers = leftover_consumers(connection, consumer_schema, transport, stored.keys() & reports.keys())
         consumers = merge_consumers({name: stored[name] for name in stored.keys() - leftovers}, reports, ())
-        workers = count_workers(transport, consumers)
+        workers = count_workers(transport, consumers, listed_workers(transport))
     states = {each.name: state_without_outbox(replace(each, workers=workers.get(each.name))) for each in consumers}
     with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is elsewhere, or this role may not read it
         found = status(settings, consumer_schema)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
-from outbox.envelope import is_queue
+from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
 from outbox.operations.consumer_status import (
     Counts,
     count_workers,
+    listed_workers,
     localize_consumer,
     localize_counts,
     merge_consumers,
@@ -33,6 +34,7 @@ from outbox.store import Connection, Store, StoredPause, StreamHead, groups_by_s
 from outbox.transport import GroupState, Marker, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 from outbox.transport.types import or_raise
+from outbox.transport.workers import WorkerReport
 
 T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
@@ -83,7 +85,8 @@ def collect_status(
     consumers = with_timeout(lambda: stored_consumers(connection, consumer_schema))
     recorded = {topic_of(head.stream) for head in heads}
     share, retention, redis_error = None, None, None
-    reports: Mapping[str, ConsumerStatus] = {}
+    reports: dict[str, ConsumerStatus] = {}
+    listed: list[WorkerReport] = []
     other_topics: Mapping[str, bool] = {}  # published before the retained batches, or by another outbox
     outdated: dict[str, list[str]] = {}
     workers: Mapping[str, int] = {}
@@ -100,13 +103,17 @@ def collect_status(
         in_both = consumers.keys() & reports.keys()
         leftovers = with_timeout(lambda: leftover_consumers(connection, consumer_schema, transport, in_both))
         consumers = {name: each for name, each in consumers.items() if name not in leftovers}
-        for name, topics in shared_names(transport).items():
+        listed = listed_workers(transport)
+        for worker in listed:
+            if worker.running and worker.consumer not in consumers:  # it replaces a lost report only after its call
+                reports.setdefault(worker.consumer, ConsumerStatus(worker.consumer, worker.topics))
+        for name, topics in shared_names(listed).items():
             if name in reports:
                 reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)
-        workers = count_workers(transport, {**consumers, **reports}.values())
+        workers = count_workers(transport, {**consumers, **reports}.values(), listed)
     except TransportError as error:
         redis_error = error
     namespace = transport.namespace
@@ -160,11 +167,13 @@ def collect_status(
         retention,
         namespace.outbox,
         outdated,
-        None if redis_error else _queues(transport, heads),
+        None if redis_error else _queues(transport, heads, listed),
     ), stored
 
 
-def _queues(transport: Router, heads: Iterable[StreamHead]) -> list[QueueBacklog] | None:
+def _queues(
+    transport: Router, heads: Iterable[StreamHead], listed: Sequence[WorkerReport]
+) -> list[QueueBacklog] | None:
     try:
         states = transport.lists.queues([queue_of(head.stream) for head in heads if is_queue(head.stream)], ended=False)
     except TransportError:
@@ -173,9 +182,13 @@ def _queues(transport: Router, heads: Iterable[StreamHead]) -> list[QueueBacklog
     for state in states:
         overdue = max(0.0, time.time() - state.next_due.timestamp()) if state.next_due else 0.0
         counts = dict(state.counts)
-        found.append(
-            QueueBacklog(state.queue, state.group, counts, state.orphaned, state.oldest_ready_seconds, overdue)
-        )
+        group = state.group
+        topic = QUEUE_PREFIX + state.queue
+        busy = [worker for worker in listed if worker.running and topic in worker.topics]
+        if group is None and busy:  # Redis has lost the queue, and its workers reopen it only after their calls
+            group = busy[0].consumer
+            counts["running"] = sum(call.topic == topic for worker in busy for call in worker.calls)
+        found.append(QueueBacklog(state.queue, group, counts, state.orphaned, state.oldest_ready_seconds, overdue))
     return found
 
 

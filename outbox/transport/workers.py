@@ -1,4 +1,4 @@
-"""The list of running workers, for the dashboard. Delivery never depends on it, and it contains no payloads.
+"""The list of running workers, for monitoring. Delivery never depends on it, and it contains no payloads.
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no

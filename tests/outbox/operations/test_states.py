@@ -338,3 +338,18 @@ def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: Outbo
     site.url = site.harness.database_url
     (line,) = site.consumer("status", "wallet").splitlines()
     assert "in this database; if it has its own, set DATABASE_URL" in line
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("site", ["topic", "queue", "topic, own database", "queue, own database"], indirect=True)
+def test_busy_worker_is_not_absent_after_redis_loses_data(site: OutboxAndConsumer) -> None:
+    redis = site.harness.redis
+    with in_slow_handler(site, after=0, count=1):
+        assert redis.delete(*redis.scan_iter(f"{site.harness.prefix}*"))
+        site.publish(1, "5 min")
+        eventually(lambda: [each.workers for each in consumer_states(status(site.harness.settings()))] == [1])
+        assert site.state().state != "absent"
+        assert "consumer-absent" not in site.problems()
+        assert not site.jobs or "consumer-stalled" not in site.problems()
+        with pytest.raises(SettingsError, match="is active"):
+            drop_group(site.harness.settings(), "wallet")
