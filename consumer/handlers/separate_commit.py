@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -25,14 +26,17 @@ _EXTRA_CONNECTIONS = 2
 #: Functions that tell whether the running handler has borrowed a pool. A worker adds its own.
 lenders: list[Callable[[Pool], object]] = []
 _turns = threading.Semaphore(_EXTRA_CONNECTIONS)
+#: When this process was forked, by the clock of SQLAlchemy's pools. Older connections are the parent's.
+_forked_at = 0.0
 
 
-def _reset_turns() -> None:
-    global _turns  # a forked child lacks the threads that would release their turns
-    _turns = threading.Semaphore(_EXTRA_CONNECTIONS)
+def _after_fork() -> None:
+    global _turns, _forked_at
+    _turns = threading.Semaphore(_EXTRA_CONNECTIONS)  # a child lacks the threads that would release their turns
+    _forked_at = time.time()
 
 
-os.register_at_fork(after_in_child=_reset_turns)
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def is_lent(bind: Engine | Connection) -> bool:
@@ -108,10 +112,16 @@ class _NoWaitView:
     """Runs a pool's own checkout, under its own locks, with a timeout of zero for this caller only."""
 
     _timeout = 0
-    _do_get = QueuePool._do_get
 
     def __init__(self, pool: QueuePool) -> None:
         self._viewed = pool
+
+    def _do_get(self) -> Any:
+        record: Any = QueuePool._do_get(self)  # type: ignore[arg-type]  # a view of the pool
+        if record.dbapi_connection is not None and record.starttime <= _forked_at:
+            self._viewed._do_return_conn(record)  # unused, because two processes would read each other's replies
+            raise exc.TimeoutError
+        return record
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._viewed, name)

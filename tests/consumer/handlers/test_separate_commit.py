@@ -242,6 +242,27 @@ def test_child_is_forked_while_both_extra_connections_are_in_use(new_shop, datab
     assert jobs(database_url) == 4
 
 
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("disposes", [False, True])
+def test_forked_child_does_not_use_its_parents_connection(new_shop, database_url, disposes):
+    shop = new_shop(pool_pre_ping=True)
+    shop.mail.delay()
+    if not (child := os.fork()):
+        opened = 0
+        try:
+            if disposes:
+                shop.engine.dispose(close=False)
+            shop.mail.delay()
+            shop.mail.delay()
+            opened = len(shop.opened) - 1
+        finally:
+            os._exit(opened)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == (1 if disposes else 2)
+    shop.mail.delay()
+    assert (jobs(database_url), len(shop.opened)) == (4, 1)
+
+
 GREENLETS = """
 import sys
 import consumer.handlers
