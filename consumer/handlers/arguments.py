@@ -39,7 +39,14 @@ _FIELD_LISTS = "__dataclass_fields__", "__struct_fields__", "__pydantic_fields__
 #: msgspec refuses Iterable, and pydantic reads it lazily.
 _AS_LISTS: dict[type, type] = {Iterable: list, Collection: list}
 #: Metadata that describes encoded input. A caller passes the decoded value.
-_ENCODINGS = pydantic.Json, pydantic.EncodedBytes, pydantic.EncodedStr
+_ENCODINGS = (
+    pydantic.Json,
+    pydantic.EncodedBytes,
+    pydantic.EncodedStr,
+    pydantic.BeforeValidator,
+    pydantic.PlainValidator,
+    pydantic.WrapValidator,
+)
 #: Pydantic's types that only constrain a standard type.
 _UNCONSTRAINED: dict[type, type] = {
     pydantic.EmailStr: str,

@@ -394,6 +394,12 @@ def test_pydantic_scalar_arrives_equal_or_is_refused_at_the_call(kind, valid, in
     assert "secret" not in caught.value.rule
 
 
+@pytest.mark.parametrize("validator", [pydantic.BeforeValidator, pydantic.PlainValidator, pydantic.WrapValidator])
+def test_validator_of_raw_input_does_not_get_an_argument(validator):
+    function = taking(Annotated[list[str], validator(lambda text, *_: text.split(","))])
+    assert run(function, job_of(function, ["a"]).data) == ["a"]
+
+
 def test_pydantic_checks_variadic_parameters():
     def function(*counts: pydantic.PositiveInt, **hooks: pydantic.HttpUrl):
         return counts, hooks
