@@ -192,8 +192,11 @@ class OperatorActions(ConsumerQueries):
         cancel_retries = """
             WITH removed AS (
                 DELETE FROM {message_failures} WHERE id IN (
-                    SELECT id FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
+                    SELECT id FROM {message_failures} f
+                    WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
                         AND (%(leased)s OR lease IS NULL OR next_attempt_at <= clock_timestamp())
+                        AND (SELECT outcome FROM {processed_messages}  -- a replaced call's failure outlasts it
+                             WHERE consumer = f.consumer AND event_id = f.event_id) IS DISTINCT FROM 'stale'
                     FOR UPDATE SKIP LOCKED)
                 RETURNING event_id
             )

@@ -64,7 +64,8 @@ def cancel(
 ) -> Cancelled:
     """Cancel a job that has not started, even if it is already claimed.
 
-    A handler without a transaction locks nothing, so every claimed job of its consumer counts as running.
+    A handler without a transaction locks nothing, so every claimed job of its consumer counts as running. If Redis is
+    unavailable from the start, the job is cancelled with a warning, although such a call may be in progress.
 
     Args:
         connection: In autocommit mode.
@@ -167,8 +168,8 @@ class Cancellation:
                 previous.update(self._dequeue(queue, queued))
         except TransportError as error:
             _log.warning(
-                "job %s is cancelled and will not run, but could not be removed from Redis "
-                "(cancel it again to retry): %s",
+                "job %s is cancelled and will not start, but could not be removed from Redis (cancel it again to "
+                "retry). If it has no transaction, it may have started already: %s",
                 f"{min(outcomes)} (with {len(outcomes) - 1} others)" if len(outcomes) > 1 else min(outcomes),
                 error,
             )

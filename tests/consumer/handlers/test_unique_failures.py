@@ -7,7 +7,8 @@ import pytest
 import sqlalchemy
 
 from consumer import RetryLater
-from consumer.ledger import Ledger
+from consumer.jobs import cancel
+from consumer.ledger import Ledger, Operations
 from consumer.ledger.operator.inspection import summarize_failures
 from outbox.operations.failures import are_retries_failing
 from outbox.operations.models import DEFAULT_THRESHOLDS
@@ -97,6 +98,14 @@ def site(request, jobs, database_url):
 @pytest.fixture
 def plain(jobs):
     return FailingTask(jobs)
+
+
+def test_cancelling_a_replaced_call_does_not_end_the_alarm(plain, jobs):
+    first = plain.fail_long_ago()
+    plain.call(SUCCEEDS, run_at=TOMORROW)
+    plain.run_retries()
+    assert cancel(jobs.db, Operations("mailer"), jobs.lists, "mail", first).status == "cancelled"
+    assert plain.has_alarm()
 
 
 @pytest.mark.parametrize("run_at", [None, NOW])
