@@ -35,6 +35,11 @@ from outbox.text.counts import LowerBound
 #: The table, topic and failure time of dead letters and of waiting events.
 _DEAD: tuple[str, LiteralString, LiteralString] = "{dead_letters}", TOPIC, "created_at"
 _WAITING: tuple[str, LiteralString, LiteralString] = "{message_failures}", "topic", "last_failed_at"
+#: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`.
+_IS_NOT_REPLACED: LiteralString = """(
+    SELECT outcome FROM {processed_messages} p
+    WHERE p.consumer = message_failures.consumer AND p.event_id = message_failures.event_id
+) IS DISTINCT FROM 'stale'"""
 #: Parked events that `Operations.blocked_keys` reads.
 _COUNTED_ROWS = 200_000
 _DEAD_COLUMNS = f"""
@@ -96,10 +101,12 @@ class Operations(ConsumerQueries):
         for *row, fields in self._stream(connection, columns, *self._rows(selection, waiting=True), 10):
             yield FailedMessage(*row), fields
 
-    def _rows(self, selection: Selection, *, waiting: bool) -> tuple[str, Parameters]:
+    def _rows(self, selection: Selection, *, waiting: bool, for_action: bool = False) -> tuple[str, Parameters]:
         """Return the clauses from FROM to LIMIT that yield the selected rows, and their parameters."""
         table, topic, time = _WAITING if waiting else _DEAD
         where, parameters = where_clause(self.consumer, selection, topic, time)
+        if waiting and for_action and not (selection.numbers or selection.events):
+            where += f" AND {_IS_NOT_REPLACED}"
         return f"FROM {table} {where}" + (
             " ORDER BY id LIMIT %(limit)s" if selection.limit is not None else ""
         ), parameters
@@ -119,7 +126,7 @@ class Operations(ConsumerQueries):
             by_version: Sort each key by version. Otherwise sort by number and mark none as first.
             waiting: Select waiting events instead of dead letters.
         """
-        rows, parameters = self._rows(selection, waiting=waiting)
+        rows, parameters = self._rows(selection, waiting=waiting, for_action=True)
         first, order = (
             (
                 "key IS NULL OR version IS NULL "
@@ -137,8 +144,8 @@ class Operations(ConsumerQueries):
     def kinds(
         self, connection: Connection, selection: Selection, max_kinds: int, *, waiting: bool = False
     ) -> list[tuple[str, str | None, int]]:
-        """Return up to `max_kinds` (reason, type, count) tuples, most frequent first."""
-        rows, parameters = self._rows(selection, waiting=waiting)
+        """Return up to `max_kinds` (reason, type, count) tuples of the rows of `numbers`, most frequent first."""
+        rows, parameters = self._rows(selection, waiting=waiting, for_action=True)
         statement = f"""
             SELECT reason, type, count(*) FROM (SELECT reason, type {rows}) selected
             GROUP BY reason, type ORDER BY 3 DESC, 1, 2 LIMIT %(max_kinds)s

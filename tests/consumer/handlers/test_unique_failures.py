@@ -7,6 +7,7 @@ import pytest
 import sqlalchemy
 
 from consumer import RetryLater
+from consumer.cli import app as consumer_app
 from consumer.jobs import cancel
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.operator.inspection import summarize_failures
@@ -98,6 +99,16 @@ def site(request, jobs, database_url):
 @pytest.fixture
 def plain(jobs):
     return FailingTask(jobs)
+
+
+@pytest.mark.parametrize("command", ["retry", "give-up"])
+def test_commands_leave_out_a_replaced_call(plain, jobs, command):
+    plain.fail_long_ago()
+    plain.run(plain.call(FAILS))
+    plain.run_retries(within="1 minute")
+    assert plain.retries() == 2
+    result = jobs.run(consumer_app, command, "mailer", "--all", "--yes")
+    assert (result.exit_code, "skipped" in result.output) == (0, False)
 
 
 def test_cancelling_a_replaced_call_does_not_end_the_alarm(plain, jobs):
