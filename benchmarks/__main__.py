@@ -12,8 +12,12 @@ import json
 import sys
 import time
 import traceback
+from collections.abc import Generator
+from contextlib import closing
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from benchmarks.measure import Bench, Measurement
@@ -86,12 +90,10 @@ def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) 
     suite = importlib.import_module(f"benchmarks.{name}")
     completed = results.get("suites", {}).get(name, {}).get("measurements", [])
     rounds = [[Measurement(**measurement) for measurement in measurements] for measurements in completed]
-    for number in range(len(rounds), arguments.rounds):
-        print(
-            f"{time.strftime('%H:%M:%S')} {name}, round {number + 1} of {arguments.rounds}", file=sys.stderr, flush=True
-        )
-        settings = getattr(suite, "POSTGRES_SETTINGS", None)
-        with Bench.on_new_servers(arguments.events, full=arguments.full, round=number, postgres=settings) as bench:
+    with closing(_benches(suite, range(len(rounds), arguments.rounds), arguments)) as benches:
+        for bench in benches:
+            progress = f"{time.strftime('%H:%M:%S')} {name}, round {bench.round + 1} of {arguments.rounds}"
+            print(progress, file=sys.stderr, flush=True)
             environment = describe_environment(bench)
             if arguments.resume and results and {name: results.get(name) for name in environment} != environment:
                 sys.exit(
@@ -118,6 +120,26 @@ def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) 
                     }
                     write(arguments.json, results)
     return True
+
+
+def _benches(suite: ModuleType, numbers: range, arguments: argparse.Namespace) -> Generator[Bench]:
+    """Yield a bench for each round, on new servers unless the suite sets `SHARES_SERVERS`.
+
+    A suite shares its servers if its data takes too long to build for every round. It then gets the same bench each
+    time, with the next round number and no measurements.
+    """
+    settings = getattr(suite, "POSTGRES_SETTINGS", None)
+    new_servers = partial(Bench.on_new_servers, arguments.events, full=arguments.full, postgres=settings)
+    if not getattr(suite, "SHARES_SERVERS", False):
+        for number in numbers:
+            with new_servers(round=number) as bench:
+                yield bench
+    elif numbers:
+        with new_servers() as bench:
+            for number in numbers:
+                bench.round = number
+                bench.measurements = []
+                yield bench
 
 
 if __name__ == "__main__":
