@@ -15,7 +15,7 @@ DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
 DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish bench-guard soak soak-jobs soak-shards soak-services fire combinations crash-points models matrix mutants fuzz sabotage clean
+.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish soak soak-jobs soak-shards soak-services fire combinations crash-points models matrix mutants fuzz sabotage clean
 
 help:  ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -89,9 +89,6 @@ bench-failures: $(READY)  ## compare failure behavior with other outbox librarie
 bench-publish: $(READY)  ## update the plots and tables in the documentation; ARGS names other result files
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'
 	@$(BIN)/python -m benchmarks.publish $(ARGS) && $(BIN)/python -m docs.site.reference
-
-bench-guard: $(READY)  ## compare speed ratios with benchmarks/ratios.json (2 minutes)
-	@$(BIN)/python -m benchmarks.guard $(ARGS)
 
 SECONDS ?= 60
 soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster

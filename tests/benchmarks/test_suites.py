@@ -13,7 +13,6 @@ from benchmarks import (
     dashboard,
     django_tasks,
     growth,
-    guard,
     jobs,
     joined,
     latency,
@@ -52,7 +51,6 @@ def assert_labels_match_recorded_results(bench: Bench, suite: str) -> None:
     labels = {measurement.label for measurement in bench.measurements}
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())["suites"][suite]["sides"]
     assert labels == {row["what"] for row in published}
-    assert labels >= set(json.loads(guard.RATIOS.read_text()).get(suite, ()))
 
 
 @pytest.mark.usefixtures("_failing_pip")
