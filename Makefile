@@ -77,10 +77,10 @@ docs-serve: $(READY)  ## preview the documentation on http://127.0.0.1:8000
 audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
 	@$(BIN)/python .ci/audit.py
 
-bench: $(READY)  ## compare speed with hand-written code; writes benchmarks/results.json (minutes)
+bench: $(READY)  ## compare speed with hand-written code and other outboxes; writes benchmarks/results.json (20 minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-bench-full: $(READY)  ## also install and compare other libraries, and use tables of up to 50 million rows (hours)
+bench-full: $(READY)  ## also compare job queues, and use tables of up to 50 million rows (an hour)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
 bench-failures: $(READY)  ## compare failure behavior with other outbox libraries (10 minutes)

@@ -23,13 +23,10 @@ from typing import Any
 from benchmarks.measure import Bench, Measurement
 from benchmarks.report import describe_environment, serialize, summary, table, text, write
 
-#: Suites that finish within minutes. Only waiting_jobs and django_tasks install other libraries.
-DEFAULT_SUITES = (
-    "limits", "relay", "consumer", "joined", "writer", "latency", "poison", "waiting_jobs", "waiting_handlers",
-    "key_order", "key_backlog", "shards", "tasks", "django_tasks",
-)  # fmt: skip
+#: These take about 20 minutes together. `steady` and `outboxes` install other libraries.
+DEFAULT_SUITES = ("steady", "idle", "consumer", "writer", "relay", "outboxes")
 #: Modules of this package. Each has a `run(bench)` function that measures one round.
-SUITES = (*DEFAULT_SUITES, "jobs", "outboxes", "growth", "dashboard")
+SUITES = (*DEFAULT_SUITES, "jobs", "growth")
 
 
 def main() -> int:
@@ -90,9 +87,10 @@ def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) 
     suite = importlib.import_module(f"benchmarks.{name}")
     completed = results.get("suites", {}).get(name, {}).get("measurements", [])
     rounds = [[Measurement(**measurement) for measurement in measurements] for measurements in completed]
-    with closing(_benches(suite, range(len(rounds), arguments.rounds), arguments)) as benches:
+    wanted = min(arguments.rounds, getattr(suite, "MAX_ROUNDS", arguments.rounds))
+    with closing(_benches(suite, range(len(rounds), wanted), arguments)) as benches:
         for bench in benches:
-            progress = f"{time.strftime('%H:%M:%S')} {name}, round {bench.round + 1} of {arguments.rounds}"
+            progress = f"{time.strftime('%H:%M:%S')} {name}, round {bench.round + 1} of {wanted}"
             print(progress, file=sys.stderr, flush=True)
             environment = describe_environment(bench)
             if arguments.resume and results and {name: results.get(name) for name in environment} != environment:

@@ -152,7 +152,12 @@ def poison(deployment: Deployment) -> Outcome:
         others = deployment.outcome(*range(10))
         if others.text != "applied once":
             return Outcome(f"other events: {others.text}", False)
-        acknowledged = wait_until(lambda: deployment.age_pending() or not deployment.pending())
+
+        def is_acknowledged() -> bool:
+            deployment.age_pending()
+            return not deployment.pending()
+
+        acknowledged = wait_until(is_acknowledged)
         tables = deployment.tables_containing("poisonous") - before
     if tables and acknowledged:
         return Outcome("other events continue; stored in PostgreSQL", True)

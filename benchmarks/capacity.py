@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from benchmarks.manual import NOT_MEASURED
+
 #: Events per second.
 _RATE = 100_000
 #: For each result's unit: the unit of the cost per event, and the factor that converts cost per second to the result.
@@ -19,12 +21,16 @@ _UNITS = {
 def markdown(results: dict[str, Any]) -> Iterator[str]:
     """Yield the table."""
 
-    def measured(suite: str, label: str) -> dict[str, Any]:
+    def measured(suite: str, label: str) -> Any:
         return next(variant for variant in results["suites"][suite]["sides"] if variant["what"] == label)
 
-    writer, relay = measured("writer", "psycopg: UPDATE and record"), measured("relay", "outbox relay")
-    single = measured("consumer", "worker, plain handler (SQLAlchemy Session)")
-    batch = measured("consumer", "worker, batch handler (one statement per batch)")
+    if not results["suites"].keys() >= {"writer", "relay", "consumer"}:
+        yield NOT_MEASURED
+        return
+    writer = measured("writer", "psycopg: UPDATE and record")
+    relay = measured("relay", "outbox relay")
+    single = measured("consumer", "SQLAlchemy: `database=`")
+    batch = measured("consumer", "batches: tuned, `on_batch`")
     rows = [
         ("Shards: PostgreSQL", "cores", writer["postgres_cpu_us"] + relay["postgres_cpu_us"]),
         ("Shards: WAL", "MB/s", writer["wal_bytes"] + relay["wal_bytes"]),

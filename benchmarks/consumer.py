@@ -1,32 +1,38 @@
-"""Consumer throughput: the worker compared with hand-written loops that use the same handler.
+"""Consumer throughput on a backlog: one worker, compared with a hand-written loop around the same handler.
 
-The baseline uses SQLAlchemy with one transaction and one XACK per event. The first rows have a handler of one UPDATE,
-and include psycopg loops with one transaction per event and per 500 events. Three groups follow, each with its own
-baseline:
+The handler executes one UPDATE. The loop inserts its ledger row in the handler's transaction, and sends one XACK per
+transaction. Each group of rows has its own loop:
 
-* an ORM handler that locks, loads and changes a row;
-* 1 ms added to each round trip to PostgreSQL (`benchmarks.delay_proxy`);
-* an application that updates the same rows while a backlog drains (`benchmarks.application`). The rate is the
-  consumer's; latencies and deadlocks are the application's.
+* SQLAlchemy, asyncpg and Django (`benchmarks.consumer_django`): with ``database=``, the handler opens its own
+  transaction. The tuned SQLAlchemy rows use the worker's session instead.
+* psycopg: the handler is registered with ``raw=True``.
+* Batches: the handler and the loop's ledger each take one statement for many events.
 """
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import json
+import re
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import psycopg
 import redis
 import sqlalchemy
 from sqlalchemy import text
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
 
-from benchmarks import application, delay_proxy
-from benchmarks.measure import Bench, size, value
+from benchmarks.measure import Bench, Measurement, size, value
 from consumer import Consumer, Envelope, Execute
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -34,8 +40,17 @@ from outbox.cli.commands import tune_gc
 from outbox.envelope import decode
 from outbox.postgres import schema
 
-CREDIT = text("UPDATE wallet SET balance = balance + :amount WHERE id = :id")
+EVENT_TYPE = "payment.received"
+LEDGER_RAW = (
+    "INSERT INTO processed_messages (consumer, event_id) VALUES ('by hand', %s) ON CONFLICT DO NOTHING RETURNING 1"
+)
+_LEDGER = text(LEDGER_RAW % ":id")
+_LEDGER_MANY = """
+    INSERT INTO processed_messages (consumer, event_id) SELECT 'by hand', unnest(%s::uuid[])
+    ON CONFLICT DO NOTHING RETURNING event_id
+"""
 _CREDIT_RAW = "UPDATE wallet SET balance = balance + %s WHERE id = %s"
+_CREDIT = text(_CREDIT_RAW % (":amount", ":id"))
 _CREDIT_MANY = """
     UPDATE wallet SET balance = balance + batch.amount
     FROM (
@@ -43,273 +58,303 @@ _CREDIT_MANY = """
     ) AS batch
     WHERE wallet.id = batch.id
 """
-LEDGER_RAW = (
-    "INSERT INTO processed_messages (consumer, event_id) VALUES ('by hand', %s) ON CONFLICT DO NOTHING RETURNING 1"
-)
-LEDGER = text(LEDGER_RAW.replace("%s", ":id"))
-GROUP = "by-hand"
-#: Minimum number of warm-up events, which open connections and compile statements before timing starts.
-WARMUP_EVENTS = 50
-#: Longest measurement of a concurrent application; several times PostgreSQL's deadlock_timeout of 1 s.
-_BACKLOG_SECONDS = 3.0
+_AMOUNT = 5000
+_DATA = json.dumps({"amount_halala": _AMOUNT, "note": "x" * 160}, separators=(",", ":"))
+_GROUP = "by-hand"
+_ENTRIES_PER_READ = 500
+#: These events open connections and compile statements before timing starts.
+_WARMUP_EVENTS = 50
+_SLICES = 3
 
-Handler = Callable[[Envelope, Session], Execute | None]
-
-
-class Base(DeclarativeBase):
-    pass
+#: Processes some events and returns their number.
+Consume = Callable[[], int]
+#: Receipts and their events.
+Entries = list[tuple[bytes, Envelope]]
 
 
-class Wallet(Base):
-    __tablename__ = "wallet"
-    id: Mapped[str] = mapped_column(primary_key=True)
-    balance: Mapped[int] = mapped_column(sqlalchemy.BigInteger)
+@dataclass(frozen=True)
+class Variant:
+    """A row of a group. `start` receives a topic that already has events, and `role` is as in `Bench.measure`."""
 
-
-def credit_orm(event: Envelope, session: Session) -> None:
-    wallet = session.get(Wallet, event.key, with_for_update=True)
-    assert wallet is not None
-    wallet.balance += event.payload["amount_halala"]
-
-
-def credit(event: Envelope, session: Session) -> None:
-    session.execute(CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
-
-
-def credit_deferred(event: Envelope, session: Session) -> Execute:
-    return Execute(CREDIT, {"amount": event.payload["amount_halala"], "id": event.key})
-
-
-def credit_raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
-    connection.execute(_CREDIT_RAW, (event.payload["amount_halala"], event.key))
-
-
-def credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any]) -> None:
-    connection.execute(_CREDIT_MANY, ([e.key for e in events], [e.payload["amount_halala"] for e in events]))
+    name: str
+    start: Callable[[Bench, str], AbstractContextManager[Consume]]
+    role: str = ""
 
 
 def run(bench: Bench) -> None:
-    """Measure one round of all rows."""
-    run_guarded(bench)
-    events = max(100, bench.events // 100)
-    for name, role, count in bench.order([("hand-written", "baseline", events), ("worker", "", 2 * events)]):
-        with (
-            _backlog(bench, bench.postgres, role, credit_orm, count) as consume,
-            bench.measure(f"ORM handler: {name}", role=role, table="wallet") as measurement,
-        ):
-            while measurement.events < count:
-                measurement.events += consume()
-    _with_network_delay(bench)
-    _with_application(bench)
-
-
-def run_guarded(bench: Bench) -> None:
-    """Create the tables and measure the rows that `benchmarks.guard` checks. Slower variants get fewer events."""
+    """Measure one round of all groups."""
     gc.collect()
     tune_gc()  # the CLI does this at startup; here it applies to every variant
-    base_count = max(1000, bench.events // 5)
-    with psycopg.connect(bench.postgres, autocommit=True) as db, redis.Redis.from_url(bench.valkey) as client:
-        create_tables(bench, db)
-        variants = {
-            "by-hand": base_count // 10,
-            "by-hand-raw": base_count // 10,
-            "by-hand-pages": base_count // 2,
-            "session": base_count // 2,
-            "left": base_count // 2,
-            "raw": base_count // 2,
-            "batch": 5 * base_count,
-        }
-        for stream, count in variants.items():
-            fill(client, stream, count)
-        for stream in bench.order([*variants]):
-            (_hand_written if stream.startswith("by-hand") else _worker)(bench, stream, variants[stream])
-        done = sum(variants.values())
-        assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * done, "balances do not match the events"
-        batches = next(measurement for measurement in bench.measurements if "per batch" in measurement.label)
-        batches.details["ledger_bytes"] = round(size(db, "processed_messages") / done)
-
-
-def create_tables(bench: Bench, db: psycopg.Connection[Any]) -> None:
     schema.upgrade(bench.postgres, "consumer")
-    db.execute("CREATE TABLE wallet (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")
-    db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
-    db.execute("VACUUM ANALYZE wallet")
-
-
-def _with_network_delay(bench: Bench) -> None:
-    events = max(50, bench.events // 500)
-    variants: list[tuple[str, str, Handler, int]] = [
-        ("hand-written", "baseline", credit, events),
-        ("worker, Session handler", "", credit, 2 * events),
-        ("worker, Execute", "", credit_deferred, 10 * events),
-    ]
-    with delay_proxy.delayed(bench.postgres, seconds=0.001) as (url, pid):
-        bench.excluded.append(pid)
-        round_trip_ms = delay_proxy.round_trip_ms(url)
-        for name, role, handler, count in bench.order(variants):
-            with (
-                _backlog(bench, url, role, handler, count) as consume,
-                bench.measure(
-                    f"1 ms network delay: {name}", role=role, table="wallet", round_trip_ms=round_trip_ms
-                ) as measurement,
-            ):
-                while measurement.events < count:
-                    measurement.events += consume()
-
-
-def _with_application(bench: Bench) -> None:
-    events = max(500, bench.events // 5)
-    for name, role in bench.order([("hand-written", "baseline"), ("worker", "")]):
-        with (
-            _backlog(bench, bench.postgres, role, credit, events, application.WALLETS) as consume,
-            bench.measure(f"concurrent application: {name}", role=role) as measurement,
-            application.transferring(bench.postgres, measurement.details),
-        ):
-            started = time.perf_counter()
-            while measurement.events < events and measurement.seconds < _BACKLOG_SECONDS:
-                measurement.events += consume()
-                measurement.seconds = time.perf_counter() - started
-
-
-@contextmanager
-def _backlog(
-    bench: Bench, url: str, role: str, handler: Handler, events: int, wallets: int = 1000
-) -> Iterator[Callable[[], int]]:
-    """Warm up the hand-written loop (the baseline) or a worker, then add `events` to its stream.
-
-    Yields a function that consumes one batch and returns its size. Balances are checked against the ledger on exit.
-    """
-    topic = f"backlog-{len(bench.measurements)}"
-    start = _session_loop if role == "baseline" else _session_worker
-    with redis.Redis.from_url(bench.valkey) as client:
-        fill(client, topic, WARMUP_EVENTS, wallets)
-        with start(url, bench.valkey, topic, handler) as consume:
-            warm = 0
-            while warm < WARMUP_EVENTS:
-                warm += consume()
-            fill(client, topic, events, wallets)
-            yield consume
-    with psycopg.connect(bench.postgres) as db:
+    with psycopg.connect(bench.postgres, autocommit=True) as db:
+        db.execute("CREATE TABLE wallet (id text PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)")
+        db.execute("INSERT INTO wallet SELECT 'wallet-' || n FROM generate_series(0, 999) n")
+        db.execute("VACUUM ANALYZE wallet")
+        compare(bench, "SQLAlchemy", _SQLALCHEMY)
+        compare(bench, "asyncpg", _ASYNCPG)
+        _compare_django(bench, db)
+        compare(bench, "psycopg", _PSYCOPG)
+        compare(bench, "batches", _BATCHES, scale=40)
         applied = value(db, "SELECT count(*) FROM processed_messages")
-        assert value(db, "SELECT sum(balance) FROM wallet") == 5000 * applied, "balances do not match the ledger"
+        assert value(db, "SELECT sum(balance) FROM wallet") == _AMOUNT * applied, "balances do not match the ledger"
+        for measurement in bench.measurements:
+            if "on_batch" in measurement.label:
+                measurement.details["ledger_bytes"] = size(db, "processed_messages") / applied
+
+
+def _compare_django(bench: Bench, db: psycopg.Connection[Any]) -> None:
+    """Measure in another process, because Django's settings are permanent and would affect every later consumer."""
+    # Django's foreign keys are deferrable, which makes the worker check constraints at each of the handler's commits.
+    db.execute("CREATE TABLE entry (wallet text REFERENCES wallet DEFERRABLE INITIALLY DEFERRED)")
+    arguments = [bench.postgres, bench.valkey, str(bench.events), str(bench.round)]
+    output = subprocess.check_output([sys.executable, "-m", "benchmarks.consumer_django", *arguments])
+    bench.measurements.extend(Measurement(**fields) for fields in json.loads(output))
+    db.execute("DROP TABLE entry")
+
+
+def compare(bench: Bench, group: str, variants: Sequence[Variant], scale: int = 1) -> None:
+    """Alternate between the variants in slices, so that a change in the machine's speed affects all of them."""
+    events = max(20, scale * bench.events // 200)
+    with ExitStack() as stack:
+        client = stack.enter_context(redis.Redis.from_url(bench.valkey))
+        started = []
+        for variant in bench.order(variants):
+            topic = re.sub(r"\W+", "-", f"{group} {variant.name}").strip("-").lower()
+            _fill(client, topic, _WARMUP_EVENTS)
+            consume = stack.enter_context(variant.start(bench, topic))
+            _drain(consume, _WARMUP_EVENTS)
+            started.append((variant, topic, consume))
+        for number, (variant, topic, consume) in enumerate(started * _SLICES):
+            _fill(client, topic, events)
+            # Waiting for Valkey's next fsync before every slice would take longer than the slices.
+            with bench.measure(f"{group}: {variant.name}", role=variant.role, flush=number == 0) as measurement:
+                measurement.events = _drain(consume, events)
+
+
+def _fill(client: redis.Redis, topic: str, events: int) -> None:
+    """Add events with time-ordered IDs, as the relay would."""
+    first_id = (time.time_ns() // 1_000_000) << 80 | 7 << 76 | 2 << 62
+    with client.pipeline(transaction=False) as pipeline:
+        for number in range(events):
+            fields: dict[Any, Any] = {
+                "data": _DATA,
+                "id": str(uuid.UUID(int=first_id + number)),
+                "type": EVENT_TYPE,
+                "subject": f"wallet-{number % 1000}",
+                "version": number,
+            }
+            pipeline.xadd(f"{{{topic}}}", fields)
+        pipeline.execute()
+
+
+def _drain(consume: Consume, events: int) -> int:
+    done = 0
+    while done < events:
+        done += consume()
+    return done
 
 
 @contextmanager
-def _session_loop(postgres: str, valkey: str, topic: str, handler: Handler) -> Iterator[Callable[[], int]]:
-    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(postgres))
-    try:
-        with redis.Redis.from_url(valkey) as client:
-            client.xgroup_create(f"{{{topic}}}", GROUP, "0")
-            yield lambda: _apply_each(engine, client, topic, handler, read(client, topic, 500))
-    finally:
-        engine.dispose()
+def worker(bench: Bench, consumer: Consumer) -> Iterator[Consume]:
+    """Run a worker with default settings in this process."""
+    settings = ConsumerSettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # strings are accepted
+    with closing(Worker(consumer, settings)) as running:
+        yield lambda: sum(running.run_once().values())
+
+
+class Stream:
+    """A hand-written loop's view of its topic."""
+
+    def __init__(self, bench: Bench, topic: str) -> None:
+        self._topic = topic
+        self._key = f"{{{topic}}}"
+        self._client = redis.Redis.from_url(bench.valkey, protocol=2)
+        self._client.xgroup_create(self._key, _GROUP, "0")
+
+    def read(self) -> Entries:
+        reply: Any = self._client.xreadgroup(_GROUP, "one", {self._key: ">"}, count=_ENTRIES_PER_READ)
+        [(_, entries)] = reply
+        return [(receipt, decode(self._topic, fields)) for receipt, fields in entries]
+
+    def acknowledge(self, *receipts: bytes) -> None:
+        self._client.xack(self._key, _GROUP, *receipts)
+
+    def apply_each(self, apply: Callable[[Envelope], None]) -> int:
+        """Read some events, then apply and acknowledge them one at a time. Return their number."""
+        entries = self.read()
+        for receipt, event in entries:
+            apply(event)
+            self.acknowledge(receipt)
+        return len(entries)
+
+    def close(self) -> None:
+        self._client.close()
+
+
+def _url(bench: Bench, driver: str) -> sqlalchemy.URL:
+    return sqlalchemy.make_url(bench.postgres).set(drivername=f"postgresql+{driver}")
+
+
+def _values(event: Envelope) -> dict[str, Any]:
+    return {"amount": event.payload["amount_halala"], "id": event.key}
+
+
+# SQLAlchemy on psycopg.
 
 
 @contextmanager
-def _session_worker(postgres: str, valkey: str, topic: str, handler: Handler) -> Iterator[Callable[[], int]]:
-    consumer = Consumer(topic, topics=[topic])
-    consumer.on("payment.received")(handler)
-    settings = ConsumerSettings(database_url=postgres, redis_url=valkey)  # type: ignore[arg-type]  # strings are accepted
-    with closing(Worker(consumer, settings)) as worker:
-        yield lambda: sum(worker.run_once().values())
-
-
-def read(client: redis.Redis, topic: str, count: int) -> list[Any]:
-    reply: Any = client.xreadgroup(GROUP, "one", {f"{{{topic}}}": ">"}, count=count)
-    return next(iter(reply.values()))[0] if isinstance(reply, dict) else reply[0][1]
-
-
-def _apply_each(
-    engine: sqlalchemy.Engine, client: redis.Redis, topic: str, handler: Handler, entries: list[Any]
-) -> int:
-    """Run the baseline, one transaction and one XACK per event, and return the number of events."""
-    for receipt, fields in entries:
-        event = decode(topic, fields)
-        with Session(engine) as session, session.begin():
-            if session.execute(LEDGER, {"id": event.id}).first():
-                handler(event, session)
-        client.xack(f"{{{topic}}}", GROUP, receipt)
-    return len(entries)
-
-
-def fill(client: redis.Redis, topic: str, events: int, wallets: int = 1000) -> None:
-    now = int(time.time() * 1000)
-    for start in range(0, events, 1000):
-        with client.pipeline(transaction=False) as pipeline:
-            for n in range(start, min(start + 1000, events)):
-                event_id = uuid.UUID(int=(now << 80) | (7 << 76) | (2 << 62) | n)
-                pipeline.xadd(
-                    f"{{{topic}}}",
-                    {
-                        "data": b'{"amount_halala":5000,"note":"' + b"x" * 160 + b'"}',
-                        "id": str(event_id),
-                        "type": "payment.received",
-                        "subject": f"wallet-{n % wallets}",
-                        "version": n,
-                    },
-                )
-            pipeline.execute()
-
-
-def _hand_written(bench: Bench, topic: str, events: int) -> None:
-    stream, group = f"{{{topic}}}", GROUP
-    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(bench.postgres))
-    with redis.Redis.from_url(bench.valkey) as client, psycopg.connect(bench.postgres) as connection:
-
-        def with_session(entries: list[Any]) -> None:
-            _apply_each(engine, client, topic, credit, entries)
-
-        def with_psycopg(entries: list[Any]) -> None:
-            for entry in entries:
-                page([entry])
-
-        def page(entries: list[Any]) -> None:
-            with connection.transaction():
-                for _, fields in entries:
-                    event = decode(topic, fields)
-                    if connection.execute(LEDGER_RAW, (event.id,)).fetchone():
-                        credit_raw(event, connection)
-            client.xack(stream, group, *(receipt for receipt, _ in entries))
-
-        label, role, handle = {
-            "by-hand": ("hand-written: one transaction and one XACK per event, same handler", "baseline", with_session),
-            "by-hand-raw": ("hand-written: psycopg, one transaction and one XACK per event", "peer", with_psycopg),
-            "by-hand-pages": ("hand-written: psycopg, 500 events per transaction", "peer", page),
-        }[topic]
-
-        def consume(count: int) -> int:
-            entries = read(client, topic, count)
-            handle(entries)
-            return len(entries)
-
-        client.xgroup_create(stream, group, "0")
-        warm = consume(WARMUP_EVENTS)
-        with bench.measure(label, role=role, table="wallet") as measurement:
-            while measurement.events < events - warm:
-                measurement.events += consume(500)
+def _sessions(bench: Bench) -> Iterator[sessionmaker[Session]]:
+    engine = sqlalchemy.create_engine(_url(bench, "psycopg"))
+    yield sessionmaker(engine)
     engine.dispose()
 
 
-def _worker(bench: Bench, topic: str, events: int) -> None:
+@contextmanager
+def _session_loop(bench: Bench, topic: str) -> Iterator[Consume]:
+    def apply(event: Envelope) -> None:
+        with sessions.begin() as session:
+            if session.execute(_LEDGER, {"id": event.id}).first():
+                session.execute(_CREDIT, _values(event))
+
+    with _sessions(bench) as sessions, closing(Stream(bench, topic)) as stream:
+        yield partial(stream.apply_each, apply)
+
+
+@contextmanager
+def _database_worker(bench: Bench, topic: str) -> Iterator[Consume]:
+    with _sessions(bench) as sessions:
+        consumer = Consumer(topic, topics=[topic], database=sessions)
+
+        @consumer.on(EVENT_TYPE)
+        def credit(event: Envelope) -> None:
+            with sessions.begin() as session:
+                session.execute(_CREDIT, _values(event))
+
+        with worker(bench, consumer) as consume:
+            yield consume
+
+
+def _session_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
     consumer = Consumer(topic, topics=[topic])
-    if topic == "batch":
-        label = "worker, batch handler (one statement per batch)"
-        consumer.on_batch("payment.received", raw=True)(credit_many)
-    elif topic == "left":
-        label = "worker, plain handler (returns Execute)"
-        consumer.on("payment.received")(credit_deferred)
-    elif topic == "raw":
-        label = "worker, plain handler (psycopg connection)"
-        consumer.on("payment.received", raw=True)(credit_raw)
-    else:
-        label = "worker, plain handler (SQLAlchemy Session)"
-        consumer.on("payment.received")(credit)
-    settings = ConsumerSettings(database_url=bench.postgres, redis_url=bench.valkey)  # type: ignore[arg-type]  # strings are accepted
-    worker = Worker(consumer, settings)
-    warm = 0
-    while warm < WARMUP_EVENTS:
-        warm += sum(worker.run_once().values())
-    with bench.measure(label, table="wallet") as measurement:
-        while measurement.events < events - warm:
-            measurement.events += sum(worker.run_once().values())
-    worker.close()
+
+    @consumer.on(EVENT_TYPE)
+    def credit(event: Envelope, session: Session) -> None:
+        session.execute(_CREDIT, _values(event))
+
+    return worker(bench, consumer)
+
+
+def _execute_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
+    consumer = Consumer(topic, topics=[topic])
+
+    @consumer.on(EVENT_TYPE)
+    def credit(event: Envelope, session: Session) -> Execute:
+        return Execute(_CREDIT, _values(event))
+
+    return worker(bench, consumer)
+
+
+_SQLALCHEMY = (
+    Variant("hand-written", _session_loop, "baseline"),
+    Variant("`database=`", _database_worker),
+    Variant("tuned, the worker's session", _session_worker),
+    Variant("tuned, `Execute`", _execute_worker),
+)
+
+
+# SQLAlchemy on asyncpg.
+
+
+@contextmanager
+def _async_loop(bench: Bench, topic: str) -> Iterator[Consume]:
+    engine = create_async_engine(_url(bench, "asyncpg"))
+    sessions = async_sessionmaker(engine)
+
+    async def consume() -> int:  # Redis is called synchronously, which costs less than its async client
+        entries = stream.read()
+        for receipt, event in entries:
+            async with sessions.begin() as session:
+                claim = await session.execute(_LEDGER, {"id": event.id})
+                if claim.first():
+                    await session.execute(_CREDIT, _values(event))
+            stream.acknowledge(receipt)
+        return len(entries)
+
+    with closing(Stream(bench, topic)) as stream, asyncio.Runner() as loop:
+        yield lambda: loop.run(consume())
+        loop.run(engine.dispose())
+
+
+def _async_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
+    sessions = async_sessionmaker(create_async_engine(_url(bench, "asyncpg")))
+    consumer = Consumer(topic, topics=[topic], database=sessions)
+
+    @consumer.on(EVENT_TYPE)
+    async def credit(event: Envelope) -> None:
+        async with sessions.begin() as session:
+            await session.execute(_CREDIT, _values(event))
+
+    return worker(bench, consumer)
+
+
+_ASYNCPG = (Variant("hand-written", _async_loop, "baseline"), Variant("`database=`", _async_worker))
+
+
+# psycopg, one event per transaction.
+
+
+def _credit_raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
+    connection.execute(_CREDIT_RAW, (event.payload["amount_halala"], event.key))
+
+
+@contextmanager
+def _raw_loop(bench: Bench, topic: str) -> Iterator[Consume]:
+    def apply(event: Envelope) -> None:
+        with connection.transaction():
+            if connection.execute(LEDGER_RAW, (event.id,)).fetchone():
+                _credit_raw(event, connection)
+
+    with psycopg.connect(bench.postgres) as connection, closing(Stream(bench, topic)) as stream:
+        yield partial(stream.apply_each, apply)
+
+
+def _raw_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
+    consumer = Consumer(topic, topics=[topic])
+    consumer.on(EVENT_TYPE, raw=True)(_credit_raw)
+    return worker(bench, consumer)
+
+
+_PSYCOPG = (Variant("hand-written", _raw_loop, "baseline"), Variant("tuned, `raw=True`", _raw_worker))
+
+
+# psycopg, many events per transaction.
+
+
+def _credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any]) -> None:
+    wallets = [event.key for event in events]
+    amounts = [event.payload["amount_halala"] for event in events]
+    connection.execute(_CREDIT_MANY, (wallets, amounts))
+
+
+@contextmanager
+def _batch_loop(bench: Bench, topic: str) -> Iterator[Consume]:
+    def consume() -> int:
+        receipts, events = zip(*stream.read(), strict=True)
+        with connection.transaction():
+            claims = connection.execute(_LEDGER_MANY, ([event.id for event in events],))
+            new_ids = {event_id for (event_id,) in claims}
+            _credit_many([event for event in events if event.id in new_ids], connection)
+        stream.acknowledge(*receipts)
+        return len(events)
+
+    with psycopg.connect(bench.postgres) as connection, closing(Stream(bench, topic)) as stream:
+        yield consume
+
+
+def _batch_worker(bench: Bench, topic: str) -> AbstractContextManager[Consume]:
+    consumer = Consumer(topic, topics=[topic])
+    consumer.on_batch(EVENT_TYPE, raw=True)(_credit_many)
+    return worker(bench, consumer)
+
+
+_BATCHES = (Variant("hand-written", _batch_loop, "baseline"), Variant("tuned, `on_batch`", _batch_worker))

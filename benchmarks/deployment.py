@@ -78,7 +78,7 @@ class Deployment:
 
     def applied(self, *numbers: int) -> list[int]:
         """Return the number of events applied to each of these wallets."""
-        found = dict(self.db.execute("SELECT id, balance / %s FROM wallet", (AMOUNT,)).fetchall())
+        found: dict[str, int] = dict(self.db.execute("SELECT id, balance / %s FROM wallet", (AMOUNT,)).fetchall())
         return [int(found[f"wallet-{number}"]) for number in numbers]
 
     def outcome(self, *numbers: int, seconds: float | None = None) -> Outcome:
@@ -112,7 +112,8 @@ class Deployment:
         """Set the idle time of all pending entries to one hour."""
         for stream in self.streams():
             for group in self.redis.xinfo_groups(stream):
-                for entry in self.redis.xpending_range(stream, group["name"], "-", "+", 1000):
+                entries: Any = self.redis.xpending_range(stream, group["name"], "-", "+", 1000)
+                for entry in entries:
                     self.redis.xclaim(
                         stream, group["name"], entry["consumer"], 0, [entry["message_id"]], idle=_HOUR_MS, justid=True
                     )

@@ -2,51 +2,63 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Iterator
-from operator import truediv
 from typing import Any
 
 from benchmarks.report import spread, table
 
-#: The manual's columns, and further ones by suite. The terminal and the JSON file have all of them.
-_MANUAL_COLUMNS = ("", "per second", "ratio", "p50", "p99", "note")
-_FURTHER_COLUMNS = {
-    "consumer": ("total deadlocks",),
-    "joined": ("CPU ratio",),
-    "relay": ("WAL",),
-    "latency": ("per minute",),
-    "dashboard": ("slowest", "slowest redis"),
-    "waiting_jobs": ("peak resident",),
-    "waiting_handlers": ("share of ideal",),
-    "key_backlog": ("relative cost",),
+NOT_MEASURED = "Not measured yet."
+#: The manual's columns, and those of the suites that differ. The terminal and the JSON file have all of them.
+_DEFAULT_COLUMNS = ("per second", "ratio")
+_COLUMNS = {
+    "steady": ("CPU", "CPU ratio", "p50", "latency ratio", "p99", "WAL", "Redis commands"),
+    "idle": ("write transactions per minute", "Redis commands per minute"),
+    "relay": (*_DEFAULT_COLUMNS, "WAL"),
 }
 #: Suites whose rows are named ``task: library``. The manual shows one row per library and one column per task.
 _CROSS_TABULATED = ("outboxes",)
+#: The backlog rows of the headline figures: title, suite and variant.
+_BACKLOG_HEADLINES = (
+    ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
+    ("Consumer with `database=`, asyncpg", "consumer", "asyncpg: `database=`"),
+    ("Consumer with `database=`, Django", "consumer", "Django: `database=`"),
+    ("Consumer, tuned with `on_batch`", "consumer", "batches: tuned, `on_batch`"),
+    ("Relay", "relay", "outbox relay"),
+)
 
 
 def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
     """Yield a suite's Markdown table, followed by its size, its date and any differences in its environment."""
     if suite not in results["suites"]:
-        yield "Not measured yet."
+        yield NOT_MEASURED
         return
     found = results["suites"][suite]
     variants = [_with_one_range(variant) for variant in found["sides"]]
-    headings, *lines = _cross_table(variants) if suite in _CROSS_TABULATED else _plain_table(variants, suite)
-    yield f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|"
-    yield from (f"| {' | '.join(line)} |" for line in lines)
-    rounds = "1 round" if found["rounds"] == 1 else f"{found['rounds']} rounds"
-    events = [variant["events"] for variant in found["sides"] if variant["events"]]
-    size = " to ".join(f"{number:,}" for number in sorted({min(events), max(events)}))
+    yield from _format(_cross_table(variants) if suite in _CROSS_TABULATED else _plain_table(variants, suite))
     common = _setting_items(results)
     differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
     environment = f" with {differences}" if differences else ""
-    yield f"\n{rounds} of {size} events per row, measured on {found['date'][:10]}{environment}."
+    extent = "One run" if suite == "idle" else _extent(found)
+    yield f"\n{extent}, measured on {found['date'][:10]}{environment}."
+
+
+def _format(rows: list[list[str]]) -> Iterator[str]:
+    headings, *lines = rows
+    yield f"| {' | '.join(headings)} |\n{'|---' * len(headings)}|"
+    yield from (f"| {' | '.join(line)} |" for line in lines)
+
+
+def _extent(suite: dict[str, Any]) -> str:
+    rounds = "1 round" if suite["rounds"] == 1 else f"{suite['rounds']} rounds"
+    events = [variant["events"] for variant in suite["sides"] if variant["events"]]
+    size = " to ".join(f"{number:,}" for number in sorted({min(events), max(events)}))
+    return f"{rounds} of {size} events per row"
 
 
 def _plain_table(variants: list[dict[str, Any]], suite: str) -> list[list[str]]:
-    wanted = (*_MANUAL_COLUMNS, *_FURTHER_COLUMNS.get(suite, ()))
-    columns = [column for column in zip(*table(variants), strict=True) if column[0] in wanted]
+    by_heading = {column[0]: column for column in zip(*table(variants), strict=True)}
+    wanted = ("", *_COLUMNS.get(suite, _DEFAULT_COLUMNS), "note")
+    columns = [by_heading[heading] for heading in wanted if heading in by_heading]
     return [list(line) for line in zip(*columns, strict=True)]
 
 
@@ -61,10 +73,9 @@ def _cross_table(variants: list[dict[str, Any]]) -> list[list[str]]:
 
 
 def _cell(variant: dict[str, Any]) -> str:
-    """Return the variant's latencies or, if it has none, its rate and ratio; then its note."""
+    """Return the variant's rate, ratio and note."""
     row = dict(zip(*table([variant]), strict=True))
-    wanted = ("p50", "p99") if "p50" in row else ("per second", "ratio")
-    return "; ".join(row[heading] for heading in (*wanted, "note") if heading in row)
+    return "; ".join(row[heading] for heading in ("per second", "ratio", "note") if heading in row)
 
 
 def _with_one_range(variant: dict[str, Any]) -> dict[str, Any]:
@@ -78,59 +89,31 @@ def _setting_items(results: dict[str, Any]) -> list[str]:
     return [item for line in setting(results) for item in line.removeprefix("* ").split(", ")]
 
 
-#: Headline rows: title, suite, variant and hand-written equivalent.
-_HEADLINES = (
-    ("consumer with `database=`, psycopg", "joined", "psycopg: worker", "psycopg: hand-written"),
-    ("consumer with `database=`, asyncpg", "joined", "asyncpg: worker", "asyncpg: hand-written"),
-    (
-        "consumer, Session handler",
-        "consumer",
-        "worker, plain handler (SQLAlchemy Session)",
-        "hand-written: one transaction and one XACK per event, same handler",
-    ),
-    (
-        "consumer, psycopg handler",
-        "consumer",
-        "worker, plain handler (psycopg connection)",
-        "hand-written: psycopg, one transaction and one XACK per event",
-    ),
-    (
-        "consumer, `Execute`",
-        "consumer",
-        "worker, plain handler (returns Execute)",
-        "hand-written: one transaction and one XACK per event, same handler",
-    ),
-    (
-        "consumer, `on_batch`",
-        "consumer",
-        "worker, batch handler (one statement per batch)",
-        "hand-written: psycopg, 500 events per transaction",
-    ),
-    ("relay", "relay", "outbox relay", "SKIP LOCKED + UPDATE, pipelined XADD"),
-)
-#: Describes the hand-written loops of the `joined` suite, whose labels name only the driver.
-_JOINED_BASELINE = "one transaction and one XACK per event, same handler"
-
-
 def first(results: dict[str, Any]) -> Iterator[str]:
-    """Yield the headline figures as Markdown."""
-    yield "| | events per second | hand-written | ratio (range) |\n|---|---|---|---|"
-    for title, suite, label, hand_written in _HEADLINES:
-        variants = {variant["what"]: variant for variant in results["suites"][suite]["sides"]}
-        ours, other = (variants[name]["events_per_second"] for name in (label, hand_written))
-        ratios = sorted(map(truediv, ours["rounds"], other["rounds"]))
-        ratio = f"{statistics.median(ratios):.1f} ({ratios[0]:.1f} to {ratios[-1]:.1f})"
-        method = _JOINED_BASELINE if suite == "joined" else hand_written.removeprefix("hand-written: ")
-        comparison = f"{other['median']:,} ({method})"
-        yield f"| {title} | {ours['median']:,} | {comparison} | {ratio} |"
-    paced = {
-        variant["what"].removeprefix("commit to effect: "): variant for variant in results["suites"]["latency"]["sides"]
-    }
-    steady, quiet = paced["100 events per second"], paced["after a quiet second"]
-    yield (
-        f"\nLatency from commit to effect: {steady['p50_ms']:g} ms (median) and {steady['p99_ms']:g} ms (p99) at 100 "
-        f"events per second, and {quiet['p50_ms']:g} ms (median) after a quiet second."
-    )
+    """Yield the headline figures as Markdown: steady load, then a backlog."""
+    suites = results["suites"]
+    if not suites.keys() >= {"steady", "consumer", "relay"}:
+        yield NOT_MEASURED
+        return
+    steady = [["Steady load (lower is better)", "CPU time per event", "Ratio", "Median latency", "Ratio"]]
+    for variant in suites["steady"]["sides"]:
+        if not variant["role"]:
+            rate = variant["what"].partition(" ")[0]
+            cpu = [f"{variant['cpu_ms']:.1f} ms", _headline_ratio(variant["cpu_ratio"])]
+            latency = [f"{variant['p50_ms']:.1f} ms", _headline_ratio(variant["latency_ratio"])]
+            steady.append([f"{rate} events per second", *cpu, *latency])
+    yield from _format(steady)
+    yield ""
+    backlog = [["Backlog (higher is better)", "Events per second", "Ratio"]]
+    for title, suite, label in _BACKLOG_HEADLINES:
+        [variant] = [variant for variant in suites[suite]["sides"] if variant["what"] == label]
+        backlog.append([title, f"{variant['events_per_second']['median']:,}", _headline_ratio(variant["ratio"])])
+    yield from _format(backlog)
+    yield "\nEach ratio is this library's figure divided by that of hand-written code, with its range over the rounds."
+
+
+def _headline_ratio(ratio: dict[str, Any]) -> str:
+    return f"{ratio['median']:.2f} ({ratio['min']:.2f} to {ratio['max']:.2f})"
 
 
 def setting(results: dict[str, Any]) -> Iterator[str]:

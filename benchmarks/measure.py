@@ -18,6 +18,7 @@ from typing import Any, LiteralString, Self, TypeVar
 
 import psycopg
 import redis
+from psycopg import sql
 
 from benchmarks.processes import cpu_seconds, memory_bytes, stat
 from outbox.embedded import PostgresServer, ValkeyServer
@@ -28,8 +29,6 @@ POSTGRES_SETTINGS = {"shared_buffers": "512MB", "max_wal_size": "4GB"}
 #: One fsync per second, as the Redis documentation recommends. The default rewrite threshold of 64 MB would trigger an
 #: AOF rewrite during the second variant's measurement.
 VALKEY_SETTINGS = {"appendonly": "yes", "appendfsync": "everysec", "auto-aof-rewrite-min-size": "4gb"}
-#: Events that each follow a quiet second, and their interval. Together they cover the phases of a 1 s or 100 ms poll.
-QUIET_EVENTS, QUIET_INTERVAL_SECONDS = 9, 1 + 1 / 9
 _SAMPLE_SECONDS = 0.1
 _T = TypeVar("_T")
 
@@ -94,11 +93,8 @@ class Bench:
         self._db = psycopg.connect(postgres, autocommit=True)
         self._db.execute("CREATE EXTENSION IF NOT EXISTS pg_walinspect")
         self._client = redis.Redis.from_url(valkey)
-        #: Child processes that simulate the environment; their CPU time and memory are not attributed to a variant.
-        self.excluded: list[int] = []
-        #: Process IDs of further Valkey servers, whose CPU time is added to the first one's.
-        self.cluster_nodes: list[int] = []
-        self._servers = (int(stat(self._db.info.backend_pid)[1]), int(self._client.info("server")["process_id"]))
+        #: Process IDs of PostgreSQL and Valkey.
+        self.servers = (int(stat(self._db.info.backend_pid)[1]), int(self._client.info("server")["process_id"]))
 
     @classmethod
     @contextmanager
@@ -136,8 +132,8 @@ class Bench:
 
         Args:
             label: The variant's name, identical in every round.
-            role: "baseline" (the denominator of ratios), "limit" (raw server throughput), "peer" (an alternative
-                implementation), or empty for this project.
+            role: "baseline" (the denominator of ratios), "peer" (an alternative implementation), or empty for this
+                project.
             table: The table whose dead rows are counted, including its partitions.
             flush: Write earlier changes to disk first, which takes up to a second.
         """
@@ -146,7 +142,7 @@ class Bench:
         def start() -> None:
             nonlocal wal, cpu, started
             measurement.memory_bytes = 0
-            wal, cpu, started = self._wal("insert"), self._cpu(measurement.process), time.perf_counter()
+            wal, cpu, started = self.wal_position("insert"), self._cpu(measurement.process), time.perf_counter()
 
         measurement = Measurement(label, role, details=details, restart=start)
         if flush:
@@ -158,7 +154,7 @@ class Bench:
             used = [after - before for before, after in zip(cpu, self._cpu(measurement.process), strict=True)]
         measurement.seconds = measurement.seconds or seconds
         measurement.postgres_cpu, measurement.valkey_cpu, measurement.process_cpu = used
-        measurement.wal_bytes = self._wal("insert") - wal
+        measurement.wal_bytes = self.wal_position("insert") - wal
         measurement.dead_rows = self._dead_rows(table, wal) if table else None
         if existing := next((other for other in self.measurements if other.label == label), None):
             existing.add(measurement)
@@ -173,7 +169,7 @@ class Bench:
             self._client.set("bench:settled", 1, px=1)
             self._client.waitaof(1, 0, 10_000)
 
-    def _wal(self, position: LiteralString) -> int:
+    def wal_position(self, position: LiteralString) -> int:
         """Return the WAL `insert` or `flush` position in bytes."""
         return int(value(self._db, f"SELECT pg_current_wal_{position}_lsn() - '0/0'"))
 
@@ -184,30 +180,19 @@ class Bench:
             WHERE resource_manager = 'Heap' AND record_type ~ '^(HOT_)?UPDATE|^DELETE' AND block_id = 0
             AND relfilenode IN (SELECT pg_relation_filenode(part) FROM unnest(%s::regclass[]) part)
         """
-        until = self._wal("flush")
+        until = self.wal_position("flush")
         return int(value(self._db, query, (since, until, leaf_tables(self._db, table)))) if since < until else 0
 
-    @property
-    def _unmeasured(self) -> tuple[int, ...]:
-        """The child processes that do not belong to the measured process tree."""
-        return (*self._servers, *self.cluster_nodes, *self.excluded)
-
     def _cpu(self, process: int) -> list[float]:
-        postgres, valkey = self._servers
-        return [
-            cpu_seconds(postgres),
-            sum(map(cpu_seconds, (valkey, *self.cluster_nodes))),
-            cpu_seconds(process, without=self._unmeasured),
-        ]
+        postgres, valkey = self.servers
+        return [cpu_seconds(postgres), cpu_seconds(valkey), cpu_seconds(process, without=self.servers)]
 
     @contextmanager
     def _sampling_memory(self, measurement: Measurement) -> Iterator[None]:
         stop = threading.Event()
 
         def sample() -> None:
-            measurement.memory_bytes = max(
-                measurement.memory_bytes, memory_bytes(measurement.process, self._unmeasured)
-            )
+            measurement.memory_bytes = max(measurement.memory_bytes, memory_bytes(measurement.process, self.servers))
 
         def sample_periodically() -> None:
             while not stop.wait(_SAMPLE_SECONDS):
@@ -223,7 +208,7 @@ class Bench:
             thread.join()
 
 
-def value(connection: psycopg.Connection[Any], query: str, parameters: Any = None) -> Any:
+def value(connection: psycopg.Connection[Any], query: str | sql.Composed, parameters: Any = None) -> Any:
     """Return the first column of the first row."""
     row = connection.execute(query, parameters).fetchone()
     assert row is not None

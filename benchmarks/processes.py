@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -29,10 +30,22 @@ def stat(pid: int) -> list[str]:
 
 
 def cpu_seconds(pid: int, without: Sequence[int] = ()) -> float:
-    """Return the CPU time of the process and its descendants, including those that have exited."""
-    return sum(int(ticks) for member in process_tree(pid, without) for ticks in stat(member)[11:15]) / os.sysconf(
-        "SC_CLK_TCK"
-    )
+    """Return the CPU time of the process and its descendants.
+
+    It is exact for those that are running, and rounded down to clock ticks for those that have exited.
+    """
+    total = 0.0
+    for member in process_tree(pid, without):
+        if fields := stat(member):
+            exited_children_ticks = int(fields[13]) + int(fields[14])
+            with suppress(OSError):
+                total += time.clock_gettime(_cpu_clock(member)) + exited_children_ticks / os.sysconf("SC_CLK_TCK")
+    return total
+
+
+def _cpu_clock(pid: int) -> int:
+    """Return what clock_getcpuclockid(3) does on Linux. Python has no binding for it."""
+    return ~pid << 3 | 2
 
 
 def memory_bytes(pid: int, without: Sequence[int] = ()) -> int:
@@ -43,14 +56,3 @@ def memory_bytes(pid: int, without: Sequence[int] = ()) -> int:
             _, resident, shared, *_ = Path(f"/proc/{member}/statm").read_text().split()
             pages += int(resident) - int(shared)
     return pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def peak_resident_bytes(pid: int) -> int:
-    """Return the sum of the peak resident sizes in the process tree. Shared pages count once for each process."""
-    total = 0
-    for member in process_tree(pid):
-        with suppress(OSError):
-            for line in Path(f"/proc/{member}/status").read_text().splitlines():
-                if line.startswith("VmHWM:"):
-                    total += 1024 * int(line.split()[1])
-    return total

@@ -1,7 +1,7 @@
 """Relay throughput: drain an outbox of 200-byte events into a stream.
 
 The relay is measured with and without concurrent open transactions. The hand-written baseline uses SKIP LOCKED, UPDATE
-and pipelined XADD in batches of 1,000 rows. Plain XADD shows the Redis client's share of the cost.
+and pipelined XADD in batches of 1,000 rows.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from functools import partial
 import psycopg
 import redis
 
-from benchmarks import limits
 from benchmarks.measure import Bench
 from outbox.postgres import schema
 from outbox.relay import Relay
@@ -43,7 +42,6 @@ def run(bench: Bench) -> None:
     relay.run_once()
     variants: list[Callable[[Bench], None]] = [
         _baseline,
-        limits.xadd,
         partial(_relay, relay, "outbox relay", "payments", lambda _: nullcontext()),
         partial(_relay, relay, "outbox relay, with a long-lived snapshot", "beside-snapshot", _snapshot),
         partial(_relay, relay, "outbox relay, with an uncommitted event", "beside-writer", _writer),
@@ -66,7 +64,7 @@ def _baseline(bench: Bench) -> None:
     with (
         redis.Redis.from_url(bench.valkey) as client,
         psycopg.connect(bench.postgres) as work,
-        bench.measure("SKIP LOCKED + UPDATE, pipelined XADD", role="baseline", table="baseline_outbox") as measurement,
+        bench.measure("hand-written", role="baseline", table="baseline_outbox") as measurement,
     ):
         while True:
             rows = work.execute(

@@ -18,7 +18,11 @@ import redis
 
 from benchmarks.measure import POSTGRES_SETTINGS, VALKEY_SETTINGS, Bench, Measurement, value
 
+#: A published ratio needs this many rounds. With fewer, one disturbed round would move the median.
+MIN_ROUNDS = 3
 _LIBRARIES = ("outbox-consumer", "psycopg", "redis", "SQLAlchemy")
+#: The ratios of a steady load. Maps the JSON key to the detail that is compared.
+_STEADY_RATIOS = {"cpu_ratio": "cpu_ms", "latency_ratio": "p50_ms"}
 #: Additional columns. Maps the JSON key to the heading and a function that computes the value.
 _FIGURES: dict[str, tuple[str, Callable[[Measurement], float | None]]] = {
     "postgres_cpu_us": ("PostgreSQL CPU", lambda measurement: 1e6 * measurement.postgres_cpu / measurement.events),
@@ -73,7 +77,8 @@ def serialize(measurement: Measurement) -> dict[str, Any]:
 def summary(rounds: Sequence[Sequence[Measurement]]) -> list[dict[str, Any]]:
     """Summarize each variant, in the order of the first round.
 
-    Ratios are computed per round against the variant's baseline. Limits and latency measurements have none.
+    Ratios are computed per round against the variant's baseline. Under a steady load the producer sets the rate,
+    so CPU time and latency are compared instead.
     """
     names = list(dict.fromkeys(measurement.label for measurements in rounds for measurement in measurements))
     by_name = [{measurement.label: measurement for measurement in measurements} for measurements in rounds]
@@ -98,26 +103,29 @@ def _summarize_variant(name: str, names: list[str], rounds: list[dict[str, Measu
     if not measured:
         return variant
     variant["events_per_second"] = spread([measurement.rate for measurement, _ in measured])
-    paced = "p50_ms" in measured[0][0].details  # the load generator sets the rate and also uses CPU
-    if measurements[0].role != "limit" and not paced:
-        baselines = [_baseline(name, names, found) for _, found in measured]
-        ratios = [
-            measurement.rate / base.rate for (measurement, _), base in zip(measured, baselines, strict=True) if base
-        ]
-        if ratios:
-            variant["ratio"] = spread(ratios)
-    for key, (_, compute) in () if paced else _FIGURES.items():
+    pairs = [(measurement, base) for measurement, found in measured if (base := _baseline(name, names, found))]
+    if pairs:
+        variant |= _ratios(pairs)
+    for key, (_, compute) in _FIGURES.items():
         figures = [found for measurement, _ in measured if (found := compute(measurement)) is not None]
         if figures:
             variant[key] = _rounded(statistics.median(figures))
     details = [measurement.details for measurement, _ in measured]
     for key in dict.fromkeys(key for found in details for key in found):
         values = [each[key] for each in details if key in each]
-        if key.startswith("total_"):  # a median would hide a deadlock that occurs in only one round
-            variant[key] = sum(values)
-        else:
-            variant[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
+        variant[key] = values[-1] if isinstance(values[-1], str) else _rounded(statistics.median(values))
     return variant
+
+
+def _ratios(pairs: Sequence[tuple[Measurement, Measurement]]) -> dict[str, Any]:
+    """Compare a variant with its baseline, given one pair of measurements per round."""
+    first, _ = pairs[0]
+    if first.details.keys() >= set(_STEADY_RATIOS.values()):
+        return {
+            key: spread([measurement.details[detail] / base.details[detail] for measurement, base in pairs])
+            for key, detail in _STEADY_RATIOS.items()
+        }
+    return {"ratio": spread([measurement.rate / base.rate for measurement, base in pairs])}
 
 
 def _baseline(name: str, names: list[str], measurements: dict[str, Measurement]) -> Measurement | None:
@@ -155,6 +163,16 @@ def write(path: Path, results: dict[str, Any]) -> None:
     temporary.replace(path)
 
 
+def unsupported_ratios(results: dict[str, Any]) -> list[str]:
+    """Name the variants that have a ratio from fewer than `MIN_ROUNDS` rounds."""
+    return [
+        f"{name}: {variant['what']}"
+        for name, suite in results["suites"].items()
+        for variant in suite["sides"]
+        if any(len(variant[key]["rounds"]) < MIN_ROUNDS for key in ("ratio", *_STEADY_RATIOS) if key in variant)
+    ]
+
+
 def merge(published: dict[str, Any], results: dict[str, Any]) -> dict[str, Any]:
     """Return `published` with the suites of `results` added or replaced.
 
@@ -187,16 +205,22 @@ def table(variants: Sequence[dict[str, Any]]) -> list[list[str]]:
 
 
 _KNOWN = {"what", "role", "events", "events_per_second", "ratio", "note", *_FIGURES}
+_CAPITALIZED = {"cpu": "CPU", "redis": "Redis"}
 _UNITS = {"us": "µs", "bytes": "B", "mb": "MB", "ms": "ms"}
 
 
 def _spread(found: dict[str, Any] | None) -> str:
+    """Format the result of `spread` as the median and the range."""
     if found is None:
         return ""
-    return f"{found['median']:,}" + f" ({found['min']:,} to {found['max']:,})" * (found["min"] < found["max"])
+    if found["min"] == found["max"]:
+        return f"{found['median']:,}"
+    return f"{found['median']:,} ({found['min']:,} to {found['max']:,})"
 
 
-def _figure(key: str, figure: float | str | None) -> str:
+def _figure(key: str, figure: float | str | dict[str, Any] | None) -> str:
+    if isinstance(figure, dict):
+        return _spread(figure)
     if figure is None or isinstance(figure, str):
         return figure or ""
     return f"{figure:,} {_UNITS.get(key.rpartition('_')[2], '')}".rstrip()
@@ -205,7 +229,8 @@ def _figure(key: str, figure: float | str | None) -> str:
 def _heading(key: str) -> str:
     """Return a column heading without the key's unit suffix."""
     name, _, unit = key.rpartition("_")
-    return (name if unit in _UNITS else key).replace("_", " ")
+    words = (name if unit in _UNITS else key).split("_")
+    return " ".join(_CAPITALIZED.get(word, word) for word in words)
 
 
 def text(lines: Sequence[Sequence[str]]) -> str:

@@ -66,7 +66,8 @@ def run(bench: Bench) -> None:
                     transaction(n, extra)
             for _ in range(_SLICES):
                 for name, (role, extra) in bench.order(list(_EXTRAS.items())):
-                    with bench.measure(f"{client}: UPDATE{name}", role=role) as measurement:
+                    # A checkpoint would charge the next slice for full-page images.
+                    with bench.measure(f"{client}: UPDATE{name}", role=role, flush=False) as measurement:
                         for n in range(count):
                             transaction(n, extra)
                         measurement.events = count

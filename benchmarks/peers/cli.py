@@ -2,6 +2,8 @@
 
 * ``setup``: create the library's tables and the wallets.
 * ``record N``: record N events; see ``--help`` for options.
+* ``produce``: for each input line, a JSON list of delays in seconds, commit one event after each delay and print the
+  times of the commits.
 * ``relay``: publish until SIGTERM.
 * ``consume``: update one wallet per event until SIGTERM.
 """
@@ -11,6 +13,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import inspect
+import itertools
 import json
 import os
 import secrets
@@ -66,7 +69,7 @@ def main(
     """
     parser = argparse.ArgumentParser()
     commands = parser.add_subparsers(dest="command", required=True)
-    for command in ("setup", "relay", "consume"):
+    for command in ("setup", "produce", "relay", "consume"):
         commands.add_parser(command)
     recording = commands.add_parser("record")
     recording.add_argument("count", type=int)
@@ -76,9 +79,6 @@ def main(
     recording.add_argument("--version", type=int, help="wallet version")
     recording.add_argument("--wallet", help="wallet for every event (default: cycle through all)")
     recording.add_argument("--amount", type=int, default=AMOUNT)
-    recording.add_argument(
-        "--rate", type=float, help="single-event transactions per second; prints the commit times as JSON"
-    )
     recording.add_argument("--extra", type=Path, help="JSON file with additional payload data")
     arguments = parser.parse_args()
 
@@ -91,10 +91,10 @@ def main(
 
     try:
         if arguments.command == "record":
-            result = record(
-                _at_fixed_rate(arguments) if arguments.rate else _chunks(arguments, _EVENTS_PER_TRANSACTION),
-                before_commit,
-            )
+            result = record(_chunks(arguments), before_commit)
+        elif arguments.command == "produce":
+            commit_times: list[float] = []
+            result = record(_on_request(commit_times), lambda: commit_times.append(time.time()))
         else:
             result = {"setup": setup, "relay": relay, "consume": consume}[arguments.command]()
         if inspect.iscoroutine(result):
@@ -109,29 +109,34 @@ def received(payload: dict[str, Any]) -> None:
         Path(_RECEIVED, str(uuid.uuid4())).write_text(json.dumps(payload))
 
 
-def _at_fixed_rate(arguments: argparse.Namespace) -> Iterator[list[Event]]:
-    """Yield events on a fixed schedule, even after a delay, then print their commit times."""
-    committed: list[float] = []
-    started = time.time()
-    for number, events in enumerate(_chunks(arguments, 1)):
-        time.sleep(max(0.0, started + number / arguments.rate - time.time()))
-        yield events
-        committed.append(time.time())  # the caller commits before requesting the next event
-    print(json.dumps(committed))
+def _on_request(commit_times: list[float]) -> Iterator[list[Event]]:
+    """Yield single events at the requested times. A late event does not postpone the following ones."""
+    wallets = itertools.cycle(range(WALLETS))
+    for request in sys.stdin:
+        started = time.monotonic()
+        for delay in json.loads(request):
+            time.sleep(max(0.0, started + delay - time.monotonic()))
+            yield [Event(_uuid7(), f"wallet-{next(wallets)}", _payload(AMOUNT))]
+        print(json.dumps(commit_times), flush=True)  # the caller commits before it asks for the next event
+        commit_times.clear()
 
 
-def _chunks(arguments: argparse.Namespace, size: int) -> Iterator[list[Event]]:
+def _chunks(arguments: argparse.Namespace) -> Iterator[list[Event]]:
     extra = {"extra": json.loads(arguments.extra.read_text())} if arguments.extra else {}
-    for start in range(0, arguments.count, size):
+    for start in range(0, arguments.count, _EVENTS_PER_TRANSACTION):
         yield [
             Event(
                 arguments.id or _uuid7(),
                 arguments.wallet or f"wallet-{number % WALLETS}",
-                {"amount": arguments.amount, "at": time.time(), "note": _NOTE, **extra},
+                _payload(arguments.amount) | extra,
                 arguments.version,
             )
-            for number in range(start, min(start + size, arguments.count))
+            for number in range(start, min(start + _EVENTS_PER_TRANSACTION, arguments.count))
         ]
+
+
+def _payload(amount: int) -> dict[str, Any]:
+    return {"amount": amount, "at": time.time(), "note": _NOTE}
 
 
 def _uuid7() -> uuid.UUID:

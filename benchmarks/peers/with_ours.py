@@ -1,64 +1,59 @@
-"""Adapter for this project. Tuned as documented: the handler returns `Execute`, with one process per core.
+"""Adapter for this project. By default, the consumer has ``database=`` and its handler opens a session.
 
-A numeric argument enqueues that many jobs directly, without an outbox, like the other adapters of the ``jobs`` suite.
+The environment variable FORM selects another handler, and TUNED runs one process per core.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import psycopg
 
-from benchmarks.peers import cli, wallet
+from benchmarks.peers import cli, service, wallet
 from consumer import Consumer, Envelope, Execute, Order
-from outbox import Event, Job, record
-from outbox.jobs import enqueue
+from outbox import Event, record
 from outbox.postgres import schema
-from outbox.transport import ListTransport
 
-_DATABASE, _REDIS = os.environ["DATABASE_URL"], os.environ["REDIS_URL"]
-
-payments = Consumer("wallet", topics=["payments"])
-jobs = Consumer("jobs", queues=["jobs"])
+_DATABASE = os.environ["DATABASE_URL"]
 
 
-def credit(event: Envelope, connection: psycopg.Connection[Any]) -> None:
+def credit(event: Envelope) -> None:
     cli.received(event.payload)
+    with service.SessionLocal.begin() as session:
+        service.credit(session, event.key, event.payload["amount"])
+
+
+def credit_raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
     connection.execute(wallet.CREDIT, (event.payload["amount"], event.key))
 
 
 def credit_deferred(event: Envelope, connection: psycopg.Connection[Any]) -> Execute:
-    cli.received(event.payload)
     return Execute(wallet.CREDIT, (event.payload["amount"], event.key))
 
 
 def credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any]) -> None:
-    for event in events:
-        cli.received(event.payload)
-    connection.execute(
-        wallet.CREDIT_MANY, ([event.key for event in events], [event.payload["amount"] for event in events])
-    )
+    wallets = [event.key for event in events]
+    amounts = [event.payload["amount"] for event in events]
+    connection.execute(wallet.CREDIT_MANY, (wallets, amounts))
 
 
-if cli.BATCH:
-    payments.on_batch("payment.received", raw=True)(credit_many)
-else:
-    payments.on("payment.received", raw=True)(credit_deferred if cli.TUNED else credit)
-payments.on("wallet.changed", raw=True, order=Order.LATEST)(credit)
+def _consumer(form: str) -> Consumer:
+    if form in ("default", "ordered"):
+        consumer = Consumer("wallet", topics=["payments"], database=service.SessionLocal)
+        consumer.on("payment.received", order=Order.KEY if form == "ordered" else Order.ANY)(credit)
+        consumer.on("wallet.changed", order=Order.LATEST)(credit)
+        return consumer
+    consumer = Consumer("wallet", topics=["payments"])
+    if form == "batch":
+        consumer.on_batch("payment.received", raw=True)(credit_many)
+    else:
+        consumer.on("payment.received", raw=True)({"raw": credit_raw, "execute": credit_deferred}[form])
+    return consumer
 
 
-def credit_job(job: Envelope, connection: psycopg.Connection[Any]) -> None:
-    connection.execute(wallet.CREDIT, (job.payload["amount_halala"], job.key))
-
-
-def credit_job_deferred(job: Envelope, connection: psycopg.Connection[Any]) -> Execute:
-    return Execute(wallet.CREDIT, (job.payload["amount_halala"], job.key))
-
-
-jobs.job("credit", raw=True)(credit_job_deferred if cli.TUNED else credit_job)
+payments = _consumer(os.environ.get("FORM", "default"))
 
 
 def _setup() -> None:
@@ -84,28 +79,15 @@ def _event(event: cli.Event) -> Event:
 
 
 def _relay() -> None:
-    os.execvp("outbox", ["outbox", "relay", "--log-level", "warning"])
+    os.execvp("outbox", ["outbox", "relay"])
 
 
 def _consume() -> None:
-    processes = len(os.sched_getaffinity(0)) if cli.TUNED else 1
-    command = ["consumer", "run", f"{__spec__.name}:payments", "--processes", str(processes), "--log-level", "warning"]
+    command = ["consumer", "run", f"{__spec__.name}:payments"]
+    if cli.TUNED:
+        command += ["--processes", str(len(os.sched_getaffinity(0)))]
     os.execvp(command[0], command)
 
 
-def _enqueue(count: int) -> None:
-    transport = ListTransport.from_url(_REDIS)
-    pending = [
-        Job(queue="jobs", type="credit", key=key, payload={"amount_halala": amount, "note": note})
-        for key, amount, note in wallet.jobs(count)
-    ]
-    for start in range(0, len(pending), 1000):
-        enqueue(transport, *pending[start : start + 1000])
-    transport.close()
-
-
 if __name__ == "__main__":
-    if sys.argv[1].isdigit():
-        _enqueue(int(sys.argv[1]))
-    else:
-        cli.main(setup=_setup, record=_record, relay=_relay, consume=_consume)
+    cli.main(setup=_setup, record=_record, relay=_relay, consume=_consume)

@@ -251,12 +251,9 @@ def public_modules() -> Iterator[str]:
 # --- results and formatting ----------------------------------------------------------------------------------------
 
 
-def behavior(part: str) -> Iterator[str]:
-    """Render the scenarios of `make bench-failures`, or each library's results."""
+def behavior() -> Iterator[str]:
+    """Render each library's results in `make bench-failures`."""
     found = json.loads((ROOT / "benchmarks/behavior.json").read_text())
-    if part == "rows":
-        yield from (f"* **{row}.** {how}." for row, how in found["rows"].items())
-        return
     libraries = found["libraries"]
     yield "| | " + " | ".join(f"{name} {info['version']}" for name, info in libraries.items()) + " |"
     yield "|---" * (len(libraries) + 1) + "|"
@@ -346,8 +343,7 @@ PARTS: dict[str, Callable[[], Iterator[str]]] = {
     "metrics-state": lambda: metrics("state"),
     "api": api,
     "public-modules": public_modules,
-    "behavior-rows": lambda: behavior("rows"),
-    "behavior-libraries": lambda: behavior("libraries"),
+    "behavior-libraries": behavior,
     "evidence": evidence,
     "evidence-matrix": configurations,
     "evidence-sabotage": sabotages,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import latency
+from benchmarks import steady
 from benchmarks.measure import Bench
 from outbox.embedded import PostgresServer, ValkeyServer
 from tests.support.forkserver import Child
@@ -32,6 +32,6 @@ def _fork_subprocesses(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def bench(own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer]) -> Iterator[Bench]:
     """A round of 200 events. It needs dedicated servers, because suites checkpoint and flush them."""
-    postgres = own_postgres(settings=latency.POSTGRES_SETTINGS)
+    postgres = own_postgres(settings=steady.POSTGRES_SETTINGS)
     with closing(Bench(postgres.url, own_valkey().url, 200)) as bench:
         yield bench

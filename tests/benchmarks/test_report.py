@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
-from benchmarks import backlog, manual, report
+from benchmarks import manual, report
 from benchmarks.measure import Measurement
 from benchmarks.report import summary, table
 from tests.support.paths import ROOT
@@ -52,16 +53,17 @@ def test_manual_compares_outbox_libraries_in_one_column_per_task() -> None:
         Measurement("draining: ours", "", 100, 0.5),
         Measurement("draining: peer", "baseline", 100, 1.0, note="3 lost"),
         Measurement("draining: absent", "peer", note="cannot be installed"),
-        Measurement("latency: ours, tuned", "", 100, 1.0, details={"p50_ms": 2.5, "p99_ms": 9}),
+        Measurement("consuming: ours, tuned", "", 100, 0.25),
+        Measurement("consuming: peer", "baseline", 100, 2.0),
     ]
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = {"sides": summary([measurements]), "rounds": 1, "date": "2026-01-31"}
     assert "\n".join(manual.markdown(published | {"suites": {"outboxes": suite}}, "outboxes")).splitlines()[:6] == [
-        "|  | draining | latency |",
+        "|  | draining | consuming |",
         "|---|---|---|",
         "| ours | 200; 2 |  |",
-        "| ours, tuned |  | 2.5 ms; 9 ms |",
-        "| peer | 100; 1; 3 lost |  |",
+        "| ours, tuned |  | 400; 8 |",
+        "| peer | 100; 1; 3 lost | 50; 1 |",
         "| absent | cannot be installed |  |",
     ]
 
@@ -69,14 +71,42 @@ def test_manual_compares_outbox_libraries_in_one_column_per_task() -> None:
 def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = published["suites"]["writer"]
-    results = published | {"machine": published["machine"] | {"cores": 64}, "suites": {"key_order": suite}}
+    results = published | {"machine": published["machine"] | {"cores": 64}, "suites": {"jobs": suite}}
     merged = report.merge(published, results)
     assert list(manual.setting(merged)) == list(manual.setting(published))
     assert list(manual.markdown(merged, "relay")) == list(manual.markdown(published, "relay"))
-    assert " with 64 cores" in list(manual.markdown(merged, "key_order"))[-1]
+    assert " with 64 cores" in list(manual.markdown(merged, "jobs"))[-1]
     assert report.merge(published, results | {"suites": published["suites"]})["machine"]["cores"] == 64
 
 
-def test_backlog_faults_are_counted() -> None:
-    assert backlog.discrepancies([1, 0, 2], 3, ordered=True) == ""
-    assert backlog.discrepancies([1000, 0, 1, 1], 4, ordered=True) == "1 lost, 1 repeated, 1 out of order"
+def steady_suite() -> dict[str, Any]:
+    """Three rounds, in which our CPU time is 1.5, 2 and 3 times the baseline's and our latency half of it."""
+    rounds = [
+        [
+            Measurement(f"20 per second: {name}", role, 200, 10.0, wal_bytes=200_000, details=details)
+            for name, role, details in [
+                ("hand-written", "baseline", {"cpu_ms": base_ms, "p50_ms": 8, "redis_commands": 3}),
+                ("outbox-consumer", "", {"cpu_ms": 6, "p50_ms": 4, "redis_commands": 9}),
+                ("other", "peer", {"cpu_ms": 12, "p50_ms": 16, "redis_commands": 3}),
+            ]
+        ]
+        for base_ms in (4, 3, 2)
+    ]
+    return {"sides": summary(rounds), "rounds": 3, "date": "2026-01-31"}
+
+
+def test_steady_load_compares_cpu_time_and_latency_instead_of_rates() -> None:
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    lines = "\n".join(manual.markdown(published | {"suites": {"steady": steady_suite()}}, "steady")).splitlines()
+    assert lines[0] == "|  | CPU | CPU ratio | p50 | latency ratio | WAL | Redis commands |"
+    assert lines[3] == "| 20 per second: outbox-consumer | 6 ms | 2 (1.5 to 3) | 4 ms | 0.5 | 1,000 B | 9 |"
+
+
+def test_headline_figures_show_steady_load_before_the_backlog() -> None:
+    suites = {"steady": steady_suite(), "consumer": {"sides": []}, "relay": {"sides": []}}
+    for _, suite, label in manual._BACKLOG_HEADLINES:
+        row = {"what": label, "events_per_second": report.spread([1200]), "ratio": report.spread([0.9, 0.96, 1.1])}
+        suites[suite]["sides"].append(row)
+    lines = "\n".join(manual.first({"suites": suites})).splitlines()
+    assert lines[2:4] == ["| 20 events per second | 6.0 ms | 2.00 (1.50 to 3.00) | 4.0 ms | 0.50 (0.50 to 0.50) |", ""]
+    assert "| Relay | 1,200 | 0.96 (0.90 to 1.10) |" in lines

@@ -1,8 +1,6 @@
-"""Throughput with poison messages, duplicates, stale versions and killed workers.
+"""A workload with poison messages, duplicates, stale versions and killed workers, for ``consumer run --processes 2``.
 
-``consumer run --processes 2`` handles the same number of events with and without these faults. Timing ends when 99% of
-the valid events are applied, because an event in flight in a killed process incurs a delay that is independent of the
-load. Each valid event must be applied once, and each poison message dead-lettered once.
+Each valid event must be applied once, and each poison message dead-lettered once.
 """
 
 from __future__ import annotations
@@ -23,52 +21,41 @@ from typing import Any
 import psycopg
 import redis
 
-from benchmarks.measure import Bench
 from outbox.envelope import uuid7
-from outbox.postgres import schema
+from tests.support.paths import ROOT
 
-ROOT = Path(__file__).parents[1]
 HANDLERS = """
 import ctypes, os, signal
-from sqlalchemy import text
 from consumer import Consumer, Order, Retry
 
-RAW = bool(os.environ["RAW"])
 load = Consumer("load", topics=["load"], retry=Retry(attempts=3, first_seconds=0.2))
 
-def statement(sql):
-    if not RAW:
-        return text(sql)
-    return sql.replace(":id", "%(id)s").replace(":key", "%(key)s").replace(":version", "%(version)s")
+APPLIED = "INSERT INTO applied VALUES (%(id)s)"
+STATE = "INSERT INTO states VALUES (%(key)s, %(version)s) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
 
-APPLIED = statement("INSERT INTO applied VALUES (:id)")
-STATE = statement(
-    "INSERT INTO states VALUES (:key, :version) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
-)
-
-@load.on("good", raw=RAW)
+@load.on("good", raw=True)
 def good(event, database):
     database.execute(APPLIED, {"id": event.id})
 
-@load.on("state", raw=RAW, order=Order.LATEST)
+@load.on("state", raw=True, order=Order.LATEST)
 def state(event, database):
     database.execute(APPLIED, {"id": event.id})
     database.execute(STATE, {"key": event.key, "version": event.version})
 
-@load.on("bad", raw=RAW)
+@load.on("bad", raw=True)
 def bad(event, database):
     database.execute(APPLIED, {"id": event.id})
     raise ValueError("bad")
 
-@load.on("exit", raw=RAW)
+@load.on("exit", raw=True)
 def exit_process(event, database):
     os._exit(137)
 
-@load.on("kill", raw=RAW)
+@load.on("kill", raw=True)
 def kill(event, database):
     os.kill(os.getpid(), signal.SIGKILL)
 
-@load.on("crash", raw=RAW)
+@load.on("crash", raw=True)
 def crash(event, database):
     ctypes.string_at(0)
 """
@@ -76,6 +63,7 @@ PROCESSES = 2
 #: A crash rolls back half a batch on average.
 BATCH_SIZE = 500
 _STALE_FRACTION = 0.05
+_KILL_INTERVAL_SECONDS = 2.0
 _TIMEOUT_SECONDS = 300.0
 
 
@@ -83,15 +71,10 @@ _TIMEOUT_SECONDS = 300.0
 class Load:
     """A generated workload and its expected outcome.
 
-    About 5% of the events carry a stale version. With `poison`, 1% always fail, 0.1% crash their process and 5% are
-    duplicated. With `raw`, handlers use a psycopg connection instead of a Session.
+    About 5% of the events carry a stale version. 1% always fail, 0.1% crash their process and 5% are duplicated.
     """
 
     events: int
-    poison: bool
-    raw: bool = True
-    first_kill_seconds: float = 1.0
-    kill_interval_seconds: float = 2.0
     good: set[str] = field(default_factory=set)
     versioned: set[str] = field(default_factory=set)  # may be applied or skipped as stale
     bad: set[str] = field(default_factory=set)
@@ -104,7 +87,7 @@ class Load:
             entry = self._entry(n, rng)
             pipeline.xadd("{load}", entry)
             recent = [*recent[-500:], entry]
-            if self.poison and rng.random() < 0.05:
+            if rng.random() < 0.05:
                 pipeline.xadd("{load}", rng.choice(recent))
             if n % 1000 == 999:
                 pipeline.execute()
@@ -117,9 +100,9 @@ class Load:
             "subject": f"key-{n % 1000}",
             "data": '{"amount_halala":5000,"note":"' + "x" * 160 + '"}',
         }
-        if self.poison and chance < 0.01:
+        if chance < 0.01:
             kind = "bad"
-        elif self.poison and chance < 0.011:
+        elif chance < 0.011:
             kind = ("exit", "kill", "crash")[n % 3]
         elif chance < 0.011 + 2 * _STALE_FRACTION:
             return entry | self._state(entry["id"], rng)
@@ -137,20 +120,17 @@ class Load:
         return {"type": "state", "subject": key, "version": str(version)}
 
 
-def run_load(postgres: str, valkey: str, load: Load) -> tuple[float, dict[str, int]]:
-    """Return the seconds from the first applied event until 99% are applied, and the fault counts.
+def run_load(postgres: str, valkey: str, load: Load) -> dict[str, int]:
+    """Apply the load on an empty database and Redis server, and return the fault counts.
 
     Raises:
         AssertionError: An event was lost, applied twice, or not dead-lettered.
     """
     with psycopg.connect(postgres, autocommit=True) as db, redis.Redis.from_url(valkey) as client:
-        tables = "applied, states, processed_messages, message_failures, dead_letters, entity_versions"
         db.execute(
             "CREATE TABLE IF NOT EXISTS applied (event_id uuid); "
             "CREATE TABLE IF NOT EXISTS states (key text PRIMARY KEY, version bigint)"
         )
-        db.execute(f"TRUNCATE {tables}")
-        client.delete("{load}", "{load:@load}")
         load.send(client)
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "poisoned.py").write_text(HANDLERS)
@@ -176,13 +156,12 @@ def run_load(postgres: str, valkey: str, load: Load) -> tuple[float, dict[str, i
                         "DATABASE_URL": postgres,
                         "REDIS_URL": valkey,
                         "PYTHONPATH": f"{ROOT}:{folder}",
-                        "RAW": "1" if load.raw else "",
                         "CONSUMER_DEAD_LETTER_LIMIT": "0",
                         "CONSUMER_BATCH_SIZE": str(BATCH_SIZE),
                     },
                 )
             try:
-                seconds, killed = _wait(db, parent, load)
+                killed = _wait(db, parent, load)
                 _verify(db, client, load)
             except AssertionError:
                 sys.stderr.write(Path(folder, "log").read_text()[-5000:])
@@ -191,26 +170,23 @@ def run_load(postgres: str, valkey: str, load: Load) -> tuple[float, dict[str, i
                 parent.terminate()
                 parent.wait()
             exits = Path(folder, "log").read_text().count("process_ended")
-    return seconds, {"killed": killed, "process_exits": exits, "dead_letters": len(load.bad)}
+    return {"killed": killed, "process_exits": exits, "dead_letters": len(load.bad)}
 
 
-def _wait(db: psycopg.Connection[Any], parent: subprocess.Popen[bytes], load: Load) -> tuple[float, int]:
-    """Wait for all valid events, killing workers periodically. Return the seconds to 99% and the kill count."""
-    started, next_kill, killed, seconds = 0.0, 0.0, 0, 0.0
+def _wait(db: psycopg.Connection[Any], parent: subprocess.Popen[bytes], load: Load) -> int:
+    """Wait for all valid events, killing workers periodically. Return the number of kills."""
+    next_kill = 0.0
+    killed = 0
     deadline = time.monotonic() + _TIMEOUT_SECONDS
     while True:
         row = db.execute("SELECT count(*) FROM processed_messages p WHERE outcome IN ('applied', 'stale')").fetchone()
         assert row is not None
         now = time.monotonic()
-        if row[0] and not started:
-            started, next_kill = now, now + load.first_kill_seconds
-        if row[0] >= 0.99 * (len(load.good) + len(load.versioned)):
-            seconds = seconds or now - started
         if row[0] >= len(load.good) + len(load.versioned):
-            return seconds, killed
+            return killed
         assert now < deadline, f"{row[0]} of {len(load.good) + len(load.versioned)}"
-        if load.poison and started and now >= next_kill:
-            next_kill = now + load.kill_interval_seconds
+        if row[0] and now >= next_kill:
+            next_kill = now + _KILL_INTERVAL_SECONDS
             with suppress(OSError, ValueError, IndexError):
                 pids = Path(f"/proc/{parent.pid}/task/{parent.pid}/children").read_text().split()
                 os.kill(int(pids[killed % PROCESSES]), signal.SIGKILL)
@@ -236,18 +212,3 @@ def _verify(db: psycopg.Connection[Any], client: Any, load: Load) -> None:
     )
     newest = dict(db.execute("SELECT key, version FROM states").fetchall())
     assert newest == load.newest, "an older version was applied over a newer one"
-
-
-def run(bench: Bench) -> None:
-    """Measure one round, with 20% of the events per variant."""
-    schema.upgrade(bench.postgres, "consumer")
-    for client in ("Session", "psycopg"):
-        for poison in bench.order([False, True]):
-            load = Load(max(2000, bench.events // 5), poison, client == "psycopg")
-            label = "1% failing, 0.1% crashing, 5% duplicate, 5% stale, workers killed" if poison else "no faults"
-            with bench.measure(
-                f"{PROCESSES} processes, {client}: {label}", role="" if poison else "baseline"
-            ) as measurement:
-                measurement.seconds, details = run_load(bench.postgres, bench.valkey, load)
-                measurement.events = len(load.good) + len(load.versioned)
-                measurement.details.update(details if poison else {})

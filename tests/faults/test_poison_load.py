@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from benchmarks.poison import Load, run_load
 from outbox.embedded import ValkeyServer
+from tests.support.poison_load import Load, run_load
 from tests.support.waiting import fault_seconds
 
 pytestmark = pytest.mark.long
@@ -18,13 +18,8 @@ def test_o_62_valid_events_are_applied_once_and_poison_messages_are_dead_lettere
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     events = int(fault_seconds(3000, 20_000))
-    load = Load(events, poison=True, first_kill_seconds=0)
-    _, counts = run_load(database_url, own_valkey().url, load)  # asserts the outcome of every event
+    load = Load(events)
+    counts = run_load(database_url, own_valkey().url, load)  # asserts the outcome of every event
     assert counts["dead_letters"] > events / 200
     assert counts["killed"]
     assert counts["process_exits"] >= 5 * events / 2000
-
-
-def test_baseline_has_no_faults(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
-    _, counts = run_load(database_url, own_valkey().url, Load(100, poison=False, raw=False))
-    assert counts == {"killed": 0, "process_exits": 0, "dead_letters": 0}
