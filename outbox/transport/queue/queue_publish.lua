@@ -196,4 +196,4 @@ if ARGV[7] ~= '' and not (marker ~= '' and call('HGET', metadata, 'outbox')) the
 end
 if call('HEXISTS', metadata, 'added') == 0 then call('HSET', metadata, 'added', '0') end
 call('HSET', metadata, 'batch', new_marker)
-return finish()
+return finish(true)

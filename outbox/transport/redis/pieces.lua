@@ -28,8 +28,9 @@ local function rejection(marker)
   if mismatch or ARGV[10] == 'probe' or progress ~= ARGV[9] then return {marker, progress, 0} end
 end
 
--- Update `replayed` and `partial` after the entries were added, and return the reply.
-local function finish()
+-- Update `replayed` and `partial` after the entries were added, and return the reply. `may_have_partial` is false if the
+-- caller has found that field missing.
+local function finish(may_have_partial)
   if ARGV[6] == 'restart' then redis.call('HDEL', KEYS[2], 'replayed') end
   local generation, appends
   if ARGV[6] == 'append' or not is_last then
@@ -44,7 +45,7 @@ local function finish()
     redis.call('HSET', KEYS[2], 'partial', ARGV[11] .. ' ' .. generation .. ' ' .. ARGV[10])
     return {ARGV[11], ARGV[10], 1}
   end
-  redis.call('HDEL', KEYS[2], 'partial')
+  if may_have_partial then redis.call('HDEL', KEYS[2], 'partial') end
   return is_piece and {ARGV[2], '', 1} or ARGV[2]
 end
 

@@ -51,16 +51,18 @@ local function was_recreated(stream, last, added)
   return earlier(stream['max-deleted-entry-id'], last) and #call('XRANGE', KEYS[1], last, last) == 0
 end
 
--- Return the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known).
+-- Return the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known), and a table of
+-- the fields `outbox` and `partial` (false where missing).
 local function read_marker()
   local stream = call('EXISTS', KEYS[1]) == 1 and to_table(call('XINFO', 'STREAM', KEYS[1])) or nil
-  local found = call('HMGET', KEYS[2], 'batch', 'last', 'added', 'since', 'absent')
+  local found = call('HMGET', KEYS[2], 'batch', 'last', 'added', 'since', 'absent', 'outbox', 'partial')
+  local metadata = {outbox = found[6], partial = found[7]}
   local function field_matching(i, pattern) return string.match(found[i] or '', pattern) end
   local batch, last = field_matching(1, '^%d+:%d+:[%w-]+$'), field_matching(2, '^%d+%-%d+$')
   local added = tonumber(field_matching(3, '^%d+$'))
   if not (stream and batch and last and added) or was_recreated(stream, last, added) then
-    return '', stream, nil, nil
+    return '', stream, nil, nil, metadata
   end
-  return batch, stream, field_matching(4, '^%d+%-%d+$'), tonumber(field_matching(5, '^%d+$'))
+  return batch, stream, field_matching(4, '^%d+%-%d+$'), tonumber(field_matching(5, '^%d+$')), metadata
 end
 

@@ -20,7 +20,7 @@
 -- All checks precede the first write, and errors such as OOM or READONLY occur at that write, so a call is
 -- atomic. A crash can at worst leave entries without a marker, which are then republished.
 
-local current, stream = read_marker()
+local current, stream, _, _, metadata = read_marker()
 local rejected = rejection(current)
 if rejected then return rejected end
 
@@ -28,7 +28,7 @@ if stream and stream['last-generated-id'] == '18446744073709551615-1844674407370
   return redis.error_reply('ERR an external client used the last possible id of this stream, so no entries can be '
     .. 'added: delete it (DEL), and the relay republishes unacknowledged events')
 end
-local owned = current ~= '' and call('HMGET', KEYS[2], 'outbox')[1]
+local owned = current ~= '' and metadata.outbox
 local last, added, length = nil, 0, 0
 if stream then last, added, length = stream['last-generated-id'], stream['entries-added'], stream['length'] end
 local entries, first = 0, nil
@@ -45,12 +45,13 @@ end
 if not last then  -- empty batch: create an empty stream, because a marker is invalid without one
   last, added = call('XADD', KEYS[1], 'MAXLEN', '0', '*', 'lost', ''), 1
 end
-call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', string.format('%d', added + entries))
-if first then call('HSET', KEYS[2], 'lanes', ARGV[3], 'keep', ARGV[5]) end
+local topic_fields = first and {'lanes', ARGV[3], 'keep', ARGV[5]} or {}
+local total = string.format('%d', added + entries)
+call('HSET', KEYS[2], 'batch', new_marker, 'last', last, 'added', total, unpack(topic_fields))
 if first and ARGV[8] ~= '0' then redis.pcall('XADD', LATE, last, 'first', first, 'delay', ARGV[8]) end
 if ARGV[7] ~= '' and not owned then call('HSET', KEYS[2], 'outbox', ARGV[7]) end
 if ARGV[6] == 'restart' then
   call('HSET', KEYS[2], 'absent', string.format('%d', added - length))
   if first or current == '' then call('HSET', KEYS[2], 'since', first or last) end
 end
-return finish()
+return finish(metadata.partial)
