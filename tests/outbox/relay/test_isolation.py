@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import uuid
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
@@ -12,6 +13,7 @@ import pytest
 from consumer import Order
 from outbox import Job, record
 from outbox.operations.replay import Selection, replay
+from outbox.retry import Stop
 from outbox.store import Store
 from outbox.transport import replay_stream, topic_of
 from outbox.transport.redis import acl
@@ -198,8 +200,15 @@ def test_a_full_cluster_node_pauses_only_its_streams(database_url):
         eventually(lambda: relay() and harness.ids(replay_stream("a", "mail")), 15)
         assert not harness.ids(replay_stream("a", "search"))
 
-        steps = replay(Store(), harness.db, transport, harness.settings(), Selection(topic="a"))
-        assert list(steps), "a replay does not wait for another node"
+        stopping = Stop()
+        deadline = threading.Timer(30, stopping.set)
+        deadline.start()
+        try:
+            steps = replay(Store(), harness.db, transport, harness.settings(), Selection(topic="a"), stopping=stopping)
+            assert list(steps)
+        finally:
+            deadline.cancel()
+        assert not stopping.is_set(), "a replay does not wait for another node"
 
 
 @pytest.mark.parametrize(
