@@ -31,7 +31,7 @@ from outbox.relay.recovery.lease import PublisherLease
 from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import Sealer
-from outbox.relay.sleep import Activity, Sleeper
+from outbox.relay.sleep import Activity, Pause, Sleeper
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
@@ -62,23 +62,29 @@ class Relay:
     def __init__(
         self, settings: RelaySettings, *, transport: Transport | None = None, observer: Observer | None = None
     ) -> None:
-        self._context = context = RelayContext(settings, transport, observer)
+        context = RelayContext(settings, transport, observer)
         warn_if_undeclared(context.transport, _log)
-        self.heartbeats = self.pulses = {"relay": context.heartbeat}
+        self.heartbeats = {"relay": context.heartbeat}
+        self.pulses = self.heartbeats
+        streams = Streams(context)
+        failures = StreamFailures(context)
+        epochs = EpochTracker(context, streams)
+        backpressure = Backpressure(context, streams)
+        self._context = context
+        self._streams = streams
+        self._failures = failures
+        self._epochs = epochs
+        self._backpressure = backpressure
         self._lease = PublisherLease(context)
-        self._streams = streams = Streams(context)
         self._registrar = Registrar(context, streams)
-        self._failures = failures = StreamFailures(context)
-        self._epochs = epochs = EpochTracker(context, streams)
-        self._backpressure = backpressure = Backpressure(context, streams)
-        self._sealer = Sealer(context, epochs)
+        self._sleeper = Sleeper(context)
+        self._sealer = Sealer(context, epochs, self._sleeper)
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
         self._catch_up = CatchUp(context, streams, epochs, backpressure, failures)
         delayed = DelayedJobs(context, streams, epochs, self._sealer)
         self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up, delayed)
         self._backfills = BackfillServer(context, streams, epochs, delayed)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
-        self._sleeper = Sleeper(context, self._sealer)
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False
@@ -108,23 +114,29 @@ class Relay:
                 if counts is None:
                     break
                 self._update_heartbeat()
-                pause = activity.pause_after(counts, clock.monotonic())
-                if self._loaded and pause.notified_seconds is not None:
-                    self._sleep(pause.seconds, pause.notified_seconds)
-                else:
-                    self._context.stopping.wait(pause.seconds)
+                self._sleep(activity.pause_after(counts, clock.monotonic(), has_lock=self._sleeper.has_lock))
+            self._release_or_disconnect()
             self._lease.end_rest()
         finally:
             self.close()
 
-    def _sleep(self, seconds: float, notified_seconds: float) -> None:
+    def _sleep(self, pause: Pause) -> None:
         """Sleep until the next poll or commit. An error fails the next iteration, so that the relay reloads."""
         try:
-            connection = self._context.connect()
-            with self._context.restores.translating_errors(connection), moves.fenced():
-                self._sleeper.sleep(connection, seconds, notified_seconds)
+            if pause.notified_seconds is None:
+                self._sleeper.release()
+                self._context.stopping.wait(pause.seconds)
+            else:
+                self._sleeper.sleep(self._context.connect(), pause.seconds, pause.notified_seconds)
         except (psycopg.Error, OutboxError) as error:
             self._sleep_error = error
+
+    def _release_or_disconnect(self) -> None:
+        """Give up the wake-up lock, even if PostgreSQL fails."""
+        try:
+            self._sleeper.release()
+        except psycopg.Error:
+            self._context.disconnect()
 
     def stop(self) -> None:
         """Make `run` return after the batches in flight. Safe to call from a signal handler or another thread."""
@@ -138,12 +150,14 @@ class Relay:
         self._context.transport.close()
 
     def _on_failure(self, error: BaseException) -> None:
-        refused = isinstance(error, RelayRefused)
-        self._context.heartbeat.record_failure(
-            "refused: another database holds the publisher lease" if refused else outage_reason(error)
-        )
+        if isinstance(error, RelayRefused):
+            self._context.heartbeat.record_failure("refused: another database holds the publisher lease")
+        else:
+            self._context.heartbeat.record_failure(outage_reason(error))
         # Status counts relays by their sessions, so stay connected while only Redis is unavailable.
-        if not isinstance(error, TransportUnavailable):
+        if isinstance(error, TransportUnavailable):
+            self._release_or_disconnect()
+        else:
             self._context.disconnect()
 
     def _update_heartbeat(self) -> None:
@@ -166,7 +180,8 @@ class Relay:
             SchemaError, SettingsError: See `run`.
         """
         counts = Counts()
-        sleep_error, self._sleep_error = self._sleep_error, None
+        sleep_error = self._sleep_error
+        self._sleep_error = None
         try:
             if sleep_error is not None:
                 raise sleep_error

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from outbox.envelope import Run, wire
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.sleep import Sleeper
 from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
 from outbox.telemetry import Sealed
 from outbox.transport import stream_of, topic_of
@@ -30,9 +31,10 @@ class EncodedBatch:
 class Sealer:
     """Owns the read cursor (`window`) and the number of the newest batch (`seq`)."""
 
-    def __init__(self, context: RelayContext, epochs: EpochTracker) -> None:
+    def __init__(self, context: RelayContext, epochs: EpochTracker, sleeper: Sleeper) -> None:
         self._context = context
         self._epochs = epochs
+        self._sleeper = sleeper
         self.seq = 0
         self.window = Window(BEGINNING, BEGINNING, 0, False)
         self._batch_rows = context.settings.batch_rows  # row limit of the next batch
@@ -50,25 +52,33 @@ class Sealer:
             sealed.append(following)
         return sealed
 
-    def has_new_events(self) -> bool:
-        """Return whether there may be events to seal, without moving the cursor."""
-        if self.window.open:
-            return True
-        context = self._context
-        _, rows, _ = context.store.windows.poll(context.connect(), self.window, 1, context.settings.batch_bytes)
-        return bool(rows)
+    def _read_page(self, connection: Connection) -> tuple[list[Row], bool]:
+        """Return the next rows, and whether they are the last of their window.
 
-    def _seal_next(self) -> EncodedBatch | None:
-        """Read the next page of the outbox and seal it; None if nothing is new."""
-        connection, settings = self._context.connect(), self._context.settings
+        A backlog releases the wake-up lock: producers need not notify a relay that is working, and the snapshot of an
+        open window may be older than the lock.
+        """
+        windows = self._context.store.windows
         max_rows = min(self._batch_rows, self._context.batch_budget_bytes // EVENT_OVERHEAD_BYTES)
         max_bytes = self._context.batch_bytes
         if self.window.open:
-            rows, done = self._context.store.windows.page(connection, self.window, max_rows, max_bytes)
-            if not rows:  # the previous batch ended exactly at the end of the window
-                self.window = replace(self.window, prev=self.window.snap, open=False)
-        if not self.window.open:
-            self.window, rows, done = self._context.store.windows.poll(connection, self.window, max_rows, max_bytes)
+            self._sleeper.release()
+            rows, done = windows.page(connection, self.window, max_rows, max_bytes)
+            if rows:
+                return rows, done
+            # The previous batch ended exactly at the end of the window.
+            self.window = replace(self.window, prev=self.window.snap, open=False)
+        poll = windows.poll(connection, self.window, max_rows, max_bytes)
+        self.window = poll.window
+        if poll.has_synchronous_standby or not poll.done:
+            self._sleeper.release()
+        return poll.rows, poll.done
+
+    def _seal_next(self) -> EncodedBatch | None:
+        """Read the next page of the outbox and seal it; None if nothing is new."""
+        connection = self._context.connect()
+        settings = self._context.settings
+        rows, done = self._read_page(connection)
         if not rows:
             return None
         window = self.window
@@ -91,10 +101,12 @@ class Sealer:
             events=len(rows),
         )
         batch = self._context.store.batches.seal(connection, batch, parts)
-        self.seq, self.window = batch.seq, batch.rest
+        self.seq = batch.seq
+        self.window = batch.rest
         self._context.observe(Sealed(batch.seq, batch.events, len(parts)))
         # Encode here, concurrently with publishing the previous batch.
-        prepare, label = self._context.transport.prepare, self._epochs.marker(batch).label
+        prepare = self._context.transport.prepare
+        label = self._epochs.marker(batch).label
         return EncodedBatch(batch, [(part, prepare(wire(streams[part.stream], label))) for part in parts])
 
 

@@ -6,16 +6,17 @@ The notification is only a hint: the relay polls after every pause.
 from __future__ import annotations
 
 import math
-import selectors
+import select
 from dataclasses import dataclass
 
 from psycopg import Notify
 
 from outbox import clock
 from outbox.relay.context import Counts, RelayContext
-from outbox.relay.sealer import Sealer
 from outbox.settings import RelaySettings
 from outbox.store import Connection, wakeups
+from outbox.transport import Wait
+from outbox.transport.redis.durability import max_wait_seconds
 
 #: Poll interval as a fraction of the idle time. The added latency averages half the interval, which is small relative
 #: to the time between events.
@@ -28,7 +29,10 @@ _RECENT_SECONDS = 0.1
 _BUSY_RATE = 200
 
 #: The longest delay before a sleep notices a stop request.
-_STOP_CHECK_SECONDS = 0.05
+_STOP_CHECK_SECONDS = 0.1
+
+#: How long a frozen or unreachable relay keeps the lock after its next statement was due.
+_GRACE_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +57,8 @@ class Activity:
         self._rate = 0.0  # events per second, as an exponential moving average
         self._rate_at = now
 
-    def pause_after(self, counts: Counts, now: float) -> Pause:
-        """Record an iteration that ended at `now`, and return the pause that follows it."""
+    def pause_after(self, counts: Counts, now: float, *, has_lock: bool = False) -> Pause:
+        """Record an iteration that ended at `now`, and return the pause that follows it. See `Sleeper.has_lock`."""
         self._rate *= math.exp((self._rate_at - now) / _RECENT_SECONDS)
         self._rate += counts.sealed / _RECENT_SECONDS
         self._rate_at = now
@@ -65,60 +69,92 @@ class Activity:
 
         idle_seconds = now - self._idle_since
         interval = self._bounded(idle_seconds * _POLL_FRACTION)
-        if idle_seconds < _RECENT_SECONDS and not self._may_sleep_at_once(counts):
+        if idle_seconds < _RECENT_SECONDS and not self._may_sleep_at_once(counts, has_lock):
             return Pause(interval)
         return Pause(interval, self._bounded(max(interval, _RECENT_SECONDS)))
 
-    def _may_sleep_at_once(self, counts: Counts) -> bool:
-        """Ask only once per batch, so that a relay that cannot be notified does not lengthen its frequent polls."""
+    def _may_sleep_at_once(self, counts: Counts, has_lock: bool) -> bool:
         if counts.behind:  # catching up continues in the next iteration
             return False
-        return counts.sealed > 0 and self._rate <= _BUSY_RATE
+        if self._rate > _BUSY_RATE:
+            return False
+        # Ask for the lock only once per batch, so that a relay that cannot get it does not lengthen its frequent polls.
+        return has_lock or counts.sealed > 0
 
     def _bounded(self, seconds: float) -> float:
         return min(max(seconds, self._settings.poll_min_seconds), self._settings.poll_max_seconds)
 
 
 class Sleeper:
-    """Holds the wake-up lock only during `sleep`, so that producers never notify a relay that is working."""
+    """Sleeps until a commit. Keeps the wake-up lock from one sleep to the next, until `release` or a disconnection.
 
-    def __init__(self, context: RelayContext, sealer: Sealer) -> None:
+    Invariant: the relay waits for a notification only if it has held the lock since before its last poll.
+    """
+
+    def __init__(self, context: RelayContext) -> None:
         self._context = context
-        self._sealer = sealer
-        self._connection: Connection | None = None  # the connection that `_key` applies to
+        self._connection: Connection | None = None  # the connection that the other attributes apply to
         self._key: int | None = None
-        self._notified = False
+        self._is_locked = False
+        self._was_notified = False  # since the last sleep
+
+    @property
+    def has_lock(self) -> bool:
+        """Whether producers notify this relay."""
+        return self._is_locked and self._connection is not None and not self._connection.closed
 
     def sleep(self, connection: Connection, seconds: float, notified_seconds: float) -> None:
-        """Wait as `Pause` describes, or until a stop request."""
+        """Wait as `Pause` describes, or until a stop request.
+
+        Returns at once after taking the lock, because a commit between the last poll and the lock sent no notification.
+        """
+        if self.has_lock:
+            self._wait_for_commit(connection, notified_seconds)
+            return
         next_poll = clock.monotonic() + seconds
-        if connection is not self._connection:
-            self._key = wakeups.prepare_session(connection, self._context.store.schema)
-            connection.add_notify_handler(self._on_notification)
-            self._connection = connection
-        if self._key is None or not self._wait_for_commit(connection, self._key, notified_seconds):
+        self._is_locked = self._acquire(connection)
+        if not self._is_locked:
             self._context.stopping.wait(max(next_poll - clock.monotonic(), 0))
 
-    def _wait_for_commit(self, connection: Connection, key: int, seconds: float) -> bool:
-        """Wait up to `seconds` for a commit. Return False at once if producers would not notify."""
-        self._notified = False
-        with wakeups.listening(connection, key, seconds) as is_locked:
-            if not is_locked:
-                return False
-            # A commit between the last poll and the lock sent no notification.
-            if not self._sealer.has_new_events() and not self._notified:
-                self._wait_for_input(connection, seconds)
-        return True
+    def release(self) -> None:
+        """Stop asking producers for notifications."""
+        if self._connection is not None and self.has_lock:
+            self._is_locked = False
+            wakeups.release(self._connection)
+
+    def _acquire(self, connection: Connection) -> bool:
+        if connection is not self._connection:
+            self._key = wakeups.prepare_session(connection, self._context.store.schema)
+            connection.add_notify_handler(self._on_notification)  # without one, psycopg would queue them
+            self._connection = connection
+        if self._key is None:
+            return False
+        self._was_notified = False
+        return wakeups.acquire(connection, self._key, _lock_timeout_seconds(self._context.settings))
 
     def _on_notification(self, _notification: Notify) -> None:
-        """Record a notification that arrived with a statement's result."""
-        self._notified = True
+        """Record a notification that arrived with a statement's result. The last poll may have missed its commit."""
+        self._was_notified = True
 
-    def _wait_for_input(self, connection: Connection, seconds: float) -> None:
-        """Wait for a notification or a disconnection. The next statement reads it."""
+    def _wait_for_commit(self, connection: Connection, seconds: float) -> None:
+        """Wait for a notification. The next poll covers all that have arrived, so they do not end the next sleep."""
         deadline = clock.monotonic() + seconds
-        with selectors.DefaultSelector() as selector:
-            selector.register(connection.fileno(), selectors.EVENT_READ)
-            while not self._context.stopping.is_set() and (remaining := deadline - clock.monotonic()) > 0:
-                if selector.select(min(remaining, _STOP_CHECK_SECONDS)):
-                    return
+        socket = select.poll()
+        socket.register(connection.fileno(), select.POLLIN)
+        while not wakeups.read_notifications(connection) and not self._was_notified:
+            remaining = deadline - clock.monotonic()
+            if remaining <= 0 or self._context.stopping.is_set():
+                break
+            socket.poll(min(remaining, _STOP_CHECK_SECONDS) * 1000)
+        self._was_notified = False
+
+
+def _lock_timeout_seconds(settings: RelaySettings) -> float:
+    """Return the time without a statement after which the holder of the lock counts as frozen, and loses its session.
+
+    It allows for a sleep and for a Redis call that times out, after which the relay releases the lock itself. A relay
+    that waits even longer reconnects, and repeats the iteration without the lock and thus without this limit.
+    """
+    wait = Wait(settings.wait_replicas, settings.wait_aof, settings.wait_timeout_seconds)
+    redis_seconds = settings.redis_timeout_seconds + max_wait_seconds(wait)
+    return settings.poll_max_seconds + redis_seconds + _GRACE_SECONDS

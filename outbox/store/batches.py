@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
+import msgspec
 import psycopg
 
 from outbox.errors import AlreadySealed
@@ -49,36 +50,33 @@ class BatchQueries(Queries):
         Raises:
             AlreadySealed: Another relay sealed this number, even if retention has since deleted that batch.
         """
+        statement = self._sql("""
+            WITH sealed AS (
+                INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events, sealed_by)
+                SELECT %(seq)s, %(epoch)s, %(prev)s::pg_snapshot, %(snap)s::pg_snapshot, %(after)s, %(last)s, %(done)s,
+                       %(events)s, pg_current_xact_id()
+                WHERE {fence} AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) + 1 = %(seq)s
+                RETURNING seq, token
+            ), parts AS (
+                INSERT INTO {outbox_stream} (stream, seq, lanes, events)
+                SELECT part.stream, sealed.seq, part.lanes, part.events
+                FROM sealed, json_to_recordset(%(parts)s::json) AS part (stream text, lanes integer, events integer)
+            )
+            SELECT token::text FROM sealed
+        """)
+        parameters = {
+            "seq": batch.seq,
+            "epoch": batch.epoch,
+            "prev": batch.prev,
+            "snap": batch.snap,
+            "after": batch.after,
+            "last": batch.last,
+            "done": batch.done,
+            "events": batch.events,
+            "parts": msgspec.json.encode(parts).decode(),  # psycopg adapts one string much faster than three arrays
+        }
         try:
-            row = connection.execute(
-                self._sql("""
-                WITH sealed AS (
-                    INSERT INTO {outbox_batch} (seq, epoch, prev, snap, after, last, done, events, sealed_by)
-                    SELECT %s, %s, %s::pg_snapshot, %s::pg_snapshot, %s, %s, %s, %s, pg_current_xact_id()
-                    WHERE {fence} AND (SELECT coalesce(max(seq), 0) FROM {outbox_batch}) = %s
-                    RETURNING seq, token
-                ), parts AS (
-                    INSERT INTO {outbox_stream} (stream, seq, lanes, events)
-                    SELECT part.stream, sealed.seq, part.lanes, part.events
-                    FROM sealed, unnest(%s::text[], %s::integer[], %s::integer[]) AS part (stream, lanes, events)
-                )
-                SELECT token::text FROM sealed
-                """),
-                (
-                    batch.seq,
-                    batch.epoch,
-                    batch.prev,
-                    batch.snap,
-                    batch.after,
-                    batch.last,
-                    batch.done,
-                    batch.events,
-                    batch.seq - 1,
-                    [p.stream for p in parts],
-                    [p.lanes for p in parts],
-                    [p.events for p in parts],
-                ),
-            ).fetchone()
+            row = connection.execute(statement, parameters).fetchone()
         except psycopg.errors.UniqueViolation as error:
             raise AlreadySealed(f"batch {batch.seq} was already sealed by another relay") from error
         if row is None:

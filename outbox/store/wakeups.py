@@ -1,25 +1,45 @@
-"""The lock and channel with which a sleeping relay asks producers for a notification.
+"""The lock and channel with which a relay asks producers for a notification.
 
 NOTIFY serializes commits, so the trigger ``outbox_wake`` notifies only if it cannot take the lock in shared mode.
-Invariant: while a relay holds the lock, every producer has either ended its transaction or will notify at commit.
+
+Invariants:
+
+* While a relay holds the lock, every producer has either ended its transaction or will notify at commit.
+* A relay does not keep the lock under synchronous replication. A transaction that notifies holds a server-wide lock
+  while it waits for the standby, and would block producers that commit locally. A reload can name a standby at any
+  time, so every poll reads that setting (see `outbox.store.windows.Poll`).
+* The holder commits locally, which makes no difference while no standby is named. Otherwise a reload between two polls
+  could leave it waiting for a standby, unable to release the lock.
+* The server ends the session of a holder that stops sending statements, inside or outside a transaction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import Final
 
 from psycopg import sql
 
 from outbox.postgres.poolers import is_pooled
 from outbox.store.statements import Connection
 
-#: How long a frozen or unreachable relay keeps the lock after its sleep should have ended.
-_GRACE_SECONDS = 5.0
+_ACQUIRE: Final = sql.SQL("""
+    LISTEN {channel};
+    SET idle_session_timeout = {timeout_ms};
+    SET idle_in_transaction_session_timeout = {timeout_ms};
+    SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') <> 'off';
+    SELECT pg_try_advisory_lock({key}) WHERE current_setting('synchronous_standby_names') = ''
+""")
+_RELEASE: Final = """
+    SELECT pg_advisory_unlock_all();
+    UNLISTEN *;
+    RESET idle_session_timeout;
+    RESET idle_in_transaction_session_timeout;
+    RESET synchronous_commit
+"""
 
 
 def prepare_session(connection: Connection, schema: str) -> int | None:
-    """Prepare a session for `listening` and return the schema's lock key, or None if it must not take the lock.
+    """Prepare a session for `acquire` and return the schema's lock key, or None if it must not take the lock.
 
     A pooler would pass the lock on to other clients, and PREPARE TRANSACTION fails after NOTIFY.
     """
@@ -35,28 +55,46 @@ def prepare_session(connection: Connection, schema: str) -> int | None:
     ).fetchone()
     if row is None:
         return None
-    # idle_session_timeout cannot end a session that is blocked sending notifications.
+    # The idle timeouts cannot end a session that is blocked sending notifications or a result.
     connection.execute("SET tcp_user_timeout = '30s'")
     return int(row[0])
 
 
-@contextmanager
-def listening(connection: Connection, key: int, seconds: float) -> Iterator[bool]:
-    """Listen for up to `seconds`, and yield whether this session holds the lock.
+def acquire(connection: Connection, key: int, timeout_seconds: float) -> bool:
+    """Take the lock and listen. Return False, with the session unchanged, if the lock is not available.
 
-    An open producer transaction or another relay may have it. It is also not taken under synchronous replication: a
-    transaction that notifies holds a server-wide lock while it waits for the standby, and would block producers that
-    commit locally. A reload can change that setting at any time.
+    An open producer transaction or another relay may have it, or a synchronous standby may be named.
+
+    Args:
+        timeout_seconds: The time without a statement after which the server ends the session.
     """
-    start = sql.SQL("""
-        LISTEN {}; SET idle_session_timeout = {};
-        SELECT pg_try_advisory_lock({}) WHERE current_setting('synchronous_standby_names') = ''
-    """).format(sql.Identifier(f"outbox_wake_{key % 2**64:x}"), round((seconds + _GRACE_SECONDS) * 1000), key)
-    try:
-        cursor = connection.execute(start, prepare=False)
-        while cursor.nextset():  # the last statement has the result
-            pass
-        yield cursor.fetchone() == (True,)
-    finally:
-        if not connection.closed:
-            connection.execute("SELECT pg_advisory_unlock_all(); UNLISTEN *; RESET idle_session_timeout", prepare=False)
+    statement = _ACQUIRE.format(
+        channel=sql.Identifier(f"outbox_wake_{key % 2**64:x}"),
+        timeout_ms=round(timeout_seconds * 1000),
+        key=key,
+    )
+    cursor = connection.execute(statement, prepare=False)
+    while cursor.nextset():  # the last statement has the result
+        pass
+    is_locked = cursor.fetchone() == (True,)
+    if not is_locked:
+        release(connection)
+    return is_locked
+
+
+def release(connection: Connection) -> None:
+    """Undo `acquire`."""
+    connection.execute(_RELEASE, prepare=False)
+
+
+def read_notifications(connection: Connection) -> bool:
+    """Discard the notifications that arrived after the last result, and return whether there were any. Never blocks.
+
+    Raises:
+        psycopg.OperationalError: The server has closed the connection.
+    """
+    connection.pgconn.consume_input()
+    was_notified = False
+    while connection.pgconn.notifies():
+        was_notified = True
+    return was_notified

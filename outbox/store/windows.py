@@ -61,6 +61,21 @@ class Batch:
         return Window(prev=self.prev, snap=self.snap, after=self.last, open=True)
 
 
+@dataclass(frozen=True, slots=True)
+class Poll:
+    """The first page of the next window; `done` if no rows follow it.
+
+    Attributes:
+        has_synchronous_standby: ``synchronous_standby_names`` is set. `outbox.store.wakeups` needs this before every
+            seal, and reading it here saves a round trip.
+    """
+
+    window: Window
+    rows: list[Row]
+    done: bool
+    has_synchronous_standby: bool
+
+
 class WindowQueries(Queries):
     """The relay's reads of outbox rows."""
 
@@ -101,9 +116,7 @@ class WindowQueries(Queries):
             return Window(prev=snap, snap=snap, after=window.after, open=False)
         return Window(prev=window.prev, snap=snap, after=low - 1, open=True)
 
-    def poll(
-        self, connection: Connection, window: Window, rows: int, size_bytes: int
-    ) -> tuple[Window, list[Row], bool]:
+    def poll(self, connection: Connection, window: Window, rows: int, size_bytes: int) -> Poll:
         """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency."""
         found = fetch_rows(
             connection,
@@ -119,7 +132,7 @@ class WindowQueries(Queries):
                     WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
                  LIMIT %(small)s + 1)
             )
-            SELECT page.*, pg_current_snapshot()::text
+            SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> ''
             FROM (SELECT) AS always
                  LEFT JOIN (SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row} FROM fresh) page
                  ON true
@@ -127,14 +140,17 @@ class WindowQueries(Queries):
             """),
             {"prev": window.prev, "small": _SMALL_WINDOW, "share": size_bytes // min(_SMALL_WINDOW, rows)},
         )
-        snap = found[0][-1]
+        snap, has_standby = found[0][-2:]
         if found[0][POSITION] is None:
-            return Window(prev=snap, snap=snap, after=window.after, open=False), [], True
+            closed = Window(prev=snap, snap=snap, after=window.after, open=False)
+            return Poll(closed, rows=[], done=True, has_synchronous_standby=has_standby)
         if len(found) <= min(_SMALL_WINDOW, rows) and all(row[0] is not None for row in found):
             found.sort(key=itemgetter(POSITION))
-            return Window(prev=window.prev, snap=snap, after=found[0][POSITION] - 1, open=True), found, True
-        window = self.advance(connection, window)
-        return window, *self.page(connection, window, rows, size_bytes)
+            small = Window(prev=window.prev, snap=snap, after=found[0][POSITION] - 1, open=True)
+            return Poll(small, rows=found, done=True, has_synchronous_standby=has_standby)
+        large = self.advance(connection, window)
+        page, done = self.page(connection, large, rows, size_bytes)
+        return Poll(large, rows=page, done=done, has_synchronous_standby=has_standby)
 
     def page(self, connection: Connection, window: Window, rows: int, size_bytes: int) -> tuple[list[Row], bool]:
         """Return the next rows of an open window, and whether they are its last.

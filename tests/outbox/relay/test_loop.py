@@ -17,6 +17,7 @@ import redis
 from outbox.embedded import ValkeyServer
 from outbox.errors import NotYetSafe, SchemaError, TransportUnavailable
 from outbox.relay import Counts, Relay
+from outbox.relay.sleep import Pause
 from outbox.telemetry import Measurement, Published, ReplicaWaitTimedOut, RoundFailed, StandBy
 from tests.outbox.relay.groups import assert_all_applied
 from tests.support.relay_harness import RelayHarness, drain
@@ -50,16 +51,16 @@ def test_poll_interval_depends_on_activity(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
 ) -> None:
     relay = harness.relay(check_seconds=7, poll_min_seconds=0.01, poll_max_seconds=0.5)
-    clock, pauses = count(step=10), list[float]()
+    clock = count(step=10)
+    pauses: list[float] = []
 
-    def wait(seconds: float) -> bool:
-        pauses.append(seconds)
+    def sleep(chosen: Pause) -> None:
+        pauses.append(chosen.seconds)
         relay.stop()
-        return True
 
     monkeypatch.setattr("outbox.relay.loop.clock", SimpleNamespace(monotonic=lambda: next(clock)))
     monkeypatch.setattr(relay, "run_once", lambda: counts)
-    monkeypatch.setattr(relay._context.stopping, "wait", wait)
+    monkeypatch.setattr(relay, "_sleep", sleep)
     relay.run()
     assert pauses == [pause]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+import select
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,14 +13,15 @@ from typing import Any
 import psycopg
 import pytest
 
+from outbox import clock
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.relay.sleep import Activity, Pause
 from outbox.settings import RelaySettings
-from outbox.store import wakeups
-from outbox.telemetry import Measurement, RoundFailed
+from outbox.telemetry import Measurement, RoundFailed, Sealed
 from tests.support.bouncer import Bouncer
+from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -30,27 +32,63 @@ HOLDERS = """
         AND (classid::bigint << 32 | objid::bigint) = hashtextextended('public', 14)
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
+SESSION_STATE = """
+    SELECT current_setting('idle_session_timeout'), current_setting('idle_in_transaction_session_timeout'),
+           current_setting('synchronous_commit'), (SELECT count(*) FROM pg_listening_channels())
+"""
 INSERT = "INSERT INTO {}.outbox (event_id, topic, type, data) VALUES (gen_random_uuid(), 'a', 'b', '1')"
 
 
 @contextmanager
 def running(relay: Relay, interval: float = FOREVER) -> Iterator[threading.Event]:
     """Run a relay whose sleeps last `interval`. The event is set when it waits for a notification."""
-    asleep, sleep, wait = threading.Event(), relay._sleep, relay._sleeper._wait_for_input
+    asleep = threading.Event()
+    sleep = relay._sleeper.sleep
+    wait = relay._sleeper._wait_for_commit
 
     def announce_and_wait(*arguments: Any) -> None:
         asleep.set()
         wait(*arguments)
 
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
-        patch.setattr(relay, "_sleep", lambda *_: sleep(interval, interval))
-        patch.setattr(relay._sleeper, "_wait_for_input", announce_and_wait)
+        patch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
+        patch.setattr(relay._sleeper, "sleep", lambda connection, *_: sleep(connection, interval, interval))
+        patch.setattr(relay._sleeper, "_wait_for_commit", announce_and_wait)
         result = pool.submit(relay.run)
         try:
             yield asleep
         finally:
             relay.stop()
             result.result(30)
+
+
+def locked(harness: RelayHarness, **options: Any) -> Relay:
+    """Return a relay that has drained the outbox and holds the lock."""
+    relay = harness.relay(**options)
+    drain(relay)
+    relay._sleep(Pause(0, 0))
+    assert harness.one(HOLDERS)
+    return relay
+
+
+def session_state(relay: Relay) -> Any:
+    return relay._context.connect().execute(SESSION_STATE).fetchone()
+
+
+def ends_early(relay: Relay, seconds: float) -> bool:
+    """Sleep for up to `seconds`, and return whether a notification ended the sleep."""
+    deadline = clock.monotonic() + seconds
+    relay._sleep(Pause(seconds, seconds))
+    return clock.monotonic() < deadline
+
+
+def name_absent_standby(harness: RelayHarness, relay: Relay) -> None:
+    """Reload the server with a synchronous standby, and wait until commits wait for it."""
+    harness.db.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
+    harness.db.execute("SELECT pg_reload_conf()")
+    connection = relay._context.connect()
+    eventually(lambda: connection.execute("SHOW synchronous_standby_names").fetchone() == ("absent",))
+    harness.db.execute("CHECKPOINT")  # the checkpointer applies the setting
 
 
 def listener(harness: RelayHarness) -> psycopg.Connection[Any]:
@@ -97,6 +135,13 @@ def test_relay_that_was_not_notified_polls_until_it_is_idle() -> None:
     assert activity.pause_after(Counts(), 60) == Pause(1, 1)
 
 
+def test_relay_keeps_the_lock_after_an_empty_poll_unless_producers_are_busy() -> None:
+    activity = new_activity()
+    activity.pause_after(Counts(sealed=1), 0)
+    assert activity.pause_after(Counts(), 0.01, has_lock=True) == Pause(0.002, 0.1)
+    assert activity.pause_after(Counts(sealed=30), 0.02, has_lock=True) == Pause(0.002)
+
+
 def test_sleep_does_not_delay_catching_up() -> None:
     assert new_activity().pause_after(Counts(sealed=1, behind=1), 1) == Pause(0.002)
 
@@ -124,38 +169,94 @@ def test_stop_ends_the_sleep(harness: RelayHarness) -> None:
     assert not harness.one(HOLDERS)
 
 
-def test_relay_that_is_awake_is_not_notified(harness: RelayHarness) -> None:
-    heard, relay = listener(harness), harness.relay()
+def test_relay_keeps_the_lock_between_events(harness: RelayHarness) -> None:
+    relay = locked(harness)
+    for _ in range(3):
+        harness.write()
+        assert ends_early(relay, 5)
+        assert relay.run_once().published == 1
+        assert harness.one(HOLDERS)
+    assert not ends_early(relay, 0.05), "a notification ends only one sleep"
+
+
+def test_relay_that_only_polls_is_not_notified(harness: RelayHarness) -> None:
+    harness.db.execute(f"ALTER DATABASE {harness.db.info.dbname} SET synchronous_commit = on")
+    heard = listener(harness)
+    relay = harness.relay()
+    before = session_state(relay)
     drain(relay)
-    relay._sleep(0.01, 0.01)
+    relay._sleep(Pause(0, 0))
+    assert all(held != original for held, original in zip(session_state(relay), before, strict=True))
+    relay._sleep(Pause(0))
     harness.write()
     assert notifications(harness, heard) == 0
-    session = relay._context.connect().execute(
-        "SELECT current_setting('idle_session_timeout'), (SELECT count(*) FROM pg_listening_channels())"
-    )
-    assert session.fetchone() == ("0", 0)
+    assert session_state(relay) == before
 
 
 def test_commit_just_before_the_lock_prevents_the_sleep(harness: RelayHarness) -> None:
     relay = harness.relay()
     drain(relay)
     harness.write()
-    relay._sleep(FOREVER, FOREVER)
+    assert ends_early(relay, 5)
     assert relay.run_once() == Counts(sealed=1, published=1)
 
 
-def test_commit_during_the_last_poll_prevents_the_sleep(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    relay = harness.relay()
-    drain(relay)
-
-    def miss_a_commit() -> bool:
-        harness.write()
-        eventually(lambda: relay._context.connect().execute("SELECT") and relay._sleeper._notified)
-        return False
-
-    monkeypatch.setattr(relay._sealer, "has_new_events", miss_a_commit)
-    relay._sleep(FOREVER, FOREVER)
+@pytest.mark.parametrize("thread", ["main", "seal"])
+def test_notification_that_arrives_with_a_result_prevents_the_sleep(harness: RelayHarness, thread: str) -> None:
+    relay = locked(harness)
+    connection = relay._context.connect()
+    harness.write()
+    assert select.select([connection], [], [], 30)[0]
+    if thread == "seal":
+        relay._seal_thread.submit(connection.execute, "SELECT").result()
+    else:
+        connection.execute("SELECT")
+    assert not getattr(connection, "_notifies_backlog", None)
+    assert ends_early(relay, 5)
     assert relay.run_once().published == 1
+    assert not ends_early(relay, 0.05)
+
+
+def test_backlog_releases_the_lock_before_its_first_seal(harness: RelayHarness) -> None:
+    holders: list[int | None] = []
+    producer = harness.connect(autocommit=True)
+
+    def observe(measurement: Measurement) -> None:
+        if isinstance(measurement, Sealed):
+            holders.extend(producer.execute(HOLDERS).fetchone() or [None])
+
+    relay = locked(harness, batch_rows=10, observer=observe)
+    harness.fill(25)
+    drain(relay)
+    assert holders == [None] * 3
+
+
+def test_window_that_is_older_than_the_lock_does_not_allow_a_sleep(harness: RelayHarness) -> None:
+    relay = locked(harness, batch_rows=10)
+    harness.fill(15)
+    relay._publisher.publish(relay._sealer.seal(1), Counts())  # as when the time slice ends
+    harness.write()
+    relay._sleep(Pause(0, 0))
+    assert relay.run_once().sealed == 5
+    assert ends_early(relay, 5)
+    assert relay.run_once().sealed == 1
+
+
+def test_relay_releases_the_lock_but_stays_connected_while_redis_is_unavailable(harness: RelayHarness) -> None:
+    with Proxy(port_of(harness.redis_url)) as proxy:
+        relay = harness.relay(redis_url=through(proxy, harness.redis_url))
+        with running(relay) as asleep:
+            assert asleep.wait(30)
+            session = harness.one(HOLDERS)
+            proxy.close()
+            harness.write()
+            eventually(lambda: not harness.one(HOLDERS), 20)
+            assert harness.one("SELECT true FROM pg_stat_activity WHERE pid = %s", session)
+
+
+def test_lock_outlasts_a_sleep_and_a_redis_timeout(harness: RelayHarness) -> None:
+    relay = locked(harness, poll_max_seconds=60, redis_timeout_seconds=100)
+    assert session_state(relay)[:2] == ("165s", "165s")
 
 
 def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayHarness) -> None:
@@ -170,15 +271,16 @@ def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayH
 
 
 def test_long_sleep_needs_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    relay, producer = harness.relay(), harness.connect()
+    relay = harness.relay()
     drain(relay)
+    before = session_state(relay)
     waits: list[float] = []
     monkeypatch.setattr(relay._context.stopping, "wait", waits.append)
-    monkeypatch.setattr(relay._sleeper, "_wait_for_input", lambda _, seconds: waits.append(seconds))
-    relay._sleep(0, FOREVER)
-    harness.write(1, producer)
-    relay._sleep(0, FOREVER)
-    assert waits == [FOREVER, 0]
+    harness.write(1, harness.connect())
+    relay._sleep(Pause(0, FOREVER))
+    relay._sleep(Pause(0, FOREVER))
+    assert waits == [0, 0]
+    assert session_state(relay) == before
 
 
 def test_lost_notification_is_covered_by_polling(harness: RelayHarness) -> None:
@@ -201,21 +303,45 @@ def test_connection_lost_during_the_sleep_fails_an_iteration(harness: RelayHarne
         eventually(lambda: harness.ids() == ids, 20)
 
 
-def test_frozen_relay_loses_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wakeups, "_GRACE_SECONDS", 0.5)
-    relay, ids = harness.relay(), list[str]()
+@pytest.mark.parametrize("last_statement", ["SELECT", "BEGIN"])
+def test_frozen_relay_loses_the_lock(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, last_statement: str
+) -> None:
+    monkeypatch.setattr("outbox.relay.sleep._lock_timeout_seconds", lambda _: 1)
+    relay = harness.relay()
     drain(relay)
+    relay._sleep(Pause(0, 0))
+    assert relay._sleeper.has_lock
+    relay._context.connect().execute(last_statement)
+    ids: list[str] = []
 
     def write_until_unlocked() -> bool:
         ids.extend(harness.write())
         return not harness.one(HOLDERS)
 
-    monkeypatch.setattr(relay._sleeper, "_wait_for_input", lambda *_: eventually(write_until_unlocked, 20))
-    relay._sleep(0.01, 0.01)
-    with pytest.raises(psycopg.OperationalError):
-        relay.run_once()
-    drain(relay)
-    assert harness.ids() == ids != []
+    eventually(write_until_unlocked, 20)
+    with running(relay, 0.05):
+        eventually(lambda: harness.ids() == ids)
+
+
+def test_relay_that_loses_its_session_while_it_waits_for_redis_continues(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("outbox.relay.sleep._lock_timeout_seconds", lambda _: 1)
+    relay = harness.relay()
+    publish = relay._context.transport.publish
+    watcher = harness.connect(autocommit=True)
+
+    def publish_slowly(parts: Any) -> Any:
+        eventually(lambda: not watcher.execute(HOLDERS).fetchone(), 20)
+        return publish(parts)
+
+    monkeypatch.setattr(relay._context.transport, "publish", publish_slowly)
+    with running(relay, 0.05) as asleep:
+        assert asleep.wait(30)
+        ids = harness.write()
+        eventually(lambda: harness.ids() == ids)
+        eventually(lambda: harness.one(HOLDERS), 20)
 
 
 @pytest.mark.long
@@ -231,16 +357,24 @@ def test_schemas_have_their_own_lock_and_channel(harness: RelayHarness) -> None:
         assert notifications(harness, heard) == 0
 
 
-def test_standby_relay_does_not_sleep_on_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_standby_relay_releases_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.sleep._RECENT_SECONDS", 1e-9)
-    first, second = harness.relay(), harness.relay(check_seconds=60, trim_seconds=60)
-    drain(first), drain(second)
+    monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
+    active = harness.relay()
+    drain(active)
+    standby = locked(harness, check_seconds=60, trim_seconds=60)
     harness.write()
-    drain(first)
-    monkeypatch.setattr(second, "_sleep", lambda *_: pytest.fail("a standby relay took the lock"))
-    monkeypatch.setattr(second._context.stopping, "wait", lambda _: second.stop())
-    second.run()
-    assert second._was_standing_by
+    drain(active)
+    holders = []
+
+    def stop_instead_of_waiting(_seconds: float) -> None:
+        holders.append(harness.one(HOLDERS))
+        standby.stop()
+
+    monkeypatch.setattr(standby._context.stopping, "wait", stop_instead_of_waiting)
+    standby.run()
+    assert standby._was_standing_by
+    assert holders == [None]
 
 
 def test_relay_behind_a_pooler_does_not_take_the_lock(
@@ -304,15 +438,38 @@ def test_producers_do_not_notify_once_a_synchronous_standby_is_named(
     url = own_postgres(settings={"synchronous_commit": "local"}).url
     schemas.upgrade(url, "outbox")
     with RelayHarness(url, redis_url, prefix) as harness:
-        heard, connection = listener(harness), harness.connect(autocommit=True)
-        key = wakeups.prepare_session(connection, "public")
-        with wakeups.listening(connection, key, FOREVER):
-            harness.write()
+        heard = listener(harness)
+        relay = locked(harness)
+        harness.write()
         assert notifications(harness, heard) == 1
 
-        harness.db.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'")
-        harness.db.execute("SELECT pg_reload_conf()")
-        eventually(lambda: connection.execute("SHOW synchronous_standby_names").fetchone() == ("absent",))
-        with wakeups.listening(connection, key, FOREVER):
-            harness.write()
+        name_absent_standby(harness, relay)
+        assert relay.run_once().published == 1
+        harness.write()
+        relay._sleep(Pause(0, 0))
+        harness.write()
         assert notifications(harness, heard) == 0
+
+
+@pytest.mark.long
+def test_relay_waits_for_a_synchronous_standby_only_without_the_lock(
+    own_postgres: Callable[..., PostgresServer], redis_url: str, prefix: str
+) -> None:
+    url = own_postgres(settings={"synchronous_commit": "on"}).url
+    schemas.upgrade(url, "outbox")
+    with RelayHarness(url, redis_url, prefix) as harness, ThreadPoolExecutor(1) as pool:
+        harness.db.execute("SET synchronous_commit = local")
+        relay = locked(harness)
+        connection = relay._context.connect()
+        name_absent_standby(harness, relay)
+        try:
+            pool.submit(connection.execute, "CREATE TABLE written_before_the_next_poll ()").result(20)
+            harness.write()
+            iteration = pool.submit(relay.run_once)
+            eventually(lambda: harness.one("SELECT true FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), 20)
+            assert not harness.one(HOLDERS)
+            assert not harness.ids()
+        finally:
+            harness.db.execute("ALTER SYSTEM RESET synchronous_standby_names")
+            harness.db.execute("SELECT pg_reload_conf()")
+        assert iteration.result(30).published == 1

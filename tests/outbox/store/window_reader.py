@@ -32,9 +32,10 @@ class Reader:
             if self.window.open:
                 rows, done = self.store.windows.page(self.connection, self.window, self.rows, self.size_bytes)
             else:
-                self.window, rows, done = self.store.windows.poll(
-                    self.connection, self.window, self.rows, self.size_bytes
-                )
+                poll = self.store.windows.poll(self.connection, self.window, self.rows, self.size_bytes)
+                self.window = poll.window
+                rows = poll.rows
+                done = poll.done
                 if not self.window.open:
                     return pages
             window = self.window
