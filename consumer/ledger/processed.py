@@ -31,6 +31,7 @@ from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
     ConsumerQueries,
+    execute,
     milliseconds,
     qualify,
     text_array,
@@ -294,6 +295,12 @@ class ProcessedMessages(ConsumerQueries):
         array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
         values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
         return qualify(self.schema, statement), values
+
+    def pass_barrier(self, connection: Connection, ids: Sequence[uuid.UUID]) -> int:
+        """Run `barrier` on a connection that uses autocommit, and return how many of the events are missing."""
+        statement, values = self.barrier(ids, LOCK_TIMEOUT_SECONDS)
+        stored = execute(connection, statement, values).fetchall()
+        return len(ids) - len(stored)
 
     def wait_for_cancellations(self) -> tuple[str, dict[str, str]]:
         """Return a statement and its values. The next statement sees every cancellation that had begun before it."""

@@ -164,6 +164,7 @@ class Item:
         on_dead: The callback to run with the dead letter; see `consumer.processing.on_dead`.
         next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
+        awaits_barrier: Its commit is durable, but a barrier must still find its ledger row before it is acknowledged.
         reverted: The barrier once found its ledger row missing.
         in_doubt: The outcome of an earlier transaction that may have committed.
         reruns: Immediate retries after a deadlock or serialization failure.
@@ -186,6 +187,7 @@ class Item:
     dead_letter: DeadLetter | None = None
     result: JobResult = NO_RESULT
     ledger_outcome: str | None = None
+    awaits_barrier: bool = False
     reverted: bool = False
     in_doubt: Outcome | None = None
     reruns: int = 0
@@ -263,6 +265,11 @@ class Item:
     def was_called(self) -> bool:
         """Whether its handler has run without a transaction."""
         return self.stage in (CALLED, FAILED) and self.is_direct
+
+    @property
+    def is_checked_by_barrier(self) -> bool:
+        """Whether its commit leaves a new ledger row. That of a leased retry exists from its first attempt."""
+        return self.event is not None and not self.leased_retry and not self.needs_no_ledger_row
 
     @property
     def needs_no_ledger_row(self) -> bool:

@@ -50,6 +50,7 @@ class Processor:
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
             aborted by then.
         url: The URL of `engine`, whose source has the current password.
+        leaves_barrier: Asked before each run; see `UnitRunner`.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -68,8 +69,10 @@ class Processor:
         durable_commits: bool | None = None,
         on_overdue: Callable[[], None] | None = None,
         url: str = "",
+        leaves_barrier: Callable[[], bool] = lambda: False,
     ) -> None:
         install_listeners(consumer)
+        self._leaves_barrier = leaves_barrier
         self._url = url
         self._on_overdue = on_overdue
         self._consumer = consumer
@@ -276,7 +279,13 @@ class Processor:
 
     def _runner(self, transactions: Transactions, callbacks: Callbacks) -> UnitRunner:
         return UnitRunner(
-            self._consumer, transactions, self._bookkeeper, self.reporter, callbacks, durable=self._durable
+            self._consumer,
+            transactions,
+            self._bookkeeper,
+            self.reporter,
+            callbacks,
+            durable=self._durable,
+            leaves_barrier=self._leaves_barrier(),
         )
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:

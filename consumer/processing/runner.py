@@ -65,6 +65,7 @@ class UnitRunner:
 
     Args:
         durable: See `Durability`.
+        leaves_barrier: If every commit is durable, the caller runs the barrier; see `Item.awaits_barrier`.
 
     Attributes:
         single_seconds: Time spent in the transactions of handlers that take one event.
@@ -80,7 +81,9 @@ class UnitRunner:
         callbacks: Callbacks,
         *,
         durable: bool | None,
+        leaves_barrier: bool = False,
     ) -> None:
+        self._leaves_barrier = leaves_barrier
         self._consumer = consumer
         self._transactions = transactions
         self._bookkeeper = bookkeeper
@@ -236,7 +239,7 @@ class UnitRunner:
         if first.entry and first.entry.has_receivers:
             has_hooks = True
         following = self._following()
-        if self._transactions.always_needs_barrier:
+        if self._transactions.always_needs_barrier and not self._leaves_barrier:
             self._durability.needs_barrier = True
         durable = self._durability.must_wait(
             outcomes, call_seconds=call_seconds, has_hooks=has_hooks, is_last=following is None
@@ -259,6 +262,7 @@ class UnitRunner:
             raise
         self._durability.record_commit(outcomes, waited=durable, called_handler=invocation is not None)
         for item, outcome in outcomes.items():
+            item.awaits_barrier = self._transactions.always_needs_barrier and item.is_checked_by_barrier
             if outcome is DUPLICATE and item.in_doubt:  # it is a duplicate of this worker's own earlier commit
                 item.outcome = item.in_doubt
             else:
@@ -334,11 +338,8 @@ class UnitRunner:
         skipped: list[Outcome | None] = [LOCKED]
         if not search_duplicates:
             skipped.append(None)
-        checked = {
-            item: item.event.id
-            for item in items
-            if item.outcome not in skipped and item.event and not item.leased_retry and not item.needs_no_ledger_row
-        }
+        candidates = [item for item in items if item.outcome not in skipped and item.is_checked_by_barrier]
+        checked = {item: item.event.id for item in candidates if item.event}
         if not checked:
             return
         while True:
@@ -355,6 +356,7 @@ class UnitRunner:
         found_duplicate = False
         for item, ledger_outcome in ledger_outcomes.items():
             item.ledger_outcome = ledger_outcome
+            item.awaits_barrier = False
             if item.outcome is None and ledger_outcome and not item.in_doubt:
                 item.outcome = DUPLICATE
                 found_duplicate = True

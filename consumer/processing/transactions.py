@@ -63,7 +63,7 @@ class Transactions(ABC):
 
     Attributes:
         raw: Executes ledger statements in the open transaction.
-        always_needs_barrier: Even a fetch whose commits were all durable must end with a barrier.
+        always_needs_barrier: Even a durable commit must pass the barrier before it is acknowledged.
         owns_connection: Handlers run on the consumer's connection, where session settings would reach later events.
         is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """

@@ -8,6 +8,7 @@ from consumer.handlers import Consumer
 from consumer.processing.calls.statistics import HandlerStatistics
 from consumer.processing.gateway import Gateway
 from consumer.settings import ConsumerSettings
+from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.crashes.isolation import SuspectLock
 from consumer.worker.crashes.shared_state import WorkerState
 from outbox.retry import Stop
@@ -32,5 +33,6 @@ class WorkerContext:
     observed: bool  # an observer was given
     stopping: Stop
     suspect_lock: SuspectLock
+    acknowledgement_delay: AcknowledgementDelay
     pace: Pace = field(default_factory=Pace)
     statistics: HandlerStatistics = field(default_factory=HandlerStatistics)

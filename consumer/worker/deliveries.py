@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 import logging
+import math
 import threading
 import uuid
 from collections import defaultdict
@@ -23,6 +24,7 @@ from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.errors import DatabaseUnavailable, TransportError
+from outbox.scheduler import Timer
 from outbox.transport import Delivery, Settled
 
 _log = logging.getLogger("consumer.worker")
@@ -56,12 +58,19 @@ class Deliveries:
         self._context = context
         self._gateway = context.gateway
         self._checkpointer = checkpointer
+        self._delay = context.acknowledgement_delay
+        self._acknowledgement = Timer(math.inf)  # of the finished deliveries
         self._lock = threading.RLock()  # guards the dictionaries; never held during a request
         self._deliveries: dict[int, Delivery] = {}  # by id(delivery), like the next two
         self._states: dict[int, State] = {}
         self._finished: dict[int, Item] = {}
         self._unreleased: list[Delivery] = []  # their release failed during shutdown, and the next one repeats it
         self._claims_lock = threading.Lock()  # prevents renewing a claim that was just released
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time at which the finished deliveries must be acknowledged."""
+        return self._acknowledgement.due_at
 
     def has(self, *states: State) -> bool:
         with self._lock:
@@ -110,6 +119,8 @@ class Deliveries:
             finished = self._move([item.delivery for item in done.values()], (FETCHED, RUNNING), FINISHED)
             self._finished.update((number, done[number]) for number in map(id, finished))
             self.forget([item.delivery for item in others])
+        if finished:
+            self._acknowledgement.trigger(self._delay.seconds_for(items))
         if self._context.consumer.has_queues:
             self._update_statuses(others)
         # A retry's transaction ends its lease. None ran if the retry was locked, or was read ahead and stays parked.
@@ -123,6 +134,11 @@ class Deliveries:
         if uncounted:
             self._transport.recount(self._group, self._name, uncounted)
 
+    def acknowledge_when_due(self) -> None:
+        """Call `acknowledge`, unless every finished delivery may still wait; see `AcknowledgementDelay`."""
+        if self._acknowledgement.is_due():
+            self.acknowledge()
+
     def acknowledge(self) -> None:
         """Save a checkpoint that covers the finished deliveries, then acknowledge them, with the status of jobs.
 
@@ -133,9 +149,43 @@ class Deliveries:
         """
         with self._lock:
             items = list(self._finished.values())
+        if items and self._pass_barrier(items):
+            self._acknowledge(items)
+        self._acknowledgement = Timer(math.inf)
+
+    def retract(self) -> None:
+        """Make delayed deliveries wait for a handler again, because PostgreSQL may have lost their commits.
+
+        They run before any later event, and the ledger skips those that it has.
+        """
+        if self._delay.is_active:
+            self._delay.interrupt()
+            self._put_back_finished()
+
+    def _put_back_finished(self) -> None:
+        with self._lock:
+            self._move(self.of(FINISHED), (FINISHED,), FETCHED)
+            self._finished.clear()
+
+    def _pass_barrier(self, items: Sequence[Item]) -> bool:
+        """Return whether the consumer's own connection finds every commit. If not, all the deliveries run again."""
+        ids = [item.event.id for item in items if item.awaits_barrier and item.event]
+        if not ids:
+            return True
+        missing = self._gateway.query(self._gateway.ledger.processed.pass_barrier, ids)
+        if missing:
+            _log.warning(
+                "PostgreSQL does not have %d of the last commits of consumer %s; their events run again",
+                missing,
+                self._group,
+                extra={"action": "commit_lost", "events": missing},
+            )
+            self._delay.interrupt()
+            self._put_back_finished()
+        return not missing
+
+    def _acknowledge(self, items: Sequence[Item]) -> None:
         deliveries = [item.delivery for item in items]
-        if not deliveries:
-            return
         unsaved_streams = self._checkpointer.save(deliveries)
         if unsaved_streams:
             items = [item for item in items if item.delivery.stream not in unsaved_streams]
@@ -179,9 +229,10 @@ class Deliveries:
     def renew_claims(self) -> set[tuple[str, str]]:
         """Renew the claims in Redis, and return the stream and receipt of each that was lost."""
         with self._claims_lock:
-            requested = claimed(self._renewable())
+            # A delayed acknowledgement also waits for a handler that has started meanwhile.
+            requested = claimed(self._renewable(FINISHED))
             renewed = self._transport.renew(self._group, self._name, requested) if requested else []
-        # Deliveries that are no longer owned were acknowledged during the renewal.
+        # Deliveries that are finished or no longer owned may have been acknowledged during the renewal.
         return _receipts(requested) & _receipts(self._renewable()) - _receipts(renewed)
 
     def renew_leases(self) -> None:
@@ -203,10 +254,10 @@ class Deliveries:
             except TransportError as error:
                 _log.debug("queue %s: could not update the status of %d jobs: %s", queue, len(statuses), error)
 
-    def _renewable(self) -> list[Delivery]:
+    def _renewable(self, *also: State) -> list[Delivery]:
         if self._context.stopping.is_set():  # no other delivery will start
-            return self.of(RUNNING)
-        return self.of(RUNNING, *UNSTARTED)
+            return self.of(RUNNING, *also)
+        return self.of(RUNNING, *UNSTARTED, *also)
 
     def _move(self, deliveries: Sequence[Delivery], sources: Collection[State], target: State) -> list[Delivery]:
         with self._lock:

@@ -26,6 +26,7 @@ from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
+from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
@@ -120,18 +121,20 @@ class Worker:
         self._closed = False
         self._redis_unavailable = False  # Redis was unavailable in the last iteration
         self._suspect_lock = SuspectLock(suspect_lock)
+        self._acknowledgement_delay = AcknowledgementDelay(consumer, settings)
         context = WorkerContext(
-            consumer,
-            settings,
-            self._transport,
-            capabilities_of(self._transport),
-            Gateway(self._engine, Ledger(consumer.name, settings.schema_name)),
-            self._name,
-            self._state,
-            guarded(observer),
-            observer is not None,
-            self._stopping,
-            self._suspect_lock,
+            consumer=consumer,
+            settings=settings,
+            transport=self._transport,
+            capabilities=capabilities_of(self._transport),
+            gateway=Gateway(self._engine, Ledger(consumer.name, settings.schema_name)),
+            name=self._name,
+            state=self._state,
+            observe=guarded(observer),
+            observed=observer is not None,
+            stopping=self._stopping,
+            suspect_lock=self._suspect_lock,
+            acknowledgement_delay=self._acknowledgement_delay,
         )
         self._pace = context.pace
         warn_if_undeclared(self._transport, _log)
@@ -197,11 +200,13 @@ class Worker:
         every(takeover / 2, self._rest)
         self._next_verification = every(takeover / CHECKS_PER_TAKEOVER, self._verify_checkpoints, paced(36))
         every(0, partial(self._recover, recovery))
-        every(0, self._deliveries.acknowledge)
+        every(0, self._deliveries.acknowledge_when_due)
         self._next_screening = every(takeover / CHECKS_PER_TAKEOVER, self._screen_fetched, paced(3))
 
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
+
+        Events that arrive singly share an acknowledgement, which follows their commits within half a second.
 
         Raises:
             SchemaError: The tables are missing at startup, or are at another revision.
@@ -211,6 +216,7 @@ class Worker:
         self._refuse_fork()
         self._state.heartbeat.start()
         self._listing.start()
+        self._acknowledgement_delay.activate()
         try:
             while not self._stopping.is_set():
                 counts = retry_until_done(
@@ -272,7 +278,7 @@ class Worker:
         try:
             with self._closing:
                 if not self._closed:
-                    self._release(RUNNING, *UNSTARTED)
+                    self._release(*State)
         finally:
             if self._lanes:
                 self._lanes.release_all()
@@ -376,6 +382,8 @@ class Worker:
         self._next_screening.trigger()  # the error may have interrupted the check of the kept deliveries
         if isinstance(error, StaleConsumer):
             self._release(*State)
+        elif isinstance(error, DatabaseUnavailable):
+            self._deliveries.retract()
 
     def _rest(self) -> None:
         if self._pace.is_resting and not self._checkpointer.stay_active():

@@ -171,7 +171,7 @@ class Fetcher:
         """
         if not self._subscription.is_open:
             return []
-        due = min(self._retries.due_at, self._ticker.due_at)
+        due = min(self._retries.due_at, self._ticker.due_at, self._deliveries.due_at)
         if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
             due = min(due, clock.monotonic() + self._settings.claim_seconds / 4)
         else:

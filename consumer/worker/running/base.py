@@ -57,7 +57,9 @@ class Dispatcher:
         """End the dispatcher's threads."""
 
     def _settle(self, items: Sequence[Item], seconds: float) -> Counter[Outcome]:
-        """Report and acknowledge items that have a durable outcome and took `seconds`. Return the counts by outcome.
+        """Report items that have a durable outcome and took `seconds`, and acknowledge them when that is due.
+
+        Returns the counts by outcome.
 
         Raises:
             TransportError, DatabaseUnavailable, StaleConsumer: The worker's next iteration acknowledges them.
@@ -71,5 +73,5 @@ class Dispatcher:
         if counts[Outcome.LOCKED]:
             items = self._fetcher.block_locked_keys(items)
         self._deliveries.finish(items)
-        self._deliveries.acknowledge()
+        self._deliveries.acknowledge_when_due()
         return counts

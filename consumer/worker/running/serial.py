@@ -80,6 +80,7 @@ class SerialDispatcher(Dispatcher):
             self._deliveries.release(FETCHED)
         elif fetched:
             self._renewal.start()
+        self._deliveries.acknowledge()
         self._stopping.wait(min(self._settings.block_seconds, POLL_SECONDS))
 
     def _start(self, fetched: list[Delivery]) -> list[Delivery]:
