@@ -126,6 +126,7 @@ class Delivery:
         fields: Raw field names and values.
         count: The delivery count, starting at 1.
         precedes_start: Set by a worker whose consumer begins with later events (``start="latest"``).
+        is_screened: Set by a transport that found, right after reading it, that its stream has no lost events.
     """
 
     stream: str
@@ -133,6 +134,7 @@ class Delivery:
     fields: Mapping[bytes, bytes]
     count: int = 1
     precedes_start: bool = field(default=False, init=False, repr=False, compare=False)
+    is_screened: bool = field(default=False, init=False, repr=False, compare=False)
     _event: Envelope | None = field(default=None, init=False, repr=False, compare=False)
 
     def event(self) -> Envelope:

@@ -1,6 +1,6 @@
 """Keep events that the outbox's database has lost from taking effect, and from suppressing committed ones.
 
-The relay lists such events in Redis (see `outbox.transport.stream.lost`). A worker reads the lists after each fetch and
+The relay lists such events in Redis (see `outbox.transport.stream.lost`). A worker checks the lists with each fetch and
 periodically, and records each entry before it processes anything else:
 
 * An event that was not applied becomes a dead letter. Its ledger row makes any delivery of the entry a duplicate.
@@ -81,7 +81,7 @@ class LostEventTracker:
             if name not in self._cursors:
                 self._cursors[name] = self._oldest_receipt()
         required = {each.stream for each in deliveries if not isinstance(each, LeasedRetry)}
-        wanted = {each.stream for each in deliveries}
+        wanted = {each.stream for each in deliveries if not each.is_screened}
         streams = [name for name in self._subscription.published if all_streams or name in wanted]
         while streams:
             pages = self._lists.read({name: self._cursors[name] for name in streams})

@@ -179,6 +179,10 @@ class Cluster:
     ) -> list[Any]:
         return self._reads.read(reader, keys, command, block_seconds)
 
+    @property
+    def reads_together(self) -> bool:
+        return False
+
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         return self._reads.unread()
 

@@ -58,6 +58,10 @@ class Servers(Protocol):
             TransportError: A read failed before any reply arrived.
         """
 
+    @property
+    def reads_together(self) -> bool:
+        """Whether `read` is a single command, as far as is known. If so, `run` can send that command with others."""
+
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         """Return, per reader, the replies that `read` has not yet returned. Do not call `read` afterwards."""
 
@@ -115,6 +119,10 @@ class Server:
                     raise
             self._sharded_reads = ParallelReads(partial(run_command, self))
         return self._sharded_reads.read(reader, keys, command, block_seconds)
+
+    @property
+    def reads_together(self) -> bool:
+        return self._sharded_reads is None
 
     def unread(self) -> Mapping[tuple[str, str], list[Any]]:
         return self._sharded_reads.unread() if self._sharded_reads else {}

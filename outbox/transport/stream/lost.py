@@ -83,11 +83,15 @@ class LostEntries:
         run_command(self._servers, key, (b"XTRIM", key, b"MINID", receipt))
 
     def _list_key(self, stream: str) -> str:
-        return f"{self._key_of(stream)}:lost"
+        return list_key(self._key_of(stream))
 
     def _run(self, commands: Sequence[tuple[str, Command]]) -> list[Any]:
         replies = self._servers.run(commands) if commands else []
         return list(map(or_raise, replies))
+
+
+def list_key(stream_key: str) -> str:
+    return f"{stream_key}:lost"
 
 
 def _parse(copy: Delivery) -> LostEntry:

@@ -10,6 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -19,7 +20,9 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
+from outbox import clock
 from outbox.errors import GroupLost, TransportError
+from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import topic_of
 from outbox.transport.protocol import PendingEntry
@@ -29,7 +32,7 @@ from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import claiming, lookup
 from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
-from outbox.transport.stream.lost import LostEntries
+from outbox.transport.stream.lost import LostEntries, list_key
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
 from outbox.transport.stream.times import PublicationTimes
 from outbox.transport.types import (
@@ -59,6 +62,7 @@ class StreamTransport(RelayedTransport):
     """
 
     _PUBLISH = Script.of("stream/marker", "redis/pieces", "stream/publish")
+    _delivered_at = -math.inf  # when `read` last returned an entry, by `clock.monotonic`
 
     @property
     def capabilities(self) -> Capabilities:
@@ -129,7 +133,28 @@ class StreamTransport(RelayedTransport):
             return (b"XREADGROUP", b"GROUP", group, consumer, b"COUNT", count, *block, b"STREAMS", *keys, *new_entries)
 
         keys = [self._key(stream) for stream in streams]
-        return self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
+        is_idle = clock.monotonic() - self._delivered_at > QUIET_SECONDS  # hosted servers bill for each command
+        found = None
+        if block and self._servers.reads_together and not is_idle:
+            found = self._read_and_screen(keys, command(keys))
+        if found is None:
+            found = self._read_deliveries(self._servers.read((group, consumer), keys, command, block_seconds))
+        if found:
+            self._delivered_at = clock.monotonic()
+        return found
+
+    def _read_and_screen(self, keys: Sequence[str], read: Command) -> list[Delivery] | None:
+        """Look for lists of lost events in the round trip of a read. Return None if the keys need a read each.
+
+        Redis runs the second command when the read ends, so it finds every list that precedes the entries.
+        """
+        entries, lists = self._servers.run([("", read), ("", (b"EXISTS", *map(list_key, keys)))])
+        if isinstance(entries, TransportError) and entries.code == "CROSSSLOT":
+            return None
+        found = self._read_deliveries([or_raise(entries)])
+        for delivery in found:
+            delivery.is_screened = lists == 0
+        return found
 
     def _read_deliveries(self, replies: Iterable[Any]) -> list[Delivery]:
         found = []
