@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from functools import lru_cache
+from weakref import WeakKeyDictionary
 
 from consumer.ledger.processed import Insert
 from consumer.ledger.statements import numbered, with_literals
@@ -11,8 +13,10 @@ from consumer.ledger.statements import numbered, with_literals
 #: Follows an insert, and yields as many rows as the value of its `InsertResult`. Some drivers report only the row
 #: count of a script's last statement.
 _STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.inserted')::int)"
-#: Inserts in a chain before the rest are prepared, which costs as much as planning a few.
+#: Inserts in a chain, or on a connection, before the rest are prepared, which costs as much as planning a few.
 _PREPARE_AFTER = 4
+#: By driver connection, how often each statement has begun a chain. None once it has lost a prepared statement.
+_first_uses: WeakKeyDictionary[object, Counter[str] | None] = WeakKeyDictionary()
 
 
 class InsertScripts:
@@ -21,8 +25,11 @@ class InsertScripts:
     A chain keeps its server connection, even behind a pooler, so it can rely on the statements that it has prepared.
     They stay on that connection for later chains, under a name that is derived from their text.
 
+    The first insert of a chain, such as that of a lone event, can only expect to find its statement: the application or
+    a pooler may have removed it. Nothing precedes that insert, so the caller can then start again.
+
     Attributes:
-        may_prepare: Whether a long chain prepares its statements.
+        may_prepare: Whether statements are prepared.
     """
 
     def __init__(self) -> None:
@@ -32,6 +39,14 @@ class InsertScripts:
     def end_chain(self) -> None:
         self._length = 0
         self._prepared = set[str]()
+
+    def first_script(self, connection: object, first: Insert, between: str) -> list[str]:
+        """Like `script`, for the first statements of a transaction. If they fail, call `forget_prepared`."""
+        uses = _first_uses.setdefault(connection, Counter())
+        if uses is None or not self.may_prepare:
+            return self.script(first, between)
+        self._length += 1
+        return [*_counted(uses, first), between, *_counted(uses, (_STORED_RESULT, {}))]
 
     def script(self, first: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
@@ -48,6 +63,26 @@ class InsertScripts:
             return [execution]
         self._prepared.add(statement)
         return [_prepare(statement), execution]
+
+
+def forget_prepared(connection: object, *, permanently: bool = False) -> None:
+    """Expect a driver connection to have no prepared statements, as after a rollback by psycopg."""
+    if permanently:
+        _first_uses[connection] = None
+    elif uses := _first_uses.get(connection):
+        uses.clear()
+
+
+def _counted(uses: Counter[str], insert: Insert) -> list[str]:
+    """Count a use of a statement, and return the SQL that executes it."""
+    statement, values = insert
+    uses[statement] += 1
+    if uses[statement] <= _PREPARE_AFTER:
+        return [with_literals(statement, values)]
+    execution = with_literals(_execute(statement), values)
+    if uses[statement] == _PREPARE_AFTER + 1:
+        return [_prepare(statement), execution]
+    return [execution]
 
 
 @lru_cache(maxsize=64)

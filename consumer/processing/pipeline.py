@@ -143,6 +143,16 @@ class Pipeline:
         return kind(reply.error_message.decode(errors="replace"), info=reply)
 
 
+def begin_statement(raw: psycopg.Connection[Any]) -> str:
+    """Return the BEGIN that has the connection's isolation level and access mode."""
+    statement = "BEGIN"
+    if raw.isolation_level:
+        statement += f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}"
+    if raw.read_only is not None:
+        statement += " READ ONLY" if raw.read_only else " READ WRITE"
+    return statement
+
+
 def bind(context: AdaptContext, query: str, parameters: Any) -> Statement | None:
     """Encode a query as psycopg would. Return None for unusual input, which psycopg should handle or reject itself."""
     try:

@@ -83,7 +83,10 @@ class Driver:
             cursor.execute(text)
             return list(map(tuple, cursor.fetchall())) if cursor.description else []
 
-    def commit(self) -> None:
+    def commit(self, *closing: str) -> None:
+        """Execute the `closing` statements, and commit unless one of them fails."""
+        if closing:
+            self.send(*closing)
         self.connection.commit()
 
     def rollback(self) -> None:
@@ -135,11 +138,13 @@ class Psycopg(Driver):
     watch_class = Watch
 
     def send(self, *statements: str) -> int:
-        script = "; ".join(statements)
-        if self.native.pgconn.transaction_status == TransactionStatus.IDLE:  # a cursor sends BEGIN with its options
-            return _last_row_count(psycopg.Cursor(self.native).execute(script, prepare=False))
+        if self.native.pgconn.transaction_status == TransactionStatus.IDLE and not self.native.autocommit:
+            statements = pipeline.begin_statement(self.native), *statements
         # A cursor is slower, and discards the connection's prepared statements when it sees a rollback.
-        return self._pipeline.execute_script(script).ntuples
+        return self._pipeline.execute_script("; ".join(statements)).ntuples
+
+    def commit(self, *closing: str) -> None:
+        self.send(*closing, "COMMIT")
 
     @cached_property
     def _pipeline(self) -> pipeline.Pipeline:

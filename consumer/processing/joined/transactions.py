@@ -2,8 +2,8 @@
 
 One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
 
-The barrier runs on the consumer's own connection: one flush covers the whole server. It also follows durable commits,
-because it proves that both connections still reach the same server.
+The barrier runs on the consumer's own connection: one flush covers the whole server. It also precedes the
+acknowledgement of durable commits, because it proves that both connections still reach the same server.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.processed import Insert
-from consumer.ledger.scripts import InsertScripts
+from consumer.ledger.scripts import InsertScripts, forget_prepared
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing import errors
@@ -81,7 +81,7 @@ class JoinedTransactions(Transactions):
         self._lock_wait = lock_wait
         self._own = OwnTransactions(engine, ledger, lock_wait, runs_handlers=False)
         self._scripts = InsertScripts()
-        self._loses_prepared = False  # the driver has deallocated our prepared statements, and will do so again
+        self._has_started = False  # `repeat` has asked whether statements may be prepared
         self._catalog = Catalog()
         self._catalog_read_at = -math.inf
         self._aborted = False  # `abort` was called
@@ -127,14 +127,29 @@ class JoinedTransactions(Transactions):
 
     def _begin_unchained(self, unit: Unit) -> _Begun | None:
         """Send in a round trip of its own what the previous commit would otherwise have carried."""
-        assert self._driver is not None
-        opening = self._opening(unit)
-        statements = opening or self._attempt_record(unit)
-        if not statements:
+        driver = self._driver
+        assert driver is not None
+        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        record = self._attempt_record(unit)
+        if insert is None:
+            if record:
+                self._send_first(driver, record)
             return None
-        self._call(self._driver.begin)
-        rows = self._call(self._driver.send, *statements)
-        return _Begun(unit, InsertResult(rows)) if opening else None
+        if not record:  # which commits, and so could not be sent again
+            try:
+                rows = self._send_first(driver, self._scripts.first_script(driver.native, insert, FIRST_SAVEPOINT))
+                return _Begun(unit, InsertResult(rows))
+            except psycopg.Error as error:
+                if errors.sqlstate(error) != _NOT_PREPARED:
+                    raise
+            forget_prepared(driver.native, permanently=True)
+            self._call(driver.rollback)
+        rows = self._send_first(driver, [*record, *self._scripts.script(insert, FIRST_SAVEPOINT)])
+        return _Begun(unit, InsertResult(rows))
+
+    def _send_first(self, driver: Driver, statements: Sequence[str]) -> int:
+        self._call(driver.begin)
+        return self._call(driver.send, *statements)
 
     def connect(self) -> None:
         """Take a connection unless one is checked out, and use it for a transaction."""
@@ -184,6 +199,9 @@ class JoinedTransactions(Transactions):
 
     def repeat(self, run_next: Callable[[], bool]) -> None:
         """With an async driver, run the units on the event loop, which saves the switches between threads."""
+        if not self._has_started:
+            self._scripts.may_prepare = self._own.prepares_statements()
+            self._has_started = True
         if self._database().is_async:
             repeat_on_loop(run_next)
             return
@@ -210,19 +228,20 @@ class JoinedTransactions(Transactions):
         if not (self._can_chain and following and has_handler(following)):
             following = None  # no chain
         opening: list[str] = []
+        rows = 0
         if following:
             # If the opening fails, this unit runs again as a duplicate, which must not fail in the same way.
             if invocation:
-                opening = self._opening_after_commit(following)
+                opening = self._opening(following)
             statements += ["COMMIT AND CHAIN", *opening]
         try:
-            rows = self._call(driver.send, *statements) if statements else 0
             if following is None:
-                self._call(driver.commit)
+                self._call(driver.commit, *statements)
+            else:
+                rows = self._call(driver.send, *statements)
         except psycopg.Error as error:
             if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates all after DROP, ALTER or ROLLBACK
                 self._scripts.may_prepare = False
-                self._loses_prepared = True
             if invocation:
                 invocation.loan.failure = error
             if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
@@ -235,10 +254,13 @@ class JoinedTransactions(Transactions):
         self._is_chained = True
         self._begun = _Begun(following, InsertResult(rows)) if opening else None
 
-    def _opening_after_commit(self, unit: Unit) -> list[str]:
-        """Return `_opening`, unless an encoding error in it could reject the whole script, with the commit."""
-        opening = self._opening(unit)
-        if "".join(opening).isascii():
+    def _opening(self, unit: Unit) -> list[str]:
+        """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
+        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
+        if insert is None:
+            return []
+        opening = [*self._attempt_record(unit), *self._scripts.script(insert, FIRST_SAVEPOINT)]
+        if "".join(opening).isascii():  # an encoding error would reject the whole script, with the commit
             return opening
         self._scripts.end_chain()
         return []
@@ -254,6 +276,7 @@ class JoinedTransactions(Transactions):
         self._forget_transaction()
         self._invocation = None
         if was_open and self._driver:
+            forget_prepared(self._driver.native)
             try:
                 self._call(self._driver.rollback)
             except psycopg.Error:
@@ -262,9 +285,7 @@ class JoinedTransactions(Transactions):
     def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> dict[uuid.UUID, str]:
         self.rollback()
         self.is_reused = False
-        stored = self._own.barrier(ids, after_cancellations=after_cancellations)
-        self._scripts.may_prepare = self._own.raw.prepare_threshold is not None and not self._loses_prepared
-        return stored
+        return self._own.barrier(ids, after_cancellations=after_cancellations)
 
     def check_same_server(self) -> None:
         self.connect()
@@ -320,13 +341,6 @@ class JoinedTransactions(Transactions):
         if (entry := unit[0].entry) is None or unit[0].stage is not READY:
             return []
         return [*(sql for each in entry.start() for sql in self._scripts.statement(each)), "COMMIT AND CHAIN"]
-
-    def _opening(self, unit: Unit) -> list[str]:
-        """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
-        insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
-        if insert is None:
-            return []
-        return [*self._attempt_record(unit), *self._scripts.script(insert, FIRST_SAVEPOINT)]
 
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None

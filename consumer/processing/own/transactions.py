@@ -27,7 +27,7 @@ from consumer.processing.gateway import connect, driver_connection
 from consumer.processing.own.django_orm import Aliases, AliasFinder
 from consumer.processing.own.engine_settings import EngineSettings, read_engine_settings
 from consumer.processing.own.invocation import OwnInvocation
-from consumer.processing.pipeline import Pipeline, Statement
+from consumer.processing.pipeline import Pipeline, Statement, begin_statement
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox import clock
@@ -204,6 +204,11 @@ class OwnTransactions(Transactions):
             ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
         }
 
+    def prepares_statements(self) -> bool:
+        """Return whether the settings, and any pooler, allow prepared statements."""
+        self._connect()
+        return self.raw.prepare_threshold is not None
+
     def check_writable(self) -> None:
         self._connect()
         try:
@@ -277,12 +282,7 @@ class OwnTransactions(Transactions):
         self._watch: watchdog.Watch = watchdog.watch(raw)
         self._pipeline: Pipeline = self._info.setdefault(_PIPELINE, Pipeline(raw, self._watch))
         self._options = connection.get_execution_options()
-        begin = "BEGIN"
-        if raw.isolation_level:
-            begin += f" ISOLATION LEVEL {raw.isolation_level.name.replace('_', ' ')}"
-        if raw.read_only:
-            begin += " READ ONLY"
-        self._begin = Statement(begin.encode())
+        self._begin = Statement(begin_statement(raw).encode())
         return connection
 
     def _is_unmodified(self, connection: sqlalchemy.Connection) -> bool:
