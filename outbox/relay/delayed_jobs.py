@@ -38,7 +38,8 @@ from outbox.transport.queue.delays import DelayScan, QueueDelays
 _log = logging.getLogger("outbox.relay")
 
 #: Remaining delay from which a job is copied, and at which its copy is released. Both are by the Redis clock.
-_COPY_SECONDS, _RELEASE_SECONDS = 3600.0, 600.0
+_COPY_SECONDS = 3600.0
+_RELEASE_SECONDS = 600.0
 #: Jobs per statement and per script call.
 _PAGE = 500
 _PRIVILEGE_CHECK_SECONDS = 60.0
@@ -55,7 +56,10 @@ class DelayedJobs:
     """
 
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, sealer: Sealer) -> None:
-        self._context, self._streams, self._epochs, self._sealer = context, streams, epochs, sealer
+        self._context = context
+        self._streams = streams
+        self._epochs = epochs
+        self._sealer = sealer
         self._table = context.store.delayed
         self._queues = capabilities_of(context.transport).delays
         self._topics: set[str] = set()  # queues that have copies
@@ -88,12 +92,15 @@ class DelayedJobs:
         """
         if self._queues is None or not is_queue(name):
             return None
-        queues, until = self._queues, self._context.slice_deadline()
-        through = acked = max(self._streams.declared.get(name, {}).values(), default=0)
+        queues = self._queues
+        until = self._context.slice_deadline()
+        acked = max(self._streams.declared.get(name, {}).values(), default=0)
+        through = acked
         try:
             while True:
                 scan = queues.scan(name, through, _COPY_SECONDS, _PAGE)
-                before, through = through, max(through, self._copy(connection, name, scan))
+                before = through
+                through = max(through, self._copy(connection, name, scan))
                 if not scan.has_more or through == before or self._is_out_of_time(until):
                     break
             if not self._denied and (name in self._topics or scan.stored):
@@ -159,7 +166,8 @@ class DelayedJobs:
         Redis loses or reverts the field together with the jobs, so a field behind `acked` reveals a loss. The
         comparison first writes a token there, so that it starts again after another loss.
         """
-        stored, (epoch, _, batch) = scan.stored, scan.stored.partition(":")
+        stored = scan.stored
+        epoch, _, batch = stored.partition(":")
         if scan.missing or epoch != str(self._epochs.current) or not batch.isdecimal() or int(batch) < acked:
             if not stored.startswith(_COMPARING):
                 stored = _COMPARING + secrets.token_hex(8)

@@ -45,7 +45,8 @@ class StreamInspector:
 
         Runs for one time slice, and leaves any remaining streams to later iterations.
         """
-        connection, until = self._context.connect(), self._context.slice_deadline()
+        connection = self._context.connect()
+        until = self._context.slice_deadline()
         if not self._pending:
             queues = self._delayed.start_pass(connection)
             self._pending = self._trimmer.write_retention_metadata(connection, self._epochs.identity, queues)

@@ -29,7 +29,9 @@ class PendingGaps:
             TransportError: The reports cannot be read.
         """
         self.timer.reset(self._context.settings.trim_seconds)
-        connection, groups, namespace = self._context.connect(), self._context.store.groups, self._context.namespace
+        connection = self._context.connect()
+        groups = self._context.store.groups
+        namespace = self._context.namespace
         stored = groups.backfill_ages(connection)
         reports = self._reports.read_pending_gaps() if self._reports else {}
         streams = set()

@@ -59,7 +59,8 @@ class Publisher:
                 if stream.current:
                     parts.append(self._epochs.part(share, expected.get(share.stream, stream.marker), marker, runs))
                     expected[share.stream] = marker
-                stream.seq, stream.token = marker.seq, marker.token
+                stream.seq = marker.seq
+                stream.token = marker.token
         try:
             replies = self._context.transport.publish(parts) if parts else []
         except TransportError:

@@ -37,9 +37,11 @@ class Registrar:
     """Owns the relay's `RelayContext.namespace`, and keeps a named outbox in the registry."""
 
     def __init__(self, context: RelayContext, streams: Streams) -> None:
-        self._context, self._streams = context, streams
+        self._context = context
+        self._streams = streams
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._timer, self._failure_log = Timer(), Throttle(_REMIND_SECONDS)
+        self._timer = Timer()
+        self._failure_log = Throttle(_REMIND_SECONDS)
         self._stream_count = 0  # at the last registration
 
     def load(self, connection: Connection) -> None:
@@ -70,7 +72,8 @@ class Registrar:
         namespace = self._context.namespace
         if not namespace.outbox or not (self._timer.is_due() or len(self._streams) != self._stream_count):
             return
-        connection, lanes = self._context.connect(), self._context.settings.lanes
+        connection = self._context.connect()
+        lanes = self._context.settings.lanes
         self._verify_claim(connection)
         streams = [name for name in {*self._streams, *self._streams.declared} if namespace.is_named(name)]
         with suppress(NodeUnavailable):  # the node of the reports; the next registration reads them again
@@ -137,7 +140,8 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
     identity = store.epochs.identity(connection)
     consumed = {group.stream for group in store.groups.all(connection)}
     streams = sorted(consumed.union(head.stream for head in store.batches.heads(connection)))
-    used, foreign = set[str](), set[str]()
+    used = set[str]()
+    foreign = set[str]()
     for stream, reply in transport.owners(streams).items():
         owner = or_raise(reply)
         if owner and owner != identity:
@@ -155,7 +159,8 @@ def assign_name(
     Raises:
         SettingsError: Another database has the name, or a concurrent call has stored another one.
     """
-    proposed, identity = propose_namespace(store, connection, transport, name), store.epochs.identity(connection)
+    proposed = propose_namespace(store, connection, transport, name)
+    identity = store.epochs.identity(connection)
     if not store.batches.newest(connection):  # databases from one unused template are separate outboxes, not copies
         identity = f"{store.epochs.created_microseconds(connection)}-{store.leases.database(connection).origin}"
     if not _registry(transport).claim(name, identity, force=force):

@@ -39,7 +39,8 @@ def purge_expired(store: Store, connection: Connection, expiry: Expiry, newest: 
     Args:
         connection: Must be in autocommit mode.
     """
-    retention, partitions = store.retention, []
+    retention = store.retention
+    partitions = []
     while name := retention.drop_partition(connection, expiry):
         partitions.append(name)
     thinned = retention.thin_partition(connection, expiry, _LIMIT)

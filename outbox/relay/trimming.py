@@ -46,10 +46,8 @@ class Trimmer:
         self._declared = groups_by_stream(self._context.store.groups.all(connection))
         owners = self._context.transport.owners(sorted({*self._streams, *self._declared, *also}))
         streams = [name for name, owner in owners.items() if not is_other_outbox(owner, outbox)]
-        keep, stream_keep = (
-            self._context.settings.retention_seconds,
-            math.ceil(self._context.settings.stream_keep_seconds),
-        )
+        keep = self._context.settings.retention_seconds
+        stream_keep = math.ceil(self._context.settings.stream_keep_seconds)
         oldest = self._context.store.retention.oldest_event_time(connection) - stream_keep
         for trimmed in (True, False):
             names = [name for name in streams if self._trimmed.get(name, False) == trimmed]
@@ -102,7 +100,8 @@ class Trimmer:
             state = self._trim(name, list(stream.acked), keep, needed)
         if through is not None:
             state = replace(state, groups=[replace(group, acked=through) for group in state.groups])
-        stream.length, stream.inspected = state.length, True
+        stream.length = state.length
+        stream.inspected = True
         stream.awaits_consumer = is_queue(name) and not state.groups and state.length > 0
         known: set[str] = set()
         if state.marker and state.marker.epoch == epoch and not state.missing:

@@ -89,7 +89,8 @@ class Store:
 
     def __init__(self, schema: str = "public") -> None:
         self.schema = schema
-        self.statements = statements = Statements(schema)
+        statements = Statements(schema)
+        self.statements = statements
         partitions = Partitions(schema, "outbox", "position")
         self.windows = WindowQueries(statements)
         self.batches = BatchQueries(statements)

@@ -83,7 +83,8 @@ class RetentionQueries:
         # By retained partition: the streams that retained it, and the position at which `thin_partition` continues.
         self._thinned: dict[str, tuple[frozenset[str], int]] = {}
         # The current interval of `_RESCAN_SECONDS`, and the position at which `delete_overdue` continues within it.
-        self._interval, self._position = 0, 0
+        self._interval = 0
+        self._position = 0
 
     def oldest_event_time(self, connection: Connection, after: int = -1) -> int:
         """Return the recording time of the oldest retained event after a position, or the current time if none is.
@@ -171,7 +172,8 @@ class RetentionQueries:
             previous, low = self._thinned.get(found.name, (streams, found.low))
             low = low if previous == streams else found.low
             if streams and low < found.high:
-                high, table = low + _SCANNED_POSITIONS, sql.Identifier(found.schema, found.name)
+                high = low + _SCANNED_POSITIONS
+                table = sql.Identifier(found.schema, found.name)
                 relevant = replace(expiry, backlogs={stream: expiry.backlogs[stream] for stream in streams})
                 deleted, last = self._delete_rows(connection, table, relevant, range(low, high), limit)
                 self._thinned[found.name] = streams, last + 1 if deleted == limit else high
@@ -189,7 +191,8 @@ class RetentionQueries:
         """
         # The wall clock, unlike the monotonic one, includes the time for which the host was suspended.
         if (interval := int(time.time() // _RESCAN_SECONDS)) != self._interval:
-            self._interval, self._position = interval, 0
+            self._interval = interval
+            self._position = 0
         newest = newest_position(self._sql, connection)
         for found in self._partitions.present(connection):
             if not found.ours or found.high <= self._position:
@@ -198,7 +201,8 @@ class RetentionQueries:
             if low is None:
                 break
             if low < found.high and not self._has_expired(connection, found, expiry, newest):
-                high, table = min(low + _SCANNED_POSITIONS, found.high), sql.Identifier(found.schema, found.name)
+                high = min(low + _SCANNED_POSITIONS, found.high)
+                table = sql.Identifier(found.schema, found.name)
                 deleted, last = self._delete_rows(connection, table, expiry, range(low, high), limit)
                 self._position = last + 1 if deleted == limit else high
                 return deleted

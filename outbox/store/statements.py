@@ -17,7 +17,9 @@ from outbox.store import moves
 
 Connection = psycopg.Connection[Any]
 Row = tuple[Any, ...]  #: `outbox.envelope.ROW`, then position and topic
-KEY, POSITION, TOPIC = ROW.index("key"), len(ROW), len(ROW) + 1
+KEY = ROW.index("key")
+POSITION = len(ROW)
+TOPIC = len(ROW) + 1
 
 TABLES: Final = (
     "outbox",
@@ -82,7 +84,8 @@ class Statements:
         """Fill in names and fragments. Cached as text, because psycopg renders a `Composed` on every execution."""
         composed = self._composed.get(statement)
         if composed is None:
-            composed = self._composed[statement] = sql.SQL(sql.SQL(statement).format(**self.names).as_string(None))
+            composed = sql.SQL(sql.SQL(statement).format(**self.names).as_string(None))
+            self._composed[statement] = composed
         return composed
 
 

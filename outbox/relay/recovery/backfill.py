@@ -28,13 +28,15 @@ from outbox.transport.types import or_raise
 _log = logging.getLogger("outbox.relay")
 
 #: A page ends with the batch that reaches this many events, or this multiple of a batch's payload limit.
-_PAGE_EVENTS, _PAGE_BATCHES = 5000, 4
+_PAGE_EVENTS = 5000
+_PAGE_BATCHES = 4
 #: Events per publish call.
 _PART_EVENTS = 500
 #: Payload bytes of the entries in a reply, which stays under the lowest proto-max-bulk-len (1 MiB).
 _REPLY_BYTES = 1 << 17
 #: For _ACTIVE_SECONDS after a reply, poll at this interval for the next request.
-_POLL_SECONDS, _ACTIVE_SECONDS = 0.05, 3.0
+_POLL_SECONDS = 0.05
+_ACTIVE_SECONDS = 3.0
 _REMIND_SECONDS = 60.0
 _HEADERS = ROW.index("headers")
 
@@ -43,9 +45,13 @@ class BackfillServer:
     """Polls for backfill requests and replies to them."""
 
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
-        self._context, self._streams, self._epochs, self._delayed = context, streams, epochs, delayed
+        self._context = context
+        self._streams = streams
+        self._epochs = epochs
+        self._delayed = delayed
         self._channel = capabilities_of(context.transport).backfills
-        self._full_poll, self._active_poll = context.pace.timer(5), Timer()
+        self._full_poll = context.pace.timer(5)
+        self._active_poll = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
 
@@ -97,7 +103,9 @@ class BackfillServer:
 
     def _list(self, channel: BackfillChannel, span: BackfillRange) -> BackfillReply | None:
         """List a page of the events that the group has acknowledged."""
-        listed, entries, size = [], list[dict[bytes, bytes]](), 0
+        listed = []
+        entries: list[dict[bytes, bytes]] = []
+        size = 0
         wanted = set(map(str, span.request.wanted))
         for rows in span.page(span.listable, _PAGE_EVENTS, None):
             queued = self._unfinished_jobs(channel, span, rows) if is_queue(span.stream) else set()
@@ -127,17 +135,21 @@ class BackfillServer:
 
     def _publish(self, span: BackfillRange) -> BackfillReply | None:
         """Publish a page to the consumer's replay stream, unless a backpressure limit is reached."""
-        transport, settings = self._context.transport, self._context.settings
+        transport = self._context.transport
+        settings = self._context.settings
         target = replay_stream(topic_of(span.stream), span.consumer)
         state = transport.inspect(target, groups=[span.consumer], keep_seconds=0)
         capacity = min(_PAGE_EVENTS, settings.max_stream_length - state.length)
         if capacity <= 0 or memory_share_of(transport, target) > settings.max_memory_share:
             return None
-        marker, restart, published = state.marker, bool(state.missing), False
+        marker = state.marker
+        restart = bool(state.missing)
+        published = False
         for rows in span.page(span.through, capacity, _PAGE_BATCHES * self._context.batch_bytes):
             for start in range(0, len(rows), _PART_EVENTS):
                 marker = self._append(target, marker, rows[start : start + _PART_EVENTS], restart)
-                restart, published = False, True
+                restart = False
+                published = True
         return span.reply(marker=str(marker) if published else None)
 
     def _append(self, target: str, found: Marker | None, rows: list[Row], restart: bool) -> Marker:

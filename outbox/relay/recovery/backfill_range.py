@@ -33,9 +33,17 @@ class BackfillRange:
     def __init__(
         self, context: RelayContext, consumer: str, stream: str, request: BackfillRequest, state: StreamState
     ) -> None:
-        self._context, self._batches, self._connection = context, context.store.batches, context.connect()
-        self.consumer, self.stream, self.request, self._state = consumer, stream, request, state
-        self.after = self.through = self.listable = self._events = 0
+        self._context = context
+        self._batches = context.store.batches
+        self._connection = context.connect()
+        self.consumer = consumer
+        self.stream = stream
+        self.request = request
+        self._state = state
+        self.after = 0
+        self.through = 0
+        self.listable = 0
+        self._events = 0
         self.is_published = False
         self._honors_start = False
         self._position: str | None = None
@@ -53,7 +61,8 @@ class BackfillRange:
         request: BackfillRequest,
     ) -> BackfillRange | None:
         """Return the requested range, or None if the stream must be repaired first or has another active relay."""
-        state, connection = context.transport.inspect(name), context.connect()
+        state = context.transport.inspect(name)
+        connection = context.connect()
         marker = state.marker
         if (
             marker
@@ -123,7 +132,8 @@ class BackfillRange:
 
     def _starting_position(self) -> str | None:
         """Return the requested position, or an earlier one if its numbers belong to another history of the outbox."""
-        after, start = self.request.after, self.request.start
+        after = self.request.after
+        start = self.request.start
         if not after or self._is_known_position(after):
             return after or None
         known = [start] if start and self._is_known_position(start) else []
@@ -172,7 +182,8 @@ class BackfillRange:
     def page(self, last: int, events: int, size_bytes: int | None) -> Iterator[list[Row]]:
         """Yield the rows of each batch up to `last` and advance `after`. Stop at a limit, but not before the first."""
         # The slice starts here: on slow servers, resolving the range could use it up and leave one batch per page.
-        full, until = False, self._context.slice_deadline()
+        full = False
+        until = self._context.slice_deadline()
         while batches := self._batches.of_stream(self._connection, self.stream, self.after, 64):
             for batch, share in batches:
                 if full or batch.seq > last:
@@ -191,7 +202,8 @@ class BackfillRange:
         self.after = max(self.after, self.through)
 
     def _advance(self, after: int, basis: Batch) -> None:
-        self.after, self._position = after, _position(after, basis)
+        self.after = after
+        self._position = _position(after, basis)
 
     def _rows(self, batch: Batch, share: StreamPart) -> list[Row]:
         topic = topic_of(self.stream)
@@ -225,7 +237,8 @@ class BackfillRange:
 
     def reply(self, **contents: Any) -> BackfillReply:
         """Return the reply for the page that was read."""
-        retention, since = self._context.store.retention, None
+        retention = self._context.store.retention
+        since = None
         if self._expired:
             expired = retention.expired_position(self._connection, [self.stream])
             since = retention.oldest_event_time(self._connection, expired)

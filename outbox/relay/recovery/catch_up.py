@@ -27,7 +27,8 @@ from outbox.transport import Marker, Part, is_queue, topic_of
 _log = logging.getLogger("outbox.relay")
 
 #: Backoff after an event that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
-_BACKOFF_FACTOR, _MAX_BACKOFF_SECONDS = 10, 60.0
+_BACKOFF_FACTOR = 10
+_MAX_BACKOFF_SECONDS = 60.0
 
 
 class CatchUp:
@@ -82,7 +83,8 @@ class CatchUp:
 
     def _check_idle_streams(self) -> None:
         """Find lost events in the streams without retained batches, of which only the groups are known."""
-        transport, connection = self._context.transport, self._context.connect()
+        transport = self._context.transport
+        connection = self._context.connect()
         idle = [name for name in self._streams.declared if name not in self._streams and not is_queue(name)]
         markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle)) if idle else {}
         for name, found in markers.items():
@@ -100,7 +102,9 @@ class CatchUp:
         On an unexpected marker, continue from that marker: another relay may be catching up too, or Redis may have lost
         data again.
         """
-        connection, started, repaired = self._context.connect(), clock.monotonic(), 0
+        connection = self._context.connect()
+        started = clock.monotonic()
+        repaired = 0
         until = self._context.slice_deadline()
         stream.current = False  # prevents new batches from being published after a gap
         if after is None:
@@ -136,7 +140,8 @@ class CatchUp:
                     found = reply
                     after = self._resume_after(connection, name, found)
                     break
-                found, after = marker, batch.seq
+                found = marker
+                after = batch.seq
                 stream.marker = marker
                 repaired += len(rows)
                 self._backpressure.count(part)
@@ -152,7 +157,8 @@ class CatchUp:
         counts.repaired += repaired
         # Another relay may have sealed and published meanwhile. An unknown batch was lost, and its marker is replaced.
         if found is not None and found.seq > stream.seq and self._epochs.is_known(connection, name, found):
-            stream.seq, stream.token = found.seq, found.token
+            stream.seq = found.seq
+            stream.token = found.token
         newest = Marker(self._epochs.current, stream.seq, stream.token)
         # Nothing is left to publish, but the marker is outdated or lost. A new group takes its position from it.
         if stream.seq and found != newest:

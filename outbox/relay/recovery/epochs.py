@@ -40,10 +40,8 @@ class EpochTracker:
             raise AlreadySealed("rows of another cluster are still being copied into the outbox")
         self._context.store.statements.pin(location)
         followed = self._context.store.epochs.follow_timeline(connection)
-        self.current, self.identity = (
-            self._context.store.epochs.current(connection),
-            self._context.store.epochs.identity(connection),
-        )
+        self.current = self._context.store.epochs.current(connection)
+        self.identity = self._context.store.epochs.identity(connection)
         if followed:
             _log.warning(
                 "the PostgreSQL timeline changed (standby promotion or point-in-time restore): opened epoch %d; "

@@ -35,7 +35,8 @@ from outbox.transport.redis.lease import Lease, Leases
 _log = logging.getLogger("outbox.relay")
 
 #: Interval between renewals, and its factor while the relay rests. The product must be below the lease's expiry.
-RENEW_SECONDS, _RESTING_FACTOR = 1.0, 10
+RENEW_SECONDS = 1.0
+_RESTING_FACTOR = 10
 #: Retry interval when the role or the Redis user lacks the privileges for the lease.
 _DENIED_RETRY_SECONDS = 60.0
 #: Interval between repeated log records about one refusal.
@@ -81,8 +82,10 @@ class PublisherLease:
             self._timer.reset(RENEW_SECONDS)
 
     def _hold(self, connection: Connection, leases: Leases) -> None:
-        watch, self._watch = self._watch, None  # any error interrupts the watch
-        here, outbox = self._store.leases.database(connection), self._store.epochs.identity(connection)
+        watch = self._watch
+        self._watch = None  # any error interrupts the watch
+        here = self._store.leases.database(connection)
+        outbox = self._store.epochs.identity(connection)
         if here.read_only:
             raise psycopg.errors.ReadOnlySqlTransaction("cannot publish from a read-only transaction")
         try:
@@ -161,7 +164,8 @@ class PublisherLease:
 
     def _require_newest_epoch(self, connection: Connection, outbox: str, here: Database) -> None:
         """Raise `StaleRelay` if the streams would reject this database, which must then not displace the holder."""
-        store, transport = self._store, self._context.transport
+        store = self._store
+        transport = self._context.transport
         epoch = store.epochs.current(connection)
         if moves.locate(connection, store.schema).moved or here.timeline not in (0, store.epochs.began_on(connection)):
             epoch += 1  # `EpochTracker.load` is about to open it
@@ -234,7 +238,8 @@ def force_acquire(store: Store, connection: Connection, transport: Transport) ->
     """
     if (leases := capabilities_of(transport).leases) is None:
         return
-    here, outbox = store.leases.database(connection), store.epochs.identity(connection)
+    here = store.leases.database(connection)
+    outbox = store.epochs.identity(connection)
     try:
         while True:
             now, found = leases.read(outbox)

@@ -24,7 +24,8 @@ from outbox.transport.stream.replies import entry_order
 _log = logging.getLogger("outbox.relay")
 
 #: After a failover or restore: maximum stream entries compared with the outbox, and maximum lost IDs logged.
-_MAX_COMPARED, _MAX_LOGGED = 100_000, 20
+_MAX_COMPARED = 100_000
+_MAX_LOGGED = 20
 
 #: How long each search for lost events may delay publishing to a stream.
 _SCAN_TIMEOUT_SECONDS = 5.0
@@ -99,7 +100,8 @@ class LostEventFinder:
     def _read_tail(self, connection: Connection, name: str) -> _Tail:
         """Return the entries after the stream's newest batch that the outbox has."""
         stream = self._streams.get(name)  # None if it has no retained batch
-        tail, labels = _Tail(after=stream.needed if stream else 0), set[str]()
+        tail = _Tail(after=stream.needed if stream else 0)
+        labels = set[str]()
         if self._lists is None or is_queue(name):
             tail.ids = self._context.transport.ids_after(name, tail.after, _MAX_COMPARED)
             tail.has_replay = self._context.transport.info(name).replayed is not None

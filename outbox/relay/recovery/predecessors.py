@@ -30,14 +30,17 @@ def classify_owners(
     store: Store, connection: Connection, transport: Transport, streams: Collection[str]
 ) -> dict[str, Owner]:
     """Classify the owners of those streams that belong to another outbox."""
-    identity, owners = store.epochs.identity(connection), transport.owners(sorted(streams))
+    identity = store.epochs.identity(connection)
+    owners = transport.owners(sorted(streams))
     foreign = {stream: str(owner) for stream, owner in owners.items() if is_other_outbox(owner, identity)}
     classes = {owner: _classify(store, connection, transport, owner) for owner in set(foreign.values())}
     return {stream: classes[owner] for stream, owner in foreign.items()}
 
 
 def _classify(store: Store, connection: Connection, transport: Transport, owner: str) -> Owner:
-    here, now, lease = store.leases.database(connection), 0, None
+    here = store.leases.database(connection)
+    now = 0
+    lease = None
     if leases := capabilities_of(transport).leases:
         with suppress(StreamUnusable):
             now, lease = leases.read(owner)
