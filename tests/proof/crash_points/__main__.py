@@ -39,7 +39,8 @@ Run each scenario once to count its exchanges with PostgreSQL and Redis, then ag
   lost    The request executes, but the host fails before the reply. The servers keep its open transaction and locks
           while the system restarts.
   cut     The request executes, but the connection breaks before the reply. The process must recover.
-  crash   PostgreSQL is killed and loses unflushed commits (only in "barrier*" and "pooled*", which needs PgBouncer).
+  crash   PostgreSQL is killed and loses unflushed commits (only in "barrier*", "lone-crash*" and "*pooled*",
+          which needs PgBouncer).
 
 "killed" and "late" apply only to requests that change persistent state; elsewhere they are equivalent to a fault at
 the next exchange. Sequences that scenarios share, such as startup, are tested only in the first.
@@ -54,7 +55,7 @@ def main() -> int:
         prog="python -m tests.proof.crash_points",
         description=_ABOUT,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        epilog="scenarios:\n" + "\n".join(f"  {each.name:16} {each.description}" for each in SCENARIOS.values()),
+        epilog="scenarios:\n" + "\n".join(f"  {each.name:19} {each.description}" for each in SCENARIOS.values()),
     )
     parser.add_argument("scenarios", nargs="*", help="scenarios to run; default: all", metavar="SCENARIO")
     parser.add_argument("--only", type=Point.parse, action="append", help="repeat one point, e.g. publish:17:lost")
@@ -127,12 +128,12 @@ class Run:
             scenario, exchanges = SCENARIOS[name], len(result.exchanges)
             selected = points.singles(name, result, known, self._given.quick)
             selected = [point for point in selected if point.fate in (self._given.fate or Fault)]
-            self._try(f"{name:16} {exchanges:4} exchanges", selected)
+            self._try(f"{name:19} {exchanges:4} exchanges", selected)
             singles += len(selected)
             if scenario.short and not (self._given.quick or self._given.fate):
                 firsts = [Point(name, number, Fault.KILLED) for number in result.persistent]
                 twice = [point for found in self._pool.imap(_second_crashes, firsts) for point in found]
-                self._try(f"{name:16} {len(firsts):4} x restart  ", twice)
+                self._try(f"{name:19} {len(firsts):4} x restart  ", twice)
                 pairs += len(twice)
         took = round(time.monotonic() - self._started_at)
         print(f"{len(self._names)} scenarios, {singles:,} points, {pairs:,} pairs: {self._failures} failures; {took} s")
@@ -169,8 +170,8 @@ class Run:
             f"\r{description} {len(selected):5} points {failures:4} failures {time.monotonic() - started_at:5.0f} s",
             flush=True,
         )
-        if left and left[0].fate is Fault.CRASH:
-            print(f"{'':16} PostgreSQL lost commits before the barrier at {losses} of them", flush=True)
+        if left and left[0].fate is Fault.CRASH and not SCENARIOS[left[0].scenario].singly:
+            print(f"{'':19} PostgreSQL lost commits before the barrier at {losses} of them", flush=True)
             if not losses and len(left) == len(selected):
                 self._fail("no crash lost a commit, so the barrier was not tested")
         if self._missed - missed > 1 + _MAY_MISS * len(selected):

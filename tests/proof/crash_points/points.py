@@ -76,6 +76,8 @@ def count(world: World, name: str) -> ProcessResult:
     if not scenario.done(world):
         raise AssertionError(f"{name}, undisturbed, did not reach its expected state: {result.failure}\n{result.log}")
     violations, log = _settle(world, scenario)
+    if scenario.singly and sum("XACK" in at for at in result.exchanges) != 2:
+        violations.append("expected one acknowledgement after the delay and one at the stop")
     if result.failure or violations:
         raise AssertionError(f"{name}, undisturbed: {result.failure} {violations}\n{result.log}{log}")
     return result
@@ -99,6 +101,8 @@ def attempt(world: World, point: Point) -> Verdict:
     violations, more = _settle(world, scenario)
     if result.failure and not scenario.manual:
         violations.insert(0, f"the process did not recover: {result.failure}")
+    if scenario.singly and point.fate is Fault.CRASH and world.lost_rows:
+        violations.append(f"{world.lost_rows} commits of lone events were not durable")
     return Verdict(point, at, violations, log + more)
 
 

@@ -29,6 +29,7 @@ class Scenario:
         short: Also test pairs of crashes.
         kills_postgres: PostgreSQL is killed instead of the process.
         pooled: The process connects through PgBouncer.
+        singly: Events arrive singly, so their commits must be durable and their acknowledgements delayed.
         driver: See `World.driver`.
     """
 
@@ -44,6 +45,7 @@ class Scenario:
     short: bool = False
     kills_postgres: bool = False
     pooled: bool = False
+    singly: bool = False
     driver: str = ""
 
 
@@ -100,6 +102,33 @@ SCENARIOS = {
             steps.with_published_events,
             kills_postgres=True,
             pooled=True,
+        ),
+        Scenario(
+            "lone",
+            "events arrive singly and share a delayed acknowledgement",
+            steps.consume_singly,
+            _has("count(*) = 2 FROM effects"),
+            steps.with_four_published_events,
+            singly=True,
+        ),
+        Scenario(
+            "lone-crash",
+            "PostgreSQL is killed while their acknowledgement waits",
+            steps.consume_singly,
+            _has("count(*) = 2 FROM effects"),
+            steps.with_four_published_events,
+            kills_postgres=True,
+            singly=True,
+        ),
+        Scenario(
+            "lone-pooled",
+            "the same behind PgBouncer",
+            steps.consume_singly,
+            _has("count(*) = 2 FROM effects"),
+            steps.with_four_published_events,
+            kills_postgres=True,
+            pooled=True,
+            singly=True,
         ),
         Scenario(
             "fail",
@@ -266,10 +295,15 @@ SCENARIOS = {
         ),
     )
 }
+#: The scenarios that also run with ``database=``, and their drivers.
+_JOINED = [
+    *((name, driver) for driver in DRIVERS for name in ("handle", "barrier", "pooled", "retry")),
+    *((name, driver) for driver in ("psycopg", "asyncpg") for name in ("lone", "lone-crash")),
+    ("lone-pooled", "psycopg"),
+]
 SCENARIOS |= {
     f"{name}-{driver}": replace(
         SCENARIOS[name], name=f"{name}-{driver}", description=f"{name}, with database= on {driver}", driver=driver
     )
-    for driver in DRIVERS
-    for name in ("handle", "barrier", "pooled", "retry")
+    for name, driver in _JOINED
 }

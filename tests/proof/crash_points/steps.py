@@ -49,6 +49,18 @@ def with_published_events(world: World) -> None:
     world.relay()
 
 
+def with_four_published_events(world: World) -> None:
+    """Alternate between a payment and a versioned event."""
+    world.pay(1)
+    world.pay(2)
+    world.relay()
+
+
+def consume_singly(world: World) -> None:
+    """Three events share a delayed acknowledgement, and the stop acknowledges the fourth."""
+    world.consume_singly(delay_events=3)
+
+
 def publish_small_batches(world: World) -> None:
     world.relay(batch_rows=2)
 

@@ -13,11 +13,12 @@ from unittest import mock
 import psycopg
 import redis
 from psycopg import sql
+from psycopg.conninfo import make_conninfo
 
 from consumer import Consumer
 from consumer.processing import durability
 from consumer.settings import ConsumerSettings
-from consumer.worker import Worker
+from consumer.worker import Worker, acknowledgement_delay
 from consumer.worker.crashes.shared_state import CrashRecord, WorkerState, allocate_states
 from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
@@ -33,7 +34,7 @@ from tests.support.bouncer import Bouncer
 from tests.support.clocks import age_redis
 from tests.support.committing_service import CommittingService
 from tests.support.proxy import port_of
-from tests.support.wal import wal_writer_suspended
+from tests.support.wal import crash, wal_writer_suspended
 
 #: An interval in seconds that never elapses during a run, which keeps the exchanges repeatable.
 _NEVER = 60.0
@@ -51,12 +52,14 @@ class World:
     Attributes:
         worker_state: Shared memory from which a replacement worker reads crash records.
         driver: If set, `ledger` runs with ``database=`` on this driver, through the same proxy.
+        lost_rows: The committed ledger rows that the last crash of PostgreSQL destroyed.
     """
 
     def __init__(self, server: PostgresServer, redis_url: str) -> None:
         self._postgres, self._server = server, server.url
         self._bouncer: Bouncer | None = None
         self.driver = ""
+        self.lost_rows = 0
         self._ports = {"PostgreSQL": port_of(server.url), "Redis": port_of(redis_url)}
         self.proxy, self._proxied = ExchangeProxy(self._ports, self._crash), False
         self.redis: Any = redis.Redis.from_url(redis_url)
@@ -85,8 +88,7 @@ class World:
 
     def _crash(self) -> None:
         self._admin.close()
-        self._postgres.kill()
-        self._postgres.start()
+        self.lost_rows = crash(self._postgres, make_conninfo(self._server, dbname=self._name))
         self._admin = psycopg.connect(self._server, autocommit=True)
 
     # --- snapshots ---
@@ -189,6 +191,7 @@ class World:
                 mock.patch.object(durability, "_FLUSH_SECONDS", math.inf),
                 mock.patch.object(durability, "_SHORT_JOB_SECONDS", math.inf),
                 mock.patch.object(lease, "RENEW_SECONDS", math.inf),
+                mock.patch.object(acknowledgement_delay, "_DELAY_SECONDS", 0.0),  # see `consume_singly`
             ):
                 work(self)
 
@@ -255,6 +258,27 @@ class World:
         """Run each consumer until it is idle."""
         for consumer in consumers or (ledger,):
             self.worker(consumer, **options).run()
+
+    def consume_singly(self, delay_events: int) -> None:
+        """Fetch one event at a time until idle. The acknowledgement delay elapses after every `delay_events` events."""
+        worker = self.worker(batch_size=1)
+        run_once = worker.run_once
+        waiting = 0
+
+        def run_once_and_count() -> Counter[Any]:
+            nonlocal waiting
+            counts = run_once()
+            waiting += counts.total()
+            if waiting >= delay_events:
+                waiting = 0
+                worker._deliveries._acknowledgement.trigger()
+            return counts
+
+        with (
+            mock.patch.object(worker._acknowledgement_delay, "_seconds", _HOUR),
+            mock.patch.object(worker, "run_once", run_once_and_count),
+        ):
+            worker.run()
 
     def restart(self, *consumers: Consumer) -> None:
         """Run the relay and consumers until idle, with a new payment to show that they make progress."""
