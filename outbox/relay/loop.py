@@ -250,8 +250,8 @@ class Relay:
             counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
-            is_last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
-            ahead = None if is_last else self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
+            last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
+            ahead = None if last else self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
             try:
                 self._publisher.publish(sealed, counts)
             finally:
