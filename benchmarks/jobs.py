@@ -1,46 +1,41 @@
 """Job throughput compared with other Redis and PostgreSQL job queues. Each job updates one wallet and commits.
 
-Each library follows its documentation's advice for short jobs and logs only warnings and errors. Where the advice
-leaves a choice, the fastest measured option is used:
+Libraries are compared at the same number of worker processes: one, or one per core. Each follows its documentation's
+advice for short jobs and logs only warnings and errors.
 
-* RQ: ``rq worker-pool``, with the default worker, which forks per job, and with SimpleWorker, which its performance
-  notes recommend for short trusted jobs. A worker runs one job at a time; two per core are 20% faster than one.
-* Celery: the recommended prefork pool with the default of one process per core. Measured with early acknowledgement
-  (the default) and with ``task_acks_late``, which matches the other libraries. Prefetching 64 messages instead of 4, as
-  its optimization guide suggests, makes no difference.
-* dramatiq: the defaults of one process per core and eight threads per process.
-* taskiq: one process per core and ``RedisStreamBroker``, which by default acknowledges after the job. Jobs are
-  coroutines on uvloop with a pool of eight connections, which is 25% faster than functions in its thread pool.
+* This project: a task of a consumer with ``database=``, which opens a SQLAlchemy Session. It is enqueued in a
+  transaction and run by ``consumer run --relay``, whose relay is a further process. The first row has the default
+  settings. The tuned rows add ``--processes``, and the last also replaces the task by a job that returns `Execute`.
 * PgQueuer (PostgreSQL): asyncpg on uvloop, durable tables and, per its performance guide, its autovacuum settings, a
-  connection for the manager and a pool for jobs. Defaults: one process, batches of 10. Tuned: one process per core,
-  batches of 100.
-* Procrastinate (PostgreSQL): jobs are coroutines. Defaults: one process, concurrency 1. Tuned: one process per core,
-  concurrency 8.
+  connection for the manager and a pool for jobs. It takes batches of 10 by default, and of 100 when tuned.
+* Procrastinate (PostgreSQL): jobs are coroutines, with the default concurrency of 1.
+* RQ: SimpleWorker, which its performance notes recommend for short trusted jobs. The default worker forks per job.
+* Celery: the recommended prefork pool, with ``task_acks_late`` so that a job outlives its worker as in the other
+  libraries. Prefetching 64 messages instead of 4, as its optimization guide suggests, makes no difference.
+* dramatiq: the default of eight threads per process.
 
-Both variants of a library use the same tables and autovacuum settings.
+The other libraries' jobs use a driver's autocommit connection directly, so they cost one round trip, and they may be
+repeated if a worker is killed. This project runs each job in a transaction with a ledger row, so it takes effect once.
 
-The other libraries reuse autocommit connections, so a job costs one round trip; RQ's forking worker has to reconnect
-per job. This project runs each job in its own transaction with a ledger row, so a job takes effect once even if its
-worker is killed. The others repeat such a job or, with Celery's defaults, lose it. In the tuned variant,
-this project's handler returns `Execute`.
-
-Time runs from the first completed job to the last, by PostgreSQL's clock. Workers are warmed up, then blocked by a lock
-on the wallets while the jobs are enqueued. (With SIGSTOP, taskiq jobs sent to a worker whose client times out would
-stay pending for ten minutes.) CPU time covers the workers and both servers. Requires Linux (/proc).
+Workers are warmed up, then blocked by a lock on the wallets while the jobs are enqueued. This project's jobs commit
+with the release of that lock, so all of the relay's publishing is measured. Time runs from the release to the last
+completed job, by PostgreSQL's clock. CPU time covers the workers, the relay and both servers. Requires Linux (/proc).
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import Any
 
 import psycopg
 
 from benchmarks.measure import Bench, Measurement, value
+from benchmarks.peers import jobs_ours
 from benchmarks.peers.environments import Library, Unavailable, running
 from benchmarks.peers.wallet import AMOUNT, WALLETS, discrepancies, reset_wallets
 from outbox.postgres import schema
@@ -49,8 +44,7 @@ _CORES = len(os.sched_getaffinity(0))
 _DRIVERS = ("psycopg[binary]==3.3.9", "redis[hiredis]==8.1.0")
 _RQ = ("rq==3.0.0", *_DRIVERS)
 _CELERY = ("celery[redis]==5.7.0", *_DRIVERS)
-DRAMATIQ = ("dramatiq[redis]==2.2.1", *_DRIVERS)
-TASKIQ = ("taskiq[uv]==0.13.0", "taskiq-redis==1.2.4", "psycopg-pool==3.3.3", *_DRIVERS)
+_DRAMATIQ = ("dramatiq[redis]==2.2.1", *_DRIVERS)
 _PGQUEUER = ("pgqueuer[asyncpg]==1.6.0", "typer==0.24.0", "asyncpg==0.32.0", "uvloop==0.24.0", *_DRIVERS)
 _PROCRASTINATE = ("procrastinate==3.10.0", "psycopg-pool==3.3.3", *_DRIVERS)
 _WARMUP_EVENTS = 200
@@ -59,34 +53,27 @@ _STALL_SECONDS = 30.0
 _SETTLE_SECONDS = 1.0
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, kw_only=True)
 class Variant:
-    """A job library in one configuration.
+    """A job library in one configuration."""
 
-    `module` is its adapter in `benchmarks.peers`, `packages` are its requirements, and `command` starts its workers.
-    `count` is a number of jobs that takes 5 to 10 seconds on two cores.
-    """
-
+    #: ``group: library``. The variants of a group have the same number of worker processes.
     name: str
-    module: str
-    packages: tuple[str, ...]
+    library: Library
+    #: Starts the workers.
     command: str
+    #: A number of jobs that takes about 4 seconds on two cores.
     count: int
-    environment: dict[str, str] = field(default_factory=dict)
+    #: Records that many jobs in the connection's transaction. Other libraries enqueue in their own environment instead.
+    record: Callable[[psycopg.Connection[Any], int], None] | None = None
 
+    @property
+    def group(self) -> str:
+        return self.name.partition(": ")[0]
 
-OURS = Variant(
-    "outbox-consumer",
-    "with_ours",
-    (),
-    f"python3 -m consumer run benchmarks.peers.with_ours:jobs --processes {_CORES} --log-level warning",
-    30_000,
-)
-TUNED = replace(OURS, name="outbox-consumer, tuned", environment={"TUNED": "1"})
-_POOL = f"rq worker-pool jobs --num-workers {2 * _CORES} --logging-level WARNING"
-_PREFORK = f"celery -A benchmarks.peers.with_celery worker --pool prefork --concurrency {_CORES} --loglevel WARNING"
-_PGQ = "pgq run --log-level WARNING"
-_WORKER = "procrastinate --app benchmarks.peers.with_procrastinate.app worker"
+    @property
+    def role(self) -> str:
+        return "peer" if self.library.packages else ""
 
 
 def _on_each_core(worker: str) -> str:
@@ -94,103 +81,129 @@ def _on_each_core(worker: str) -> str:
     return f"""sh -c 'trap "trap - TERM; kill 0" TERM; {f"{worker} & " * _CORES} wait'"""
 
 
-PEERS = (
+_CONSUMER_RUN = "python3 -m consumer run --relay --log-level warning"
+_PGQ_RUN = "pgq run --log-level WARNING"
+
+OURS = Variant(
+    name="one process: outbox-consumer",
+    library=Library("jobs_ours"),
+    command=f"{_CONSUMER_RUN} benchmarks.peers.jobs_ours:tasks",
+    count=6000,
+    record=jobs_ours.enqueue_tasks,
+)
+VARIANTS = (
+    OURS,
     Variant(
-        "RQ, default worker (fork per job)",
-        "with_rq",
-        _RQ,
-        f"{_POOL} --worker-class benchmarks.peers.with_rq.Worker",
-        500,
-    ),
-    Variant("RQ, SimpleWorker", "with_rq", _RQ, f"{_POOL} --worker-class benchmarks.peers.with_rq.SimpleWorker", 3500),
-    Variant("Celery, defaults", "with_celery", _CELERY, _PREFORK, 5000),
-    Variant(
-        "Celery, acks late",
-        "with_celery",
-        _CELERY,
-        _PREFORK,
-        5000,
-        {"ACKS_LATE": "1"},
-    ),
-    Variant(
-        "dramatiq",
-        "with_dramatiq",
-        DRAMATIQ,
-        f"dramatiq benchmarks.peers.with_dramatiq --processes {_CORES} --threads 8 --skip-logging",
-        18_000,
+        name="one process: PgQueuer",
+        library=Library("with_pgqueuer", _PGQUEUER),
+        command=f"{_PGQ_RUN} benchmarks.peers.with_pgqueuer:worker",
+        count=8000,
     ),
     Variant(
-        "taskiq, RedisStreamBroker",
-        "with_taskiq",
-        TASKIQ,
-        f"taskiq worker benchmarks.peers.with_taskiq:broker --workers {_CORES} --log-level WARNING",
-        17_000,
+        name="one process: Procrastinate",
+        library=Library("with_procrastinate", _PROCRASTINATE),
+        command="procrastinate --app benchmarks.peers.with_procrastinate.app worker",
+        count=1000,
     ),
-    Variant("PgQueuer, defaults", "with_pgqueuer", _PGQUEUER, f"{_PGQ} benchmarks.peers.with_pgqueuer:worker", 10_000),
     Variant(
-        "PgQueuer, tuned",
-        "with_pgqueuer",
-        _PGQUEUER,
-        _on_each_core(f"{_PGQ} --batch-size 100 benchmarks.peers.with_pgqueuer:worker"),
-        15_000,
+        name="one process: RQ, SimpleWorker",
+        library=Library("with_rq", _RQ),
+        command="sh -c 'exec rq worker jobs --url $REDIS_URL --worker-class rq.SimpleWorker --logging_level WARNING'",
+        count=1200,
     ),
-    Variant("Procrastinate, defaults", "with_procrastinate", _PROCRASTINATE, _WORKER, 1500),
     Variant(
-        "Procrastinate, tuned",
-        "with_procrastinate",
-        _PROCRASTINATE,
-        _on_each_core(f"{_WORKER} --concurrency 8"),
-        3000,
+        name="one process per core: outbox-consumer, tuned (processes)",
+        library=OURS.library,
+        command=f"{OURS.command} --processes {_CORES}",
+        count=10_000,
+        record=jobs_ours.enqueue_tasks,
+    ),
+    Variant(
+        name="one process per core: outbox-consumer, tuned (processes, Execute)",
+        library=OURS.library,
+        command=f"{_CONSUMER_RUN} benchmarks.peers.jobs_ours:tuned --processes {_CORES}",
+        count=14_000,
+        record=jobs_ours.enqueue_tuned,
+    ),
+    Variant(
+        name="one process per core: PgQueuer, tuned",
+        library=Library("with_pgqueuer", _PGQUEUER),
+        command=_on_each_core(f"{_PGQ_RUN} --batch-size 100 benchmarks.peers.with_pgqueuer:worker"),
+        count=13_000,
+    ),
+    Variant(
+        name="one process per core: dramatiq",
+        library=Library("with_dramatiq", _DRAMATIQ),
+        command=f"dramatiq benchmarks.peers.with_dramatiq --processes {_CORES} --threads 8 --skip-logging",
+        count=9000,
+    ),
+    Variant(
+        name="one process per core: Celery, acks late",
+        library=Library("with_celery", _CELERY),
+        command=f"celery -A benchmarks.peers.with_celery worker --concurrency {_CORES} --loglevel WARNING",
+        count=3000,
     ),
 )
 
 
-def run(bench: Bench, variants: Sequence[Variant] = (OURS, TUNED, *PEERS)) -> None:
-    """Measure one round. The fastest other library is the baseline.
+def run(bench: Bench, variants: Sequence[Variant] = VARIANTS) -> None:
+    """Measure one round. In each group, the fastest other library is the baseline.
 
     Raises:
         AssertionError: This project lost or duplicated a job.
     """
+    schema.upgrade(bench.postgres, "outbox")
     schema.upgrade(bench.postgres, "consumer")
-    peers = []
+    peers: defaultdict[str, list[Measurement]] = defaultdict(list)
     with psycopg.connect(bench.postgres, autocommit=True) as db:
         for variant in bench.order(variants):
-            is_ours = not variant.packages
-            try:
-                measurement = _measure(bench, variant, db, max(WALLETS // 10, variant.count * bench.events // 100_000))
-            except Unavailable as error:
-                if is_ours:
-                    raise
-                with bench.measure(variant.name, role="peer") as measurement:
-                    measurement.note = str(error)
-            assert not (is_ours and measurement.note), measurement.note
-            peers += [measurement] * (not is_ours)
-    max(peers, key=lambda measurement: (not measurement.note, measurement.rate)).role = "baseline"
+            count = max(WALLETS // 10, variant.count * bench.events // 100_000)
+            if variant.role == "peer":
+                peers[variant.group].append(_measure_peer(bench, variant, db, count))
+            else:
+                measurement = _measure(bench, variant, db, count)
+                assert not measurement.note, measurement.note
+    for group in peers.values():
+        fastest = max(group, key=lambda measurement: (not measurement.note, measurement.rate))
+        fastest.role = "baseline"
+
+
+def _measure_peer(bench: Bench, variant: Variant, db: psycopg.Connection[Any], count: int) -> Measurement:
+    """Like `_measure`, but report a library that cannot be installed or run in the measurement's note."""
+    try:
+        return _measure(bench, variant, db, count)
+    except Unavailable as error:
+        with bench.measure(variant.name, role=variant.role) as measurement:
+            measurement.note = str(error)
+        return measurement
 
 
 def _measure(bench: Bench, variant: Variant, db: psycopg.Connection[Any], count: int) -> Measurement:
-    library = Library(variant.module, variant.packages)
-    environment = library.environment(bench.postgres, bench.valkey, **variant.environment)
+    environment = variant.library.environment(bench.postgres, bench.valkey)
+
+    def enqueue(jobs: int) -> None:
+        if variant.record:
+            variant.record(db, jobs)
+        else:
+            variant.library.call(environment, str(jobs))
+
     reset_wallets(db)
-    library.call(environment, "0")  # creates the library's tables, if any
+    enqueue(_WARMUP_EVENTS)  # also creates the library's tables, which its workers need in order to start
     with running(variant.command, environment) as workers:
-        library.call(environment, str(_WARMUP_EVENTS))
         if _wait_for_jobs(db, _WARMUP_EVENTS) < _WARMUP_EVENTS:
             raise Unavailable("did not complete the warm-up jobs")
         with ExitStack() as measuring:
             with db.transaction():
                 reset_wallets(db)
-                library.call(environment, str(count))
-                measurement = measuring.enter_context(
-                    bench.measure(variant.name, role="peer" if variant.packages else "")
-                )
+                enqueue(count)
+                measurement = measuring.enter_context(bench.measure(variant.name, role=variant.role))
                 measurement.process = workers
                 measurement.restart()
+                released_at = value(db, "SELECT clock_timestamp()")
             _wait_for_jobs(db, count)
+            finished_at = value(db, "SELECT coalesce(max(last_at), clock_timestamp()) FROM wallet")
             measurement.events = count
-            measurement.seconds = float(
-                value(db, "SELECT extract(epoch FROM max(last_at) - min(first_at)) FROM wallet") or 0
-            )
+            measurement.seconds = (finished_at - released_at).total_seconds()
         time.sleep(_SETTLE_SECONDS)  # let duplicates appear
         measurement.note = discrepancies(db, count)
     return measurement

@@ -8,7 +8,7 @@ from celery import Celery
 from benchmarks.peers import wallet
 
 app = Celery("jobs", broker=os.environ["REDIS_URL"])
-app.conf.task_acks_late = bool(os.environ.get("ACKS_LATE"))
+app.conf.task_acks_late = True
 credit = app.task(ignore_result=True, name="credit")(wallet.credit)
 
 if __name__ == "__main__":

@@ -1,14 +1,12 @@
-"""RQ adapter. Re-exporting the worker classes makes workers import the job before forking, as RQ recommends."""
+"""RQ adapter."""
 
 import os
 import sys
 
 from redis import Redis
-from rq import Queue, SimpleWorker, Worker
+from rq import Queue
 
 from benchmarks.peers.wallet import credit, jobs
-
-__all__ = ["SimpleWorker", "Worker"]
 
 if __name__ == "__main__":
     queue = Queue("jobs", connection=Redis.from_url(os.environ["REDIS_URL"]))
