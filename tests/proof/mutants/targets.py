@@ -28,7 +28,7 @@ _SOURCES = {
         "insert_settings origins missing_versions"
     ),
     "consumer/ledger/operator/{}.py": "actions operations selection sequences",
-    "consumer/worker/{}.py": "deliveries renewal",
+    "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
     "consumer/processing/{}.py": (
         "runner durability recovery bookkeeping version_rules planning outcomes processor pipeline"
