@@ -28,7 +28,7 @@ from outbox.envelope import uuid7
 from tests.proof.models.promises import Delivery, Effects
 from tests.proof.models.running import FaultMachine, one_of
 from tests.proof.models.sandbox import Clock, Sandbox
-from tests.proof.models.stepped import Resumption, SteppedWorker
+from tests.proof.models.stepped import DELAY_SECONDS, Resumption, SteppedWorker
 from tests.support.wal import wal_writer_suspended
 
 #: Ordering by event type. The initially deployed consumer has no handler for "new".
@@ -51,7 +51,7 @@ def effect(event: Envelope) -> dict[str, Any]:
 class ConsumerMachine(FaultMachine):
     """Consumer operations and faults. The guarantees are checked after each rule."""
 
-    WORK = ("deliver", "iterate", "worker_resumes", "time_passes")
+    WORK = ("deliver", "iterate", "worker_resumes", "delay_elapses", "time_passes")
     sandbox: ClassVar[Sandbox]
     orders: ClassVar[dict[str, str]] = ORDERS
     worker_class: ClassVar[type[SteppedWorker]] = SteppedWorker
@@ -219,6 +219,11 @@ class ConsumerMachine(FaultMachine):
     def _replace(self, name: str, deployed: bool) -> None:
         self.workers[name].kill()
         self.workers[name] = self._worker(name, deployed)
+
+    @rule()
+    def delay_elapses(self) -> None:
+        """Make the delayed acknowledgements due, without letting a claim expire."""
+        self.clock.now += DELAY_SECONDS
 
     @rule(seconds=st.sampled_from([100, 4000]))
     def time_passes(self, seconds: int) -> None:

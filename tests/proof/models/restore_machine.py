@@ -19,7 +19,7 @@ from tests.proof.models.deployment import LATE, OWN, TAKEOVER_SECONDS, TOPIC, De
 from tests.proof.models.restore_promises import LateConsumer, Restores, Results
 from tests.proof.models.running import FaultMachine, one_of
 from tests.proof.models.sandbox import Clock, Sandbox
-from tests.proof.models.stepped import Stepped, SteppedWorker
+from tests.proof.models.stepped import DELAY_SECONDS, Stepped, SteppedWorker
 from tests.support.clocks import age_consumer_tables, age_redis
 from tests.support.proxy import Proxy, port_of, through
 
@@ -44,7 +44,7 @@ class _SavedRedis:
 class RestoreMachine(FaultMachine):
     """A relay, and consumers with separate databases. An operator only dismisses gaps and repairs lost versions."""
 
-    WORK = ("deliver", "record", "relay_iterates", "worker_iterates", "worker_resumes", "time_passes")
+    WORK = ("deliver", "record", "relay_iterates", "worker_iterates", "worker_resumes", "delay_elapses", "time_passes")
     ALWAYS = ("database_is_backed_up", "database_is_restored", "outbox_fails_over")
     PAIRS = (
         ("redis_is_saved", "redis_is_restored"),
@@ -137,6 +137,11 @@ class RestoreMachine(FaultMachine):
     @rule(name=one_of(lambda self: self._stopped()))
     def worker_resumes(self, name: str) -> None:
         self.workers[name].resume()
+
+    @rule()
+    def delay_elapses(self) -> None:
+        """Make the delayed acknowledgements due, without letting a claim expire."""
+        self.clock.now += DELAY_SECONDS
 
     @rule(seconds=st.sampled_from([TAKEOVER_SECONDS // 2, 2 * TAKEOVER_SECONDS]))
     def time_passes(self, seconds: int) -> None:

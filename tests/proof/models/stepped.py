@@ -19,6 +19,8 @@ from outbox.transport import Router
 
 #: How a suspended iteration continues. After a timeout, the outcome of the Redis request is unknown.
 Resumption = Literal["resumes", "dies", "timeout"]
+#: The documented limit of an acknowledgement's delay.
+DELAY_SECONDS = 0.5
 #: Timeout for one iteration.
 _SECONDS = 60.0
 
@@ -175,13 +177,16 @@ class SteppedRelay(Stepped):
 
 
 class SteppedWorker(Stepped):
-    """A worker that can be suspended in a handler, before the barrier, and before or after the acknowledgement.
+    """A worker that can be suspended in a handler, before a barrier, and before or after the acknowledgement.
+
+    It delays acknowledgements as under `Worker.run`, except in an iteration that is to be suspended at one.
 
     Args:
         renews: Run the renewal threads, which continue while the worker is suspended.
     """
 
-    POINTS = ("in a handler", "before barrier", "before ack", "after ack")
+    _ACKNOWLEDGEMENT_POINTS = ("before delayed barrier", "before ack", "after ack")
+    POINTS = ("in a handler", "before barrier", *_ACKNOWLEDGEMENT_POINTS)
 
     def __init__(
         self, settings: ConsumerSettings, consumer: Callable[[Callable[[str], None]], Consumer], *, renews: bool = False
@@ -204,6 +209,23 @@ class SteppedWorker(Stepped):
             return barrier(ids)
 
         _replace(processor._transactions, "barrier", stops_before_barrier)
+        self._delay_acknowledgements()
+
+    def _delay_acknowledgements(self) -> None:
+        delay = self._worker._acknowledgement_delay
+        seconds_for = delay.seconds_for
+        pass_barrier = self._worker._deliveries._pass_barrier
+
+        def seconds_unless_suspended(items: Any) -> float:
+            return 0.0 if self._stop_at in self._ACKNOWLEDGEMENT_POINTS else seconds_for(items)
+
+        def stops_before_barrier(items: Any) -> bool:
+            self.reach("before delayed barrier")
+            return pass_barrier(items)
+
+        _replace(delay, "seconds_for", seconds_unless_suspended)
+        _replace(self._worker._deliveries, "_pass_barrier", stops_before_barrier)
+        delay.activate()
 
     def shut_down(self) -> None:
         """Finish any suspended iteration, and stop gracefully."""

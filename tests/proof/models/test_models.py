@@ -146,6 +146,24 @@ def test_commits_lost_before_the_barrier_run_again(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("machine", [ConsumerMachine, JoinedConsumerMachine])
+def test_workers_of_the_model_delay_acknowledgements(
+    machine: Machine, with_sandbox: Callable[[Machine], Machine]
+) -> None:
+    state = with_sandbox(machine)()
+    try:
+        for version in (1, 2):
+            state.deliver(type="moved", key="k1", version=version, record=1, bug=None)
+            state.iterate(name="direct")
+        assert len(state.effects()) == len(state._pending()) == 2
+        state.delay_elapses()
+        state.iterate(name="direct")
+        assert state._pending() == []
+    finally:
+        state.teardown()
+
+
+@pytest.mark.long
 def test_new_stream_is_not_trimmed_before_a_missing_group_reads_it(
     with_sandbox: Callable[[Machine], Machine],
 ) -> None:
