@@ -4,11 +4,13 @@ import asyncio
 import contextvars
 import threading
 
+import psycopg
 import pytest
 from sqlalchemy import event as events
 from sqlalchemy import text
 
 from consumer import Order
+from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY, STALE
 from consumer.processing.processor import Processor
 from tests.consumer.processing.application import Application
@@ -19,7 +21,7 @@ NUMBERS = list(range(12))
 
 
 def started(app, then=lambda event: None, *, prepare_threshold=5, **options):
-    """Return a processor whose handler adds a note. Only groups after the first can prepare statements."""
+    """Return a processor whose handler adds a note."""
 
     def handler(event):
         app.add_note(event.payload)
@@ -94,6 +96,68 @@ def test_a_failure_in_a_long_group_affects_only_its_event(app):
                 session.execute(text("SELECT 1 / 0"))
 
     assert started(app, fail).process(notes() + notes()[:6]) == [*[APPLIED] * 6, RETRY, *[APPLIED] * 11]
+
+
+def apply_singly(processor, numbers=NUMBERS):
+    return [outcome for number in numbers for outcome in processor.process([delivery("note", number)])]
+
+
+def record_errors(monkeypatch):
+    """Return a list of the SQLSTATEs that the consumer's statements get on the application's connections."""
+    states = []
+    call = JoinedTransactions._call
+
+    def recording(*arguments):
+        try:
+            return call(*arguments)
+        except psycopg.Error as error:
+            states.append(error.sqlstate)
+            raise
+
+    monkeypatch.setattr(JoinedTransactions, "_call", recording)
+    return states
+
+
+@pytest.mark.parametrize(("prepare_threshold", "expected"), [(5, 2), (None, 0)])
+def test_lone_events_share_prepared_statements_if_the_consumer_prepares_its_own(app, prepare_threshold, expected):
+    counts = []
+    processor = started(app, count_prepared(app, counts), prepare_threshold=prepare_threshold)
+    assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
+    assert (counts[1], counts[-1]) == (0, expected)
+
+
+def test_lone_event_starts_again_once_if_its_statement_was_deallocated(app, monkeypatch):
+    def deallocate(event):
+        if event.payload >= 6:
+            with app.engine.begin() as connection:
+                for name in connection.scalars(text("SELECT name FROM pg_prepared_statements WHERE from_sql")).all():
+                    connection.execute(text(f"DEALLOCATE {name}"))
+
+    states = record_errors(monkeypatch)
+    numbers = list(range(20))
+    assert apply_singly(started(app, deallocate), numbers) == [APPLIED] * len(numbers)
+    assert (list(map(int, app.bank.notes)), states) == (numbers, ["26000"])
+
+
+def test_lone_events_prepare_again_after_a_rollback(app, monkeypatch):
+    def fail(event):
+        if event.payload == 8:  # psycopg has prepared the handler's statement, so its rollback deallocates all
+            raise ValueError
+
+    states = record_errors(monkeypatch)
+    outcomes = apply_singly(started(app, fail), range(16))
+    assert (outcomes, states) == ([*[APPLIED] * 8, RETRY, *[APPLIED] * 7], [])
+
+
+@pytest.mark.long
+def test_lone_events_survive_a_pooler_that_changes_their_server_connection(bank, own_bouncer):
+    app = Application(bank, "psycopg2", own_bouncer(bank.url).through(bank.url))
+    processor = started(app)
+    assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
+    with psycopg.connect(app.engine.url.set(drivername="postgresql").render_as_string(False)) as other:
+        assert other.execute(PREPARED.text).fetchone() == (2,)  # this transaction occupies that server connection
+        assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
+    assert list(map(int, bank.notes)) == NUMBERS * 2
 
 
 @pytest.mark.long

@@ -1,0 +1,149 @@
+"""The round trips, statements and commands that a running worker needs for a lone event and for a backlog.
+
+The clock stands still, so no periodic check becomes due. The counts therefore do not depend on the machine's speed.
+"""
+
+import sys
+from collections import Counter
+from contextlib import closing
+from unittest import mock
+
+import pytest
+import redis
+from psycopg.pq import Trace
+from sqlalchemy import event as events
+
+from consumer import Order
+from consumer.settings import ConsumerSettings
+from consumer.worker import Worker
+from outbox import clock
+from outbox.scheduler import QUIET_SECONDS
+from outbox.transport.redis.servers import Server
+from tests.consumer.processing.application import Application
+from tests.support.bank import Bank, delivery
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces the protocol only on Linux")
+
+#: Shorter than the interval of any periodic check.
+DELAY_SECONDS = 0.001
+
+
+class CountedWorker:
+    """A worker in the form that the guides teach: ``database=``, versions, and a handler with one statement."""
+
+    def __init__(self, bank, server, log_path, monkeypatch):
+        self.redis = bank.enter_context(redis.Redis.from_url(server.url))
+        self.now = clock.monotonic()
+        self.version = 0
+        self._redis_round_trips = 0
+        self._log = bank.enter_context(log_path.open("w+"))
+        self._traced = []
+        monkeypatch.setattr(clock, "monotonic", lambda: self.now)
+        monkeypatch.setattr("consumer.worker.acknowledgement_delay._DELAY_SECONDS", DELAY_SECONDS)
+        run = Server.run
+
+        def count_redis(*arguments):
+            self._redis_round_trips += 1
+            return run(*arguments)
+
+        monkeypatch.setattr(Server, "run", count_redis)
+        application = Application(bank, "psycopg")
+        consumer = application.consumer()
+        consumer.on("note", order=Order.LATEST)(lambda event: application.add_note(event.payload))
+        own_engine = bank.engine()
+        for engine in (application.engine, own_engine):
+            events.listen(engine, "connect", self._trace)
+        settings = ConsumerSettings(database_url=bank.url, redis_url=server.url, block_seconds=0.01)
+        self.worker = bank.enter_context(closing(Worker(consumer, settings, engine=own_engine)))
+        self.worker._acknowledgement_delay.activate()  # as `run` does
+
+    def _trace(self, connection, _record):
+        self._traced.append(connection.pgconn)
+
+    def cost_of(self, count):
+        """Publish events, and return what the worker sends until it has applied them, or in one iteration if none."""
+        for _ in range(count):
+            self.version += 1
+            self.redis.xadd("{bank}", delivery("note", 1, version=self.version).fields)
+        self.redis.config_resetstat()
+        self._redis_round_trips = 0
+        start = self._log.seek(0, 2)
+        for connection in self._traced:
+            connection.trace(self._log.fileno())
+            connection.set_trace_flags(Trace.SUPPRESS_TIMESTAMPS)
+        applied = self.worker.run_once().total()
+        while applied < count:
+            applied += self.worker.run_once().total()
+        for connection in self._traced:
+            connection.untrace()
+        self._log.seek(start)
+        self.protocol = self._log.read()
+        cost = Counter()
+        cost["SQL round trips"] = self.protocol.count("\tReadyForQuery")
+        cost["SQL statements"] = self.protocol.count("\tCommandComplete")
+        cost["Redis round trips"] = self._redis_round_trips
+        for name, statistics in self.redis.info("commandstats").items():
+            cost[name.removeprefix("cmdstat_")] = statistics["calls"]
+        del cost["config|resetstat"]
+        return dict(+cost)
+
+
+@pytest.fixture
+def counted(database_url, own_valkey, tmp_path, monkeypatch):
+    """A worker that has passed its startup, prepared its statements and acknowledged everything."""
+    with Bank(database_url) as bank:
+        bank.connection.execute("DROP TABLE entries")  # its deferrable constraint would add a check to each commit
+        counted = CountedWorker(bank, own_valkey(), tmp_path / "protocol", monkeypatch)
+        for _ in range(6):
+            counted.cost_of(1)
+        counted.worker._deliveries.acknowledge()
+        yield counted
+
+
+def test_lone_event_takes_one_read_and_one_transaction(counted):
+    expected = {
+        "Redis round trips": 1,
+        "xreadgroup": 1,
+        "exists": 1,  # the list of lost events
+        "SQL round trips": 3,  # the ledger insert, the handler's statement and the commit
+        "SQL statements": 7,  # also BEGIN, a savepoint with its release, and the insert's result
+    }
+    for _ in range(3):
+        assert counted.cost_of(1) == expected
+        assert "processed_messages" not in counted.protocol  # the insert is prepared
+        assert "synchronous_commit" not in counted.protocol
+
+
+@pytest.mark.parametrize("events", [1, 5])
+def test_acknowledgement_costs_the_same_for_any_number_of_lone_events(counted, events):
+    for _ in range(events):
+        counted.cost_of(1)
+    counted.now += DELAY_SECONDS
+    cost = counted.cost_of(0)
+    assert cost["SQL round trips"] == 2  # the barrier and the checkpoint
+    assert cost["Redis round trips"] == 3  # the checkpoint, XACK and the next read
+    assert (cost["evalsha"], cost["xack"], cost.get("eval")) == (1, 1, None)
+
+
+def test_read_blocks_only_until_the_acknowledgement_is_due(counted):
+    counted.cost_of(1)
+    with mock.patch.object(counted.worker._transport, "read", return_value=[]) as read:
+        counted.worker.run_once()
+    *_, block_seconds = read.call_args.args
+    assert block_seconds == pytest.approx(DELAY_SECONDS, rel=0.01)
+
+
+def test_backlog_takes_two_round_trips_per_event(counted):
+    small = counted.cost_of(25)
+    large = counted.cost_of(45)
+    assert large.pop("SQL round trips") - small.pop("SQL round trips") == 2 * 20
+    assert large.pop("SQL statements") - small.pop("SQL statements") == 7 * 20
+    assert large == small
+    assert (large["Redis round trips"], large["xack"]) == (3, 1)
+
+
+def test_idle_read_is_a_single_command(counted):
+    counted.now += QUIET_SECONDS + 1
+    for _ in range(3):  # the periodic checks
+        counted.cost_of(0)
+    assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}
