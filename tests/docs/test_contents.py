@@ -20,6 +20,7 @@ def test_basics_has_at_most_eight_pages() -> None:
     assert 0 < len(PATHS["Basics"]) <= 8
 
 
-def test_basics_avoids_internal_terms() -> None:
+def test_introductory_pages_avoid_internal_terms() -> None:
     terms = re.compile(r"\b(?:seal|epoch|marker|fetch|barrier)(?:e?s|ed|ing)?\b", re.IGNORECASE)
-    assert [(path, term) for path in PATHS["Basics"] for term in terms.findall((DOCS / path).read_text())] == []
+    paths = PATHS["Basics"] + PATHS["Frameworks"]
+    assert [(path, term) for path in paths for term in terms.findall((DOCS / path).read_text())] == []

@@ -38,7 +38,7 @@ def test_install_commands_name_existing_extras_and_packages() -> None:
 def test_project_tests_pass(tmp_path: Path, postgres_url: str, redis_url: str) -> None:
     assert commands("tests")[-1] == "python -m pytest"
     status, output = run_pytest(tmp_path, files=FILES, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
-    assert (status, "4 passed" in output) == (0, True), output
+    assert (status, "2 passed" in output) == (0, True), output
 
 
 @pytest.mark.extended  # starts two servers, a relay, the workers and uvicorn

@@ -38,8 +38,9 @@ RUN_AS_WRITTEN = {
     "docs/tutorial.md",
     "docs/how-to/django.md",
     "docs/how-to/fastapi.md",
-    "docs/how-to/handlers.md",
+    "docs/how-to/flask.md",
     "docs/how-to/testing.md",
+    "docs/how-to/two-services.md",
 }
 #: The arguments of builtins do not appear in the process list.
 BUILT_IN = {".", "echo", "export", "jobs", "kill", "printf", "true"}

@@ -1,4 +1,4 @@
-"""Check the distributions, and run the tutorial verbatim against the built wheel."""
+"""Check the distributions, and run the tutorial and the guide to two services verbatim."""
 
 from __future__ import annotations
 
@@ -10,20 +10,26 @@ import tarfile
 import time
 import zipfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.terminal import environment as checkout_environment
+from tests.support.terminal import terminal
+from tests.support.waiting import eventually
 
 PAGE = ROOT / "docs/tutorial.md"
+TWO_SERVICES = ROOT / "docs/how-to/two-services.md"
 BLOCK = re.compile(r"(?:<!-- (\w+): (\S+) -->\n)?```(console|python)\n(.*?)```", re.DOTALL)
 #: Output that varies between runs.
 VARIABLE = re.compile(
     r"\d{4}-\d\d-\d\dT[\d:.]+(?:Z|\+00:00)|[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|[\d.]+ s(?=[):]| ago)"
     r"|(?:(?<=revision outbox_)|(?<=revision consumer_))\d+"
 )
-READ_ONLY_COMMANDS = ("python sales.py", "consumer status", "consumer dead list", "outbox status")
+COMMAND_AND_OUTPUT = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
+READ_ONLY_COMMAND = re.compile(r"python (sales|store)\.py|consumer (status|dead list|reconcile)|outbox status")
 TIMEOUT_SECONDS = 60.0
 
 
@@ -122,7 +128,7 @@ def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
                 assert mark in ("file", "change"), f"Python block without a file or change mark:\n{text}"
                 _write(tmp_path / name, text, whole=mark == "file")
                 continue
-            for command, expected in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", text, re.MULTILINE):
+            for command, expected in COMMAND_AND_OUTPUT.findall(text):
                 if name == "servers":
                     servers.run(". .venv/bin/activate")
                     servers.send(f"{command} &")  # keeps the shell available for cleanup
@@ -136,6 +142,23 @@ def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
         servers.close()
 
 
+@pytest.mark.extended  # starts two servers, a relay and a worker, and runs about twenty commands
+@pytest.mark.xdist_group("dev")  # `outbox dev` prefers fixed ports
+def test_two_services_keep_a_copy_through_a_deletion_duplicates_and_an_outage(tmp_path: Path) -> None:
+    log = tmp_path / "servers.log"
+    with terminal("exec outbox dev", tmp_path, log):
+        eventually(lambda: "Ctrl-C" in log.read_text())
+        postgres_port, redis_port = re.findall(r"^export .*:(\d+)/", log.read_text(), re.MULTILINE)
+        page = TWO_SERVICES.read_text().replace("25432", postgres_port).replace("26379", redis_port)
+        with closing(Terminal(tmp_path, checkout_environment())) as user:
+            for _, name, kind, text in BLOCK.findall(page):
+                if kind == "python":
+                    _write(tmp_path / name, text, whole=True)
+                    continue
+                for command, expected in COMMAND_AND_OUTPUT.findall(text):
+                    _assert_output(user, command, expected)
+
+
 def _write(file: Path, text: str, *, whole: bool) -> None:
     """Write the whole file, or replace one assignment in it."""
     if not whole:
@@ -145,13 +168,13 @@ def _write(file: Path, text: str, *, whole: bool) -> None:
     file.write_text(text)
 
 
-def _assert_output(terminal: Terminal, command: str, expected: str) -> None:
+def _assert_output(shell: Terminal, command: str, expected: str) -> None:
     """Run a command and compare its output. Retry read-only commands until the deadline."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
-        output = re.sub(r".* s elapsed\) …\n", "", terminal.run(command))  # progress lines of a slow machine
+        output = re.sub(r".* s elapsed\) …\n", "", shell.run(command))  # progress lines of a slow machine
         if VARIABLE.sub("…", output) == VARIABLE.sub("…", expected):
             return
-        if not command.startswith(READ_ONLY_COMMANDS) or time.monotonic() > deadline:
+        if not READ_ONLY_COMMAND.search(command) or time.monotonic() > deadline:
             assert output == expected, f"unexpected output from {command}"
         time.sleep(0.2)
