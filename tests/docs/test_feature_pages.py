@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import re
 import runpy
-import sys
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
@@ -57,7 +57,6 @@ def environment(outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Itera
     "name",
     [
         "handlers",
-        "async",
         "tasks",
         pytest.param("retries", marks=pytest.mark.long),
         pytest.param("order", marks=pytest.mark.long),
@@ -70,7 +69,7 @@ def test_example_prints_the_documented_output(
     prose = (ROOT / page).read_text()
     module, consumer = prose.partition("$ outbox dev ")[2].split()[0].split(":")
     assert f"`{module}.py`" in prose
-    assert f"$ python {module}.py\n" in prose
+    assert re.search(rf"^\$ (.* && )?python {module}\.py$", prose, re.MULTILINE)
     file = tmp_path / f"{module}.py"
     file.write_text(shown(page, "example"))
 
@@ -150,14 +149,18 @@ def fees(factory: sessionmaker[Session]) -> set[str]:
 
 
 @pytest.mark.long
-def test_only_the_plain_job_keeps_its_row(
-    factory: sessionmaker[Session], outbox_run: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "myapp.database", SimpleNamespace(SessionLocal=factory))
-    billing = run(shown(CHOOSING, "difference"))["billing"]
+def test_only_the_plain_job_keeps_its_row(factory: sessionmaker[Session], outbox_run: Any) -> None:
+    def add_fee_and_fail(job: Any) -> None:
+        with factory.begin() as session:
+            session.execute(text("INSERT INTO fees VALUES (:name)"), {"name": job.type})
+        raise ConnectionError
+
+    billing = Consumer("billing", queues=["billing"], database=factory)
+    billing.job("plain_job")(add_fee_and_fail)
+    billing.job("job_in_transaction", transaction=True)(add_fee_and_fail)
     with factory.begin() as session:
         record(session, *(Job(queue="billing", type=type, payload={}) for type in billing.types))
-    assert outbox_run(billing)["retry"] >= 3
+    assert outbox_run(billing)["retry"] >= 2
     assert fees(factory) == {"plain_job"}
 
 

@@ -35,6 +35,7 @@ TABLES = """
     CREATE TABLE customers (id text PRIMARY KEY, city text);
     CREATE TABLE history (id text, what text);
     CREATE TABLE lines (event_id uuid, wallet text);
+    CREATE TABLE prices (id text PRIMARY KEY, cents int);
     CREATE TABLE rates (currency text, rate numeric)
 """
 APPLIED, STALE, DEAD, RETRY, PARKED = (
@@ -45,9 +46,9 @@ APPLIED, STALE, DEAD, RETRY, PARKED = (
 class Shop:
     """A page's consumer on a database of its own."""
 
-    def __init__(self, url: str, page: str, consumer: str) -> None:
+    def __init__(self, url: str, page: str, consumer: str, file: str) -> None:
         self.module = ModuleType(consumer)
-        snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file"]
+        snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file" or block.name == file]
         code = "\n\n".join(block.text for block in snippets if block.language == "python")
         exec(compile(code, page, "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
         self.engine = connections.engine(url, "page")
@@ -76,10 +77,11 @@ def open_shop(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
     url = database_url.replace("postgresql://", "postgresql+psycopg://")
     application = create_engine(url)
     monkeypatch.setenv("DATABASE_URL", url)
+    monkeypatch.setenv("STORE_URL", url)
     monkeypatch.setitem(sys.modules, "myapp.database", SimpleNamespace(SessionLocal=sessionmaker(application)))
 
-    def open_page(page: str, consumer: str) -> Shop:
-        instance = Shop(database_url, page, consumer)
+    def open_page(page: str, consumer: str, file: str = "") -> Shop:
+        instance = Shop(database_url, page, consumer, file)
         stack.callback(instance.engine.dispose)
         stack.callback(instance.connection.close)
         if isinstance(engine := getattr(instance.module, "engine", None), Engine):
@@ -146,14 +148,14 @@ def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]
 def test_async_handler_stores_fetched_rates(
     open_shop: Callable[[str, str], Shop], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop = open_shop("how-to/async.md", "members")
+    shop = open_shop("how-to/async.md", "rates")
 
     def respond(request: httpx.Request) -> httpx.Response:
         return httpx.Response(200, json={"currency": request.url.path[1:], "rate": "3.75"})
 
     real = httpx.AsyncClient
     monkeypatch.setattr(httpx, "AsyncClient", lambda **options: real(transport=httpx.MockTransport(respond), **options))
-    with LifespanUser(shop.module.members):
+    with LifespanUser(shop.module.rates):
         assert shop.processor.process([shop.event("rates.wanted", {"currencies": ["USD", "EUR"]})]) == [APPLIED]
     assert shop.all("SELECT * FROM rates") == [("USD", Decimal("3.75")), ("EUR", Decimal("3.75"))]
 
@@ -180,23 +182,27 @@ def test_batch_handler_applies_every_event(other_forms: Shop) -> None:
     assert shop.all("SELECT * FROM balances ORDER BY 1") == [("w0", Decimal("0.30")), ("w1", Decimal("0.30"))]
 
 
-def test_ordered_handlers_skip_stale_and_park_early_versions(open_shop: Callable[[str, str], Shop]) -> None:
+def test_ordered_handlers_park_early_versions(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("how-to/order.md", "accounts")
     batch = [
-        shop.event("customer.updated", {"city": "Riyadh"}, version=7),
-        shop.event("customer.updated", {"city": "Dammam"}, version=6),
         shop.event("account.closed", {}, key="c1", version=2),
         shop.event("account.closed", {}, key="c2", version=None),
     ]
-    assert shop.processor.process(batch) == [APPLIED, STALE, PARKED, DEAD]
+    assert shop.processor.process(batch) == [PARKED, DEAD]
     assert shop.processor.process([shop.event("account.opened", {}, key="c1", version=1)]) == [APPLIED]
     due, _ = shop.processor.gateway.lease(60, 10)
     assert shop.processor.process(due) == [APPLIED]
-    assert shop.all("SELECT * FROM customers") == [("w1", "Riyadh")]
     assert shop.all("SELECT what FROM history") == [("account.opened",), ("account.closed",)]
-    late = shop.event("customer.updated", {"city": "Jeddah"}, version=8)
-    assert shop.processor.process([shop.event("customer.deleted", {}, version=9), late]) == [APPLIED, STALE]
-    assert shop.all("SELECT * FROM customers") == []
+
+
+def test_copy_skips_updates_that_follow_a_newer_update_or_a_deletion(open_shop: Callable[..., Shop]) -> None:
+    shop = open_shop("how-to/two-services.md", "store", file="store.py")
+    batch = [shop.event("product.saved", {"cents": cents}, version=version) for cents, version in ((70, 7), (60, 6))]
+    assert shop.processor.process(batch) == [APPLIED, STALE]
+    assert shop.all("SELECT * FROM prices") == [("w1", 70)]
+    late = shop.event("product.saved", {"cents": 80}, version=8)
+    assert shop.processor.process([shop.event("product.deleted", {}, version=9), late]) == [APPLIED, STALE]
+    assert shop.all("SELECT * FROM prices") == []
 
 
 def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:
@@ -224,7 +230,7 @@ def test_event_is_postponed_until_it_is_too_old(open_shop: Callable[[str, str], 
 
 @pytest.mark.long
 def test_flask_shop_passes_its_tests(tmp_path, postgres_url, redis_url):
-    files = {block.name: block.text for block in blocks(PAGE) if block.mark == "file"}
+    files = {block.name: block.text for block in blocks(ROOT / "docs/how-to/flask.md") if block.mark == "file"}
     files["test_wsgi.py"] = "def test_wsgi():\n    from wsgi import app, loyalty, mailer\n    assert app.blueprints\n"
     status, output = run_pytest(tmp_path, files=files, DATABASE_URL=postgres_url, REDIS_URL=redis_url)
     assert (status, "3 passed" in output) == (0, True), output
