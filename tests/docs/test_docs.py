@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from sqlalchemy import Engine, create_engine, make_url
 from sqlalchemy.dialects import registry
@@ -72,7 +73,23 @@ def test_readme_example_runs_verbatim(tmp_path: Path) -> None:
         eventually(lambda: log.read_text().count("action=consumer_started") == 2)
         run(producer, tmp_path)
         eventually(lambda: all(line in log.read_text() for line in expected))
-    assert [log.read_text().count(line) for line in expected] == [1, 1]
+        # A second order follows the duplicate in the stream, so the balance shows that the duplicate was skipped.
+        run(producer, tmp_path)
+        url = run('. ./.outbox.env && echo "$DATABASE_URL"', tmp_path).strip().replace("+psycopg", "")
+        with psycopg.connect(url, autocommit=True) as connection:
+            eventually(lambda: connection.execute("SELECT FROM processed_messages").rowcount == 4)
+            assert connection.execute("SELECT * FROM wallets").fetchall() == [("w1", 100)]
+    assert [log.read_text().count(line) for line in expected] == [1, 2]
+
+
+def test_readme_ledger_insert_detects_a_duplicate(database_url: str) -> None:
+    transaction = shown("README.md", "ledger")
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        connection.execute("CREATE TABLE wallets AS SELECT 'w1' AS id, 0 AS points")
+        connection.execute(transaction.encode())
+        assert connection.execute("SELECT points FROM wallets").fetchall() == [(50,)]
+        _, ledger_insert, *_ = transaction.split(";")
+        assert connection.execute(ledger_insert.encode()).rowcount == 0
 
 
 def test_readme_code_fits_the_site_width() -> None:
