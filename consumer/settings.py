@@ -51,8 +51,8 @@ class ConsumerSettings(Settings):
 
     # --- Reading
 
-    #: Maximum deliveries per read of each stream, per acknowledgement and per `on_batch` call. The worker takes fewer
-    #: to stay within about 4 MiB and half a second of handler time (100 ms for jobs). Default 2000.
+    #: Maximum deliveries per read of each stream and per `on_batch` call. The worker takes fewer to stay within about
+    #: 4 MiB and half a second of handler time (100 ms for jobs). With 1, it acknowledges each at once. Default 2000.
     batch_size: int = Field(default=2000, ge=1, le=10_000)
     #: Whether every commit waits for the disk. See docs/reference/transaction-semantics.md#durable-commits.
     #: Default: true for jobs that take 2 ms or more, otherwise false.

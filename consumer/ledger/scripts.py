@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
+from collections.abc import Callable
 from functools import lru_cache
 from weakref import WeakKeyDictionary
 
@@ -15,7 +16,7 @@ from consumer.ledger.statements import numbered, with_literals
 _STORED_RESULT = "SELECT FROM generate_series(1, current_setting('consumer.inserted')::int)"
 #: Inserts in a chain, or on a connection, before the rest are prepared, which costs as much as planning a few.
 _PREPARE_AFTER = 4
-#: By driver connection, how often each statement has begun a chain. None once it has lost a prepared statement.
+#: By driver connection, how often each statement has begun a chain. None if it cannot keep prepared statements.
 _first_uses: WeakKeyDictionary[object, Counter[str] | None] = WeakKeyDictionary()
 
 
@@ -25,8 +26,8 @@ class InsertScripts:
     A chain keeps its server connection, even behind a pooler, so it can rely on the statements that it has prepared.
     They stay on that connection for later chains, under a name that is derived from their text.
 
-    The first insert of a chain, such as that of a lone event, can only expect to find its statement: the application or
-    a pooler may have removed it. Nothing precedes that insert, so the caller can then start again.
+    The first insert of a chain, such as that of a lone event, is prepared only on a direct connection. The application
+    may still deallocate it, but nothing precedes that insert, so the caller can then start again.
 
     Attributes:
         may_prepare: Whether statements are prepared.
@@ -40,10 +41,13 @@ class InsertScripts:
         self._length = 0
         self._prepared = set[str]()
 
-    def first_script(self, connection: object, first: Insert, between: str) -> list[str]:
+    def first_script(self, first: Insert, between: str, connection: object, is_pooled: Callable[[], bool]) -> list[str]:
         """Like `script`, for the first statements of a transaction. If they fail, call `forget_prepared`."""
         uses = _first_uses.setdefault(connection, Counter())
         if uses is None or not self.may_prepare:
+            return self.script(first, between)
+        if uses[_STORED_RESULT] == _PREPARE_AFTER and is_pooled():  # asked this late to spare short-lived connections
+            forget_prepared(connection, permanently=True)
             return self.script(first, between)
         self._length += 1
         return [*_counted(uses, first), between, *_counted(uses, (_STORED_RESULT, {}))]

@@ -31,6 +31,7 @@ class AcknowledgementDelay:
     def __init__(self, consumer: Consumer, settings: ConsumerSettings) -> None:
         self._consumer = consumer
         self._seconds = min(_DELAY_SECONDS, settings.claim_seconds / 4)
+        self._max_waiting = settings.batch_size
         self._start = Timer(math.inf)
 
     @property
@@ -49,9 +50,9 @@ class AcknowledgementDelay:
         if self.is_active:
             self._start.reset(_INTERRUPTION_SECONDS)
 
-    def seconds_for(self, items: Sequence[Item]) -> float:
-        """Return how long the acknowledgement of these finished items may wait."""
-        if not self.is_active or len(items) > _MAX_DELIVERIES:
+    def seconds_for(self, items: Sequence[Item], waiting: int) -> float:
+        """Return how long these finished items may wait. With them, `waiting` deliveries are unacknowledged."""
+        if not self.is_active or len(items) > _MAX_DELIVERIES or waiting >= self._max_waiting:
             return 0.0
         for item in items:
             # Another delivery would count against a redelivered event, and would repeat the work of a failure.

@@ -120,7 +120,7 @@ class Deliveries:
             self._finished.update((number, done[number]) for number in map(id, finished))
             self.forget([item.delivery for item in others])
         if finished:
-            self._acknowledgement.trigger(self._delay.seconds_for(items))
+            self._acknowledgement.trigger(self._delay.seconds_for(items, len(self._finished)))
         if self._context.consumer.has_queues:
             self._update_statuses(others)
         # A retry's transaction ends its lease. None ran if the retry was locked, or was read ahead and stays parked.

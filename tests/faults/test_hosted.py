@@ -49,6 +49,17 @@ def site(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> Iterator
 
 
 @pytest.mark.long
+def test_busy_reader_of_a_sharded_endpoint_can_add_a_stream(sharded: BackfillHarness) -> None:
+    with closing(sharded.transport()) as transport:
+        transport.open("group", ["a", "b"])
+        first = sharded.redis.xadd("{a}", {"data": 1})
+        assert [each.receipt.encode() for each in transport.read("group", "me", ["a"], 1, 1)] == [first]
+        second = sharded.redis.xadd("{b}", {"data": 2})
+        found = eventually(lambda: transport.read("group", "me", ["a", "b"], 1, 0.05))
+        assert [(each.receipt.encode(), each.is_screened) for each in found] == [(second, False)]
+
+
+@pytest.mark.long
 def test_sharded_endpoint_delivers_backfills_and_reports(sharded: BackfillHarness) -> None:
     site = sharded
     site.start_relay(lanes=LANES)

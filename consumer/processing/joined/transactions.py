@@ -137,8 +137,8 @@ class JoinedTransactions(Transactions):
             return None
         if not record:  # which commits, and so could not be sent again
             try:
-                rows = self._send_first(driver, self._scripts.first_script(driver.native, insert, FIRST_SAVEPOINT))
-                return _Begun(unit, InsertResult(rows))
+                script = self._scripts.first_script(insert, FIRST_SAVEPOINT, driver.native, self._is_pooled)
+                return _Begun(unit, InsertResult(self._send_first(driver, script)))
             except psycopg.Error as error:
                 if errors.sqlstate(error) != _NOT_PREPARED:
                     raise
@@ -146,6 +146,11 @@ class JoinedTransactions(Transactions):
             self._call(driver.rollback)
         rows = self._send_first(driver, [*record, *self._scripts.script(insert, FIRST_SAVEPOINT)])
         return _Begun(unit, InsertResult(rows))
+
+    def _is_pooled(self) -> bool:
+        """A pooler tells its clients another process ID than that of the backend."""
+        assert self._driver is not None
+        return self._query("SELECT pg_backend_pid()") != [(self._driver.watch.backend_pid(),)]
 
     def _send_first(self, driver: Driver, statements: Sequence[str]) -> int:
         self._call(driver.begin)

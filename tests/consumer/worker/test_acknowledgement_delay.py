@@ -115,6 +115,12 @@ def test_run_once_acknowledges_at_once(service, long_delay):
     assert service.pending() == 0
 
 
+def test_no_more_than_the_batch_size_waits(service, long_delay):
+    with service.running(batch_size=2):
+        service.apply(1, 2)
+        eventually(lambda: service.pending() == 0)
+
+
 def test_key_order_acknowledges_at_once(service, long_delay):
     with service.running(order=Order.KEY):
         service.apply(1)

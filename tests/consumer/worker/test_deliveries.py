@@ -23,7 +23,7 @@ class Scene:
             consumer=SimpleNamespace(name="group", has_queues=False),
             gateway=SimpleNamespace(release=lambda leased: None),
             name="me",
-            acknowledgement_delay=SimpleNamespace(seconds_for=lambda items: 0),
+            acknowledgement_delay=SimpleNamespace(seconds_for=lambda items, waiting: 0),
             transport=self.transport,
             stopping=self.stopping,
         )

@@ -14,6 +14,7 @@ from psycopg.pq import Trace
 from sqlalchemy import event as events
 
 from consumer import Order
+from consumer.processing.outcomes import DUPLICATE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import clock
@@ -32,6 +33,7 @@ class CountedWorker:
     """A worker in the form that the guides teach: ``database=``, versions, and a handler with one statement."""
 
     def __init__(self, bank, server, log_path, monkeypatch):
+        self.bank = bank
         self.redis = bank.enter_context(redis.Redis.from_url(server.url))
         self.now = clock.monotonic()
         self.version = 0
@@ -147,3 +149,12 @@ def test_idle_read_is_a_single_command(counted):
     for _ in range(3):  # the periodic checks
         counted.cost_of(0)
     assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}
+
+
+def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
+    fields = delivery("note", "lost", version=100).fields
+    receipt = counted.redis.xadd("{bank}", fields)
+    counted.redis.xadd("{bank}:lost", {**fields, "_receipt": receipt})
+    assert counted.worker.run_once() == {DUPLICATE: 1}
+    assert counted.bank.column("SELECT reason FROM dead_letters") == ["lost"]
+    assert "lost" not in counted.bank.notes

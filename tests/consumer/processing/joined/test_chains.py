@@ -150,14 +150,12 @@ def test_lone_events_prepare_again_after_a_rollback(app, monkeypatch):
 
 
 @pytest.mark.long
-def test_lone_events_survive_a_pooler_that_changes_their_server_connection(bank, own_bouncer):
-    app = Application(bank, "psycopg2", own_bouncer(bank.url).through(bank.url))
-    processor = started(app)
-    assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
-    with psycopg.connect(app.engine.url.set(drivername="postgresql").render_as_string(False)) as other:
-        assert other.execute(PREPARED.text).fetchone() == (2,)  # this transaction occupies that server connection
-        assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
-    assert list(map(int, bank.notes)) == NUMBERS * 2
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
+def test_lone_events_prepare_nothing_behind_a_pooler(bank, own_bouncer, driver):
+    app = Application(bank, driver, own_bouncer(bank.url).through(bank.url))
+    counts = []
+    assert apply_singly(started(app, count_prepared(app, counts))) == [APPLIED] * len(NUMBERS)
+    assert set(counts) == {0}
 
 
 @pytest.mark.long
