@@ -102,7 +102,7 @@ VARIANTS = (
     Variant(
         name="one process: Procrastinate",
         library=Library("with_procrastinate", _PROCRASTINATE),
-        command="procrastinate --app benchmarks.peers.with_procrastinate.app worker",
+        command="procrastinate --log-level warning --app benchmarks.peers.with_procrastinate.app worker",
         count=1000,
     ),
     Variant(
@@ -187,8 +187,9 @@ def _measure(bench: Bench, variant: Variant, db: psycopg.Connection[Any], count:
         else:
             variant.library.call(environment, str(jobs))
 
-    reset_wallets(db)
-    enqueue(_WARMUP_EVENTS)  # also creates the library's tables, which its workers need in order to start
+    with db.transaction():
+        reset_wallets(db)
+        enqueue(_WARMUP_EVENTS)  # also creates the library's tables, which its workers need in order to start
     with running(variant.command, environment) as workers:
         if _wait_for_jobs(db, _WARMUP_EVENTS) < _WARMUP_EVENTS:
             raise Unavailable("did not complete the warm-up jobs")
