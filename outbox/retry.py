@@ -94,16 +94,31 @@ def retry_until_done(
     Raises:
         BaseException: Any error that `is_retryable` rejects.
     """
+    try:
+        return call()  # every iteration of a loop comes here, and setting up tenacity costs as much as a round trip
+    except Exception as error:
+        if not is_retryable(error):
+            raise
+        first_error = [error]
 
-    began, logged_at, action = 0.0, 0.0, component.partition(" ")[0]
+    began = 0.0
+    logged_at = 0.0
+    action = component.partition(" ")[0]
+
+    def attempt() -> T:
+        if first_error:
+            raise first_error.pop()
+        return call()
 
     def before_sleep(state: tenacity.RetryCallState) -> None:
         error = state.outcome.exception() if state.outcome else None
         assert error is not None
         nonlocal began, logged_at
         now = clock.monotonic()
-        began, notable = began or now, state.attempt_number == 1 or now - logged_at >= _REMIND_SECONDS
-        logged_at = now if notable else logged_at
+        began = began or now
+        notable = state.attempt_number == 1 or now - logged_at >= _REMIND_SECONDS
+        if notable:
+            logged_at = now
         log.log(
             logging.WARNING if notable else logging.DEBUG,
             "%s will retry after failed attempt %d: %s", component, state.attempt_number, one_line(error),
@@ -123,10 +138,10 @@ def retry_until_done(
         before_sleep=before_sleep,
     )
     try:
-        result = retrying(call)
+        result = retrying(attempt)
     except tenacity.RetryError:
         return None
-    if began and not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
+    if not stopping.is_set():  # after a stop, the call may return while the server is still unavailable
         log.warning(
             "%s resumed after %.1f s", component, clock.monotonic() - began, extra={"action": f"{action}_goes_on"}
         )  # fmt: skip
