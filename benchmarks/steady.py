@@ -32,6 +32,8 @@ POSTGRES_SETTINGS = {"track_commit_timestamp": "on", "autovacuum": "off"}
 _EVENTS_BY_RATE = {2: 30, 20: 250, 200: 1000}
 #: A p99 needs ten events above it.
 _MIN_EVENTS_FOR_P99 = 1000
+#: A producer or consumer that falls behind measures a backlog instead, which its row must show.
+_MIN_SHARE_OF_RATE = 0.9
 #: These events open connections and prepare statements.
 _WARMUP_EVENTS = 40
 _WARMUP_RATE = 20
@@ -95,6 +97,8 @@ def _measure_variant(bench: Bench, variant: Variant) -> dict[int, Measurement]:
         for rate, events in _EVENTS_BY_RATE.items():
             measurement = Measurement(_label(variant, rate), variant.role)
             load.measure(measurement, _arrivals(events, rate, seed=bench.round))
+            if measurement.rate < _MIN_SHARE_OF_RATE * rate:
+                measurement.note = "did not keep up"
             measurements[rate] = measurement
             figures = "{cpu_ms:.2f} ms of CPU time, {p50_ms:.2f} ms of latency".format_map(measurement.details)
             print(f"    {measurement.label}: {figures}", file=sys.stderr, flush=True)

@@ -41,14 +41,15 @@ def assert_labels_match_recorded_results(bench: Bench, suite: str) -> None:
 @pytest.mark.usefixtures("_failing_pip")
 def test_jobs_are_measured_and_failed_installations_reported(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(jobs, "_SETTLE_SECONDS", 0.1)
-    bench.events = 2000  # enough work for several CPU clock ticks
-    jobs.run(bench, (jobs.OURS, jobs.Variant("absent", "with_rq", ("no-such-library",), "rq", 1000)))
-    ours, absent = bench.measurements
-    assert (ours.events, ours.note, ours.role) == (600, "", "")
-    assert ours.rate == 600 / ours.seconds
-    assert min(ours.seconds, ours.postgres_cpu, ours.process_cpu) > 0, ours
-    assert (absent.events, absent.rate) == (0, 0.0)
-    assert "no-such-library" in absent.note
+    jobs.run(bench)
+    for measurement in bench.measurements:
+        if "outbox-consumer" in measurement.label:
+            assert (measurement.events, measurement.note, measurement.role) == (100, "", "")
+            assert min(measurement.seconds, measurement.postgres_cpu, measurement.process_cpu) > 0, measurement
+        else:
+            assert measurement.rate == 0
+            assert "no distribution" in measurement.note
+    assert_labels_match_recorded_results(bench, "jobs")
 
 
 @pytest.mark.usefixtures("_failing_pip")
@@ -82,6 +83,7 @@ def test_steady_reports_costs_and_a_p99_only_for_enough_events(bench: Bench, mon
     monkeypatch.setattr(steady, "_EVENTS_BY_RATE", {2: 1, 20: 4, 200: 20})
     monkeypatch.setattr(steady, "_MIN_EVENTS_FOR_P99", 20)
     monkeypatch.setattr(steady, "_WARMUP_EVENTS", 2)
+    monkeypatch.setattr(steady, "_MIN_SHARE_OF_RATE", 1)  # unreachable, because the time includes the last effect
     monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
     steady.run(bench)
     rows = {row["what"]: row for row in report.summary([bench.measurements])}
@@ -89,6 +91,7 @@ def test_steady_reports_costs_and_a_p99_only_for_enough_events(bench: Bench, mon
         assert "p99_ms" not in rows[f"20 per second: {name}"]
         row = rows[f"200 per second: {name}"]
         assert 0 < row["p50_ms"] <= row["p99_ms"]
+        assert row["note"] == "did not keep up"
         parts_us = [row["postgres_cpu_us"], row["valkey_cpu_us"], row["process_cpu_us"]]
         assert row["cpu_ms"] == pytest.approx(sum(parts_us) / 1000, rel=0.02)
         assert min(*parts_us, row["wal_bytes"], row["redis_commands"], row["cpu_ratio"]["median"]) > 0
