@@ -103,6 +103,11 @@ def skips_row_check() -> None:
     _patch(OwnTransactions, "barrier", lambda self, ids, **_: dict.fromkeys(ids, "applied") | barrier(self, ids))
 
 
+def skips_delayed_barrier() -> None:
+    """Acknowledge the durable commits of ``database=`` without finding them on the consumer's own connection."""
+    _patch(Deliveries, "_pass_barrier", lambda *_: True)
+
+
 def keeps_no_ledger() -> None:
     """Never insert ledger rows."""
     _disable_chained_claims()
@@ -339,6 +344,7 @@ CONSUMERS = {
     "acknowledges-first": acknowledges_first,
     "skips-barrier": skips_barrier,
     "skips-row-check": skips_row_check,
+    "skips-delayed-barrier": skips_delayed_barrier,
     "skips-checkpoint-check": skips_checkpoint_check,
     "keeps-no-ledger": keeps_no_ledger,
     "forgets-duplicates": forgets_duplicates,

@@ -88,6 +88,11 @@ GUARDS = {
         "test_nothing_is_acknowledged_while_the_application_reaches_another_server",
         "assert system.pending() ==",
     ),
+    "skips-delayed-barrier": Guard(
+        "consumer/worker/test_acknowledgement_delay.py",
+        "test_commits_in_another_database_run_again_before_they_are_acknowledged",
+        "assert (service.pending(), service.bank.notes) ==",
+    ),
     "acknowledges-unfinished": Guard(_DELIVERIES, "test_only_finished_deliveries_are_acknowledged", "stay pending"),
     "acknowledges-released": Guard(
         _DELIVERIES, "test_released_delivery_neither_starts_nor_is_acknowledged", "assert scene.released() =="
