@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
+from tests.faults.soak.delays import DELAYED_LONE
 from tests.faults.soak.invariants import APPLIED_TWICE, LOST, WRONG_PROJECTIONS
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.restores import LOST_ROWS
-from tests.faults.soak.run import FALSE_ALARMS, FALSE_WARNINGS, KINDS, LOST_COMMITS, FaultInjectionError, Soak
+from tests.faults.soak.run import FALSE_ALARMS, FALSE_WARNINGS, KINDS, LOST_COMMITS, WRITERS, FaultInjectionError, Soak
 from tests.proof.evidence import record
 from tests.support.paths import ROOT
 
@@ -44,12 +45,14 @@ class Slice(NamedTuple):
     concurrency: int = 1
     joined: bool = False
     quota: int = QUOTA
+    writers: int = WRITERS
 
     def __str__(self) -> str:
         """Return the command that repeats this slice."""
         some = f"--seed {self.seed} --{self.kind} --server {self.server} --postgres {self.postgres}"
         some += " --key-order" * self.key_order + f" --concurrency {self.concurrency}" * (self.concurrency > 1)
         some += " --database" * self.joined + f" --quota {self.quota}" * (self.quota != QUOTA)
+        some += f" --writers {self.writers}" * (self.writers != WRITERS)
         return f'make soak SECONDS={self.seconds:g} ARGS="{some}{" --bouncer" * self.bouncer}"'
 
 
@@ -69,6 +72,7 @@ def slices(args: argparse.Namespace, seed: int) -> Iterator[Slice]:
             args.concurrency,
             args.database,
             args.quota,
+            args.writers,
         )
 
 
@@ -87,6 +91,7 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--concurrency", type=int, default=1, help="handlers in flight per consumer process")
     parser.add_argument("--database", action="store_true", help="use Consumer(database=…), on each driver in turn")
     parser.add_argument("--quota", type=int, default=QUOTA, help="producer transactions per fault; 0 for no limit")
+    parser.add_argument("--writers", type=int, default=WRITERS, help="producers, each of up to 20 events per second")
     parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
@@ -113,8 +118,9 @@ def main(arguments: Sequence[str]) -> int:
             PROGRESS.write_text(json.dumps(before, indent=1))
         if stopped:
             break
-    variant = shlex.quote(" ".join(["--key-order"] * args.key_order + ["--database"] * args.database))
-    code = summary(done, args.record, f"soak ARGS={variant}" if args.key_order or args.database else "soak")
+    variant = ["--key-order"] * args.key_order + ["--database"] * args.database
+    variant += [f"--writers {args.writers}"] * (args.writers != WRITERS)
+    code = summary(done, args.record, f"soak ARGS={shlex.quote(' '.join(variant))}" if variant else "soak")
     if left := len(plan) - len(done):
         print(f"{left} of {len(plan)} slices remain; run the same command to resume")
         return 1
@@ -145,7 +151,7 @@ def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
 
         before = signal.signal(signal.SIGINT, end_early)
         try:
-            running.run(part.seconds, quota=part.quota or math.inf)
+            running.run(part.seconds, writer_threads=part.writers, quota=part.quota or math.inf)
         except AssertionError as error:
             violations = str(error)
         except FaultInjectionError as error:
@@ -174,7 +180,7 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool, target: str = "soak"
         print(f"\ninvariants violated; to reproduce: {part}\n{violations}")
     if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        names = ("faults", "events", "republished entries", LOST_COMMITS, LOST_ROWS, *RESULT)
+        names = ("faults", "events", "republished entries", DELAYED_LONE, LOST_COMMITS, LOST_ROWS, *RESULT)
         figures = {name: tally[name] for name in names}
         record(target, {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
+from tests.faults.soak.delays import log_delays
 from tests.faults.soak.logs import INJECTED
 from tests.support.committing_service import CommittingService
 from tests.support.relay_harness import LATEST, TOPIC
@@ -26,6 +27,9 @@ TABLES = """
 
 #: Fraction of handler calls that fail after writing their effect.
 FAILURE_RATE = 0.02
+
+if "SOAK_CONSUMER" in os.environ:
+    log_delays()
 
 service = None
 if _driver := os.environ.get("SOAK_DRIVER"):

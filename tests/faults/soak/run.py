@@ -21,7 +21,7 @@ from typing import Self
 import redis
 
 from outbox.embedded import redis_servers
-from tests.faults.soak import hangs, logs
+from tests.faults.soak import delays, hangs, logs
 from tests.faults.soak.alarms import Alarms
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants, committed_events, wait_until_processed
@@ -360,6 +360,7 @@ class Soak:
             self.servers.deafen()
         violations += stop([process for deployment in self.deployments for process in deployment.processes])
         output = self._log.read_bytes()[self._log_offset :].decode(errors="replace")
+        self.tally.update(delays.tally(output))
         warnings = logs.false_warnings(output, self._injected)
         self.tally[FALSE_WARNINGS] = len(warnings)
         violations += logs.describe(warnings)
