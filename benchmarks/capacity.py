@@ -50,4 +50,5 @@ def markdown(results: dict[str, Any]) -> Iterator[str]:
     for resource, unit, cost in rows:
         cost_unit, factor = _UNITS[unit]
         needed = float(f"{cost * _RATE * factor:.2g}")
-        yield f"| {resource} ({unit}) | {cost:.3g} {cost_unit} | {needed:g} |"
+        rounded_cost = float(f"{cost:.3g}")
+        yield f"| {resource} ({unit}) | {rounded_cost:,g} {cost_unit} | {needed:,g} |"

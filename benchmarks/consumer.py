@@ -94,7 +94,7 @@ def run(bench: Bench) -> None:
         compare(bench, "asyncpg", _ASYNCPG)
         _compare_django(bench, db)
         compare(bench, "psycopg", _PSYCOPG)
-        compare(bench, "batches", _BATCHES, scale=40)
+        compare(bench, "batches", _BATCHES, scale=30)
         applied = value(db, "SELECT count(*) FROM processed_messages")
         assert value(db, "SELECT sum(balance) FROM wallet") == _AMOUNT * applied, "balances do not match the ledger"
         for measurement in bench.measurements:
@@ -114,7 +114,7 @@ def _compare_django(bench: Bench, db: psycopg.Connection[Any]) -> None:
 
 def compare(bench: Bench, group: str, variants: Sequence[Variant], scale: int = 1) -> None:
     """Alternate between the variants in slices, so that a change in the machine's speed affects all of them."""
-    events = max(20, scale * bench.events // 200)
+    events = max(20, scale * bench.events // 300)
     with ExitStack() as stack:
         client = stack.enter_context(redis.Redis.from_url(bench.valkey))
         started = []

@@ -66,26 +66,19 @@ class Variant:
 
 
 _TUNED = {"TUNED": "1"}
+_EXECUTE_PER_CORE = {"FORM": "execute"} | _TUNED
 VARIANTS = (
     # The relay is so much faster than the consumer that it needs a larger backlog.
-    Variant("outbox-consumer", OURS, 80_000, (DRAINING,)),
-    Variant("outbox-consumer", OURS, 4_000, (CONSUMING,)),
-    Variant("outbox-consumer, tuned (`raw=True`)", OURS, 6_000, (CONSUMING,), {"FORM": "raw"}),
-    Variant(
-        "outbox-consumer, tuned (`Execute`, a process per core)",
-        OURS,
-        10_000,
-        (CONSUMING,),
-        {"FORM": "execute"} | _TUNED,
-    ),
-    Variant("outbox-consumer, tuned (`on_batch`)", OURS, 30_000, (BATCHES,), {"FORM": "batch"}),
-    Variant("faststream-outbox", FASTSTREAM, 2_000),
-    Variant("faststream-outbox, tuned", FASTSTREAM, 3_000, (CONSUMING,), _TUNED),
-    Variant("faststream-outbox, tuned", FASTSTREAM, 10_000, (DRAINING, BATCHES), {"BATCH": "1"} | _TUNED),
-    Variant("django-reliable-outbox", DJANGO, 2_000),
-    Variant("django-reliable-outbox, tuned", DJANGO, 3_000, variables=_TUNED),
-    Variant("nodii-outbox-dispatcher, tuned", NODII, 1_500, variables=_TUNED),
-    Variant("omni-box, tuned", OMNI_BOX, 2_000, variables=_TUNED),
+    Variant("outbox-consumer", OURS, 50_000, (DRAINING,)),
+    Variant("outbox-consumer", OURS, 2_000, (CONSUMING,)),
+    Variant("outbox-consumer, tuned (`raw=True`)", OURS, 3_000, (CONSUMING,), {"FORM": "raw"}),
+    Variant("outbox-consumer, tuned (`Execute`, a process per core)", OURS, 6_000, (CONSUMING,), _EXECUTE_PER_CORE),
+    Variant("outbox-consumer, tuned (`on_batch`)", OURS, 20_000, (BATCHES,), {"FORM": "batch"}),
+    Variant("faststream-outbox, tuned", FASTSTREAM, 1_500, (CONSUMING,), _TUNED),
+    Variant("faststream-outbox, tuned", FASTSTREAM, 6_000, (DRAINING, BATCHES), {"BATCH": "1"} | _TUNED),
+    Variant("django-reliable-outbox, tuned", DJANGO, 2_000, variables=_TUNED),
+    Variant("nodii-outbox-dispatcher, tuned", NODII, 1_000, variables=_TUNED),
+    Variant("omni-box, tuned", OMNI_BOX, 1_500, variables=_TUNED),
 )
 
 
