@@ -51,7 +51,7 @@ class Variant:
     role: str
 
 
-#: Of the other libraries, django-reliable-outbox uses the least CPU time, and is the fastest that deduplicates.
+#: Of the other libraries, django-reliable-outbox is the fastest that deduplicates.
 VARIANTS = (
     Variant("hand-written", Library("with_hand_written"), "baseline"),
     Variant("outbox-consumer", OURS, ""),
