@@ -34,7 +34,7 @@ class GroupStatus:
     Attributes:
         unacknowledged: The backlog: pending, undelivered and sealed but unpublished events. For a queue, or if Redis is
             unavailable or has lost data, all events in batches after `acked_batch`, which is never an undercount.
-        unacknowledged_seconds: Time since the first batch after `acked_batch` was sealed, if there is a backlog.
+        unacknowledged_seconds: Time since the oldest batch of the backlog was sealed, if there is one.
         undelivered: Unread events, or None if unknown. Counted from sealed batches, because the server's ``lag`` is
             null or wrong after trims and deletions.
         pending: Events delivered but not acknowledged.

@@ -255,6 +255,11 @@ class _ObservedStream:
         """Return the range of batches that the group has not acknowledged, published or not."""
         return self.head.stream, self.declared.get(name, 0), self.head.seq
 
+    def unacknowledged_now(self, group: GroupState) -> _BatchRange:
+        """Like `unacknowledged`, with the progress that Redis shows since the relay last stored it."""
+        stream, after, through = self.unacknowledged(group.name)
+        return stream, max(after, group.acked or 0), through
+
     def undelivered(self, group: GroupState | None) -> _BatchRange | None:
         """Return the range of published batches after the one the group is reading, or None if unknown."""
         if group is None or group.delivered is None or self.published is None:
@@ -269,6 +274,7 @@ class _ObservedStream:
         for name in self.declared.keys() | {group.name for group in self.state.groups}:
             yield self.unacknowledged(name)
         for group in self.state.groups:
+            yield self.unacknowledged_now(group)
             if part := self.undelivered(group):
                 yield part
 
@@ -288,6 +294,9 @@ def _stream_status(
             # PostgreSQL counts whole batches, as of the relay's last inspection. An intact stream is exact.
             if not (is_queue(stream) or state.missing):
                 backlog = group.pending + undelivered + unpublished
+                _, current_seconds = shares[observed.unacknowledged_now(group)]
+                if current_seconds is not None:
+                    backlog_seconds = current_seconds
         groups.append(
             GroupStatus(
                 name,

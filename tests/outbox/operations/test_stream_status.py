@@ -31,6 +31,25 @@ def test_status_counts_unsealed_events_before_any_relay_runs(harness: RelayHarne
     assert all(0 <= age < 60 for _, age in found.unsealed.values())
 
 
+def test_lag_excludes_events_acknowledged_since_the_relays_inspection(harness: RelayHarness) -> None:
+    transport = harness.transport()
+    transport.open(GROUP, [TOPIC])
+    relay = harness.relay()
+    for _ in range(2):
+        harness.write()
+        drain(relay)
+    old, _ = transport.read(GROUP, "one", [TOPIC], 2, 0)
+    transport.ack(GROUP, [old])
+    harness.db.execute(
+        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), "
+        "sealed_at = sealed_at - make_interval(hours => (3 - seq)::int)"
+    )
+    [stream] = status(harness.settings()).streams
+    [group] = stream.groups
+    assert (group.acked_batch, group.unacknowledged) == (0, 1)
+    assert 3600 <= (group.unacknowledged_seconds or 0) < 7200, "of the second batch"
+
+
 @pytest.mark.long
 def test_status_reports_group_progress(harness: RelayHarness) -> None:
     transport = harness.transport()
