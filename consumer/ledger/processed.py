@@ -296,11 +296,11 @@ class ProcessedMessages(ConsumerQueries):
         values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
         return qualify(self.schema, statement), values
 
-    def pass_barrier(self, connection: Connection, ids: Sequence[uuid.UUID]) -> int:
-        """Run `barrier` on a connection that uses autocommit, and return how many of the events are missing."""
+    def pass_barrier(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
+        """Run `barrier` on a connection that uses autocommit, and return the events that are missing."""
         statement, values = self.barrier(ids, LOCK_TIMEOUT_SECONDS)
-        stored = execute(connection, statement, values).fetchall()
-        return len(ids) - len(stored)
+        stored = {ids[position] for position, _ in execute(connection, statement, values)}
+        return set(ids) - stored
 
     def wait_for_cancellations(self) -> tuple[str, dict[str, str]]:
         """Return a statement and its values. The next statement sees every cancellation that had begun before it."""

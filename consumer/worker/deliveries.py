@@ -51,7 +51,10 @@ class Deliveries:
     Methods that reach a server raise TransportError or DatabaseUnavailable.
     """
 
-    def __init__(self, context: WorkerContext, checkpointer: Checkpointer) -> None:
+    def __init__(
+        self, context: WorkerContext, checkpointer: Checkpointer, on_commit_lost: Callable[[Item], None]
+    ) -> None:
+        self._on_commit_lost = on_commit_lost
         self._group = context.consumer.name
         self._name = context.name
         self._transport = context.transport
@@ -149,40 +152,39 @@ class Deliveries:
         """
         with self._lock:
             items = list(self._finished.values())
-        if items and self._pass_barrier(items):
+        if items:
+            self._pass_barrier(items)
             self._acknowledge(items)
         self._acknowledgement = Timer(math.inf)
 
     def retract(self) -> None:
-        """Make delayed deliveries wait for a handler again, because PostgreSQL may have lost their commits.
+        """After a failure of PostgreSQL, make delayed deliveries wait for a handler again, in their original places.
 
-        They run before any later event, and the ledger skips those that it has.
+        The ledger skips those whose commits it still has.
         """
         if self._delay.is_active:
-            self._delay.interrupt()
             self._put_back_finished()
 
     def _put_back_finished(self) -> None:
+        self._delay.interrupt()
         with self._lock:
             self._move(self.of(FINISHED), (FINISHED,), FETCHED)
             self._finished.clear()
 
-    def _pass_barrier(self, items: Sequence[Item]) -> bool:
-        """Return whether the consumer's own connection finds every commit. If not, all the deliveries run again."""
-        ids = [item.event.id for item in items if item.awaits_barrier and item.event]
+    def _pass_barrier(self, items: Sequence[Item]) -> None:
+        """Check that the consumer's own connection finds every commit. If not, all the deliveries run again."""
+        ids = {item: item.event.id for item in items if item.awaits_barrier and item.event}
         if not ids:
-            return True
-        missing = self._gateway.query(self._gateway.ledger.processed.pass_barrier, ids)
-        if missing:
-            _log.warning(
-                "PostgreSQL does not have %d of the last commits of consumer %s; their events run again",
-                missing,
-                self._group,
-                extra={"action": "commit_lost", "events": missing},
-            )
-            self._delay.interrupt()
-            self._put_back_finished()
-        return not missing
+            return
+        missing = self._gateway.query(self._gateway.ledger.processed.pass_barrier, list(ids.values()))
+        if not missing:
+            return
+        self._put_back_finished()
+        for item, event_id in ids.items():
+            if event_id in missing:
+                self._on_commit_lost(item)
+        # As after any outage, the worker then verifies its checkpoints and reads the lists of lost events.
+        raise DatabaseUnavailable("PostgreSQL: the ledger lacks events that this worker has just committed")
 
     def _acknowledge(self, items: Sequence[Item]) -> None:
         deliveries = [item.delivery for item in items]

@@ -152,7 +152,7 @@ class Worker:
         self._gaps = gaps = GapTracker(context, subscription)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
         self._listing = WorkerListing(context, progress.running_calls, lambda: self._checkpointer.server)
-        self._deliveries = deliveries = Deliveries(context, self._checkpointer)
+        self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.reporter.commit_lost)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
         self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
@@ -206,7 +206,7 @@ class Worker:
     def run(self) -> None:
         """Consume until `stop` is called, retrying with backoff while PostgreSQL or Redis is unavailable.
 
-        Events that arrive singly share an acknowledgement, which follows their commits within half a second.
+        Events that arrive singly share an acknowledgement, which waits for half a second and for a running handler.
 
         Raises:
             SchemaError: The tables are missing at startup, or are at another revision.

@@ -81,7 +81,8 @@ class LostEventTracker:
             if name not in self._cursors:
                 self._cursors[name] = self._oldest_receipt()
         required = {each.stream for each in deliveries if not isinstance(each, LeasedRetry)}
-        wanted = {each.stream for each in deliveries if not each.is_screened}
+        may_have_waited = self._consumer.has_key_order  # for their keys, long after their read
+        wanted = {each.stream for each in deliveries if may_have_waited or not each.is_screened}
         streams = [name for name in self._subscription.published if all_streams or name in wanted]
         while streams:
             pages = self._lists.read({name: self._cursors[name] for name in streams})

@@ -52,7 +52,7 @@ class ConcurrentDispatcher(Dispatcher):
         self._settled_at = clock.monotonic()
 
     def step(self) -> Counter[Outcome]:
-        """Fetch and start deliveries up to the pool's capacity, wait briefly, and acknowledge the finished ones."""
+        """Fetch and start deliveries up to the pool's capacity, wait briefly, and settle the finished ones."""
         self._progress.report_concurrent_handlers()
         counts = self._collect()
         if self._limits.is_paused():
@@ -199,7 +199,7 @@ class ConcurrentDispatcher(Dispatcher):
             self._processor.run_items(called)
 
     def _collect(self) -> Counter[Outcome]:
-        """Record and acknowledge the finished items, then raise any error of the pool."""
+        """Record and settle the finished items, then raise any error of the pool."""
         self._pool.relieve()
         self._record()
         counts = Counter[Outcome]()

@@ -37,7 +37,7 @@ class SerialDispatcher(Dispatcher):
             self._renewal.every(RELEASE_SECONDS / 2, "release the deliveries behind a slow handler", self._relieve)
 
     def step(self) -> Counter[Outcome]:
-        """Fetch deliveries unless some are left, and process and acknowledge as many as `BatchSizer` allows."""
+        """Fetch deliveries unless some are left, and process and settle as many as `BatchSizer` allows."""
         self._settle_detached()
         fetched = self._fetch()
         if not fetched:

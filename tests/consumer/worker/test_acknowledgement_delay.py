@@ -12,6 +12,7 @@ import redis
 from consumer import Order
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.deliveries import FINISHED
 from outbox.postgres import schema
 from tests.consumer.processing.application import Application
 from tests.support.bank import Bank, delivery
@@ -71,6 +72,12 @@ class Service:
 
     def pending(self):
         return self.redis.xpending(self.stream, "bank")["pending"]
+
+
+def end_delay(worker, finished):
+    """Make the acknowledgement due. A commit is visible before its delivery is finished."""
+    eventually(lambda: len(worker._deliveries.of(FINISHED)) == finished)
+    worker._deliveries._acknowledgement.trigger()
 
 
 @pytest.fixture
@@ -161,7 +168,7 @@ def test_delayed_delivery_keeps_its_claim_during_a_slow_handler(service, monkeyp
         eventually(lambda: 2 in service.calls)
         entry = first_entry()
         service.redis.xclaim(service.stream, "bank", entry["consumer"], 0, [entry["message_id"]], idle=10**9)
-        eventually(lambda: first_entry()["time_since_delivered"] < 10**9, 10)
+        eventually(lambda: first_entry()["time_since_delivered"] < 10**9)
 
 
 def test_abandoning_releases_the_delayed_deliveries(service, long_delay):
@@ -195,7 +202,7 @@ def test_commits_in_another_database_run_again_before_they_are_acknowledged(
         with Bank(copy_url) as copy, service.running(application, concurrency=concurrency) as worker:
             proxy.redirect(other_server.port)
             service.apply(1, 2, bank=copy)
-            worker._deliveries._acknowledgement.trigger()
+            end_delay(worker, finished=2)
             eventually(lambda: "commit_lost" in actions(caplog) or not service.pending())
             assert (service.pending(), service.bank.notes) == (2, [])
             proxy.redirect(address.port)
@@ -204,31 +211,37 @@ def test_commits_in_another_database_run_again_before_they_are_acknowledged(
 
 
 @pytest.mark.core
-def test_lost_commits_run_again_in_order_and_kept_ones_do_not(service, long_delay, caplog):
+def test_lost_commits_run_again_and_kept_ones_do_not(service, long_delay, caplog):
     with service.running() as worker:
         service.apply(1, 2, 3)
         service.bank.connection.execute("""
             DELETE FROM notes WHERE body <> '1';
             DELETE FROM processed_messages WHERE processed_at > (SELECT min(processed_at) FROM processed_messages)
         """)
-        worker._deliveries._acknowledgement.trigger()
+        end_delay(worker, finished=3)
         eventually(lambda: service.pending() == 0)
     assert (service.calls, service.bank.notes) == ([1, 2, 3, 2, 3], ["1", "2", "3"])
-    assert actions(caplog) == {"commit_lost"}
+    assert actions(caplog) == {"commit_lost", "consumer_waits", "consumer_goes_on"}
+    assert [each.action for each in caplog.records if each.levelname == "WARNING"].count("commit_lost") == 2
 
 
 @pytest.mark.long
-def test_restart_of_postgresql_opens_no_gap(redis_url, prefix, own_postgres, long_delay, caplog):
+def test_outage_repeats_only_the_lost_commit_and_opens_no_gap(redis_url, prefix, own_postgres, long_delay, caplog):
     server = own_postgres()
     schema.upgrade(server.url, "consumer")
     with Bank(server.url) as bank, redis.Redis.from_url(redis_url) as client:
         service = Service(bank, client, redis_url, prefix)
-        with service.running():
+        with service.running() as worker:
             service.apply(1, 2)
+            eventually(lambda: len(worker._deliveries.of(FINISHED)) == 2)
+            bank.connection.execute("""
+                DELETE FROM notes WHERE body = '2';
+                DELETE FROM processed_messages WHERE processed_at > (SELECT min(processed_at) FROM processed_messages)
+            """)
             server.kill()
             eventually(lambda: actions(caplog))
             server.start()
             eventually(lambda: service.pending() == 0)
     with Bank(server.url) as bank:
-        assert (service.calls, bank.notes) == ([1, 2], ["1", "2"])
+        assert (service.calls, bank.notes) == ([1, 2, 2], ["1", "2"])
         assert bank.rows("SELECT FROM consumer_gaps WHERE cause = 'unverified'") == []

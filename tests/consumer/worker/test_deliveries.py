@@ -27,7 +27,7 @@ class Scene:
             transport=self.transport,
             stopping=self.stopping,
         )
-        self.owned = Deliveries(context, checkpointer=self)
+        self.owned = Deliveries(context, checkpointer=self, on_commit_lost=None)
         self.a, self.b, self.c = self.transport.read("group", "me", ["t"], 3, 0)
         self.owned.add([self.a, self.b, self.c])
 

@@ -74,8 +74,10 @@ class CountedWorker:
             connection.trace(self._log.fileno())
             connection.set_trace_flags(Trace.SUPPRESS_TIMESTAMPS)
         applied = self.worker.run_once().total()
-        while applied < count:
-            applied += self.worker.run_once().total()
+        for _ in range(count):
+            if applied < count:
+                applied += self.worker.run_once().total()
+        assert applied == count
         for connection in self._traced:
             connection.untrace()
         self._log.seek(start)
@@ -154,7 +156,8 @@ def test_idle_read_is_a_single_command(counted):
 def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
     fields = delivery("note", "lost", version=100).fields
     receipt = counted.redis.xadd("{bank}", fields)
-    counted.redis.xadd("{bank}:lost", {**fields, "_receipt": receipt})
+    published_ms = int(receipt.partition(b"-")[0])
+    counted.redis.xadd("{bank}:lost", {**fields, "_receipt": receipt}, id=f"{published_ms + 1}-0")
     assert counted.worker.run_once() == {DUPLICATE: 1}
     assert counted.bank.column("SELECT reason FROM dead_letters") == ["lost"]
     assert "lost" not in counted.bank.notes
