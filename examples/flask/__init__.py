@@ -1,4 +1,4 @@
-"""Orders and loyalty points with Flask-SQLAlchemy (docs/how-to/integrations.md).
+"""Orders and loyalty points with Flask-SQLAlchemy (docs/how-to/flask.md).
 
 outbox migrate && consumer migrate
 flask --app examples.flask.wsgi create-tables
