@@ -105,7 +105,7 @@ def skips_row_check() -> None:
 
 def skips_delayed_barrier() -> None:
     """Acknowledge the durable commits of ``database=`` without finding them on the consumer's own connection."""
-    _patch(Deliveries, "_pass_barrier", lambda *_: True)
+    _patch(Deliveries, "_pass_barrier", lambda *_: None)
 
 
 def keeps_no_ledger() -> None:

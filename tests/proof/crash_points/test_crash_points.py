@@ -32,7 +32,11 @@ def test_handlers_that_commit_their_own_sessions_recover_from_kills() -> None:
 
 
 @pytest.mark.parametrize(
-    "scenario", ["barrier", *(pytest.param(name, marks=pytest.mark.extended) for name in ("pooled", "pooled-django"))]
+    "scenario",
+    [
+        "barrier",
+        *(pytest.param(name, marks=pytest.mark.extended) for name in ("pooled", "pooled-django", "lone-crash-psycopg")),
+    ],
 )
 def test_postgresql_killed_around_the_barrier(scenario: str) -> None:
     result = prove(scenario)

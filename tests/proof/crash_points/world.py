@@ -275,7 +275,7 @@ class World:
             return counts
 
         with (
-            mock.patch.object(worker._acknowledgement_delay, "_seconds", _HOUR),
+            mock.patch.multiple(worker._acknowledgement_delay, _seconds=_HOUR, _max_waiting=math.inf),
             mock.patch.object(worker, "run_once", run_once_and_count),
         ):
             worker.run()

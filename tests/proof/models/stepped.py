@@ -216,12 +216,12 @@ class SteppedWorker(Stepped):
         seconds_for = delay.seconds_for
         pass_barrier = self._worker._deliveries._pass_barrier
 
-        def seconds_unless_suspended(items: Any) -> float:
-            return 0.0 if self._stop_at in self._ACKNOWLEDGEMENT_POINTS else seconds_for(items)
+        def seconds_unless_suspended(*arguments: Any) -> float:
+            return 0.0 if self._stop_at in self._ACKNOWLEDGEMENT_POINTS else seconds_for(*arguments)
 
-        def stops_before_barrier(items: Any) -> bool:
+        def stops_before_barrier(items: Any) -> None:
             self.reach("before delayed barrier")
-            return pass_barrier(items)
+            pass_barrier(items)
 
         _replace(delay, "seconds_for", seconds_unless_suspended)
         _replace(self._worker._deliveries, "_pass_barrier", stops_before_barrier)
