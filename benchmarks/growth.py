@@ -1,7 +1,7 @@
 """Scalability: each pair of variants runs the same workload at a small and a large size.
 
 The ratio is the fraction of throughput that remains. With ``--full`` and the default ``--events``, the large outbox
-has 10 million rows and each large ledger 50 million. Without ``--full``, they have a tenth of that.
+has 10 million rows and the large ledgers 50 and 20 million. Without ``--full``, they have a tenth of that.
 
 The large tables are filled in the first round and kept, so each round adds ``--events`` rows to them. The other
 databases are new in every round. A pair's variants take turns, so that a change in the machine's speed affects both.
@@ -78,7 +78,7 @@ def run(bench: Bench) -> None:
     _retained(bench, rows=10 * scale)
     _topics(bench)
     _ledger(bench, "UUIDv7", _UUID7, rows=50 * scale, valkey_database=4)
-    _ledger(bench, "UUIDv4", _UUID4, rows=50 * scale, valkey_database=5)
+    _ledger(bench, "UUIDv4", _UUID4, rows=20 * scale, valkey_database=5)
 
 
 def _retained(bench: Bench, *, rows: int) -> None:
