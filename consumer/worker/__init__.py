@@ -2,7 +2,7 @@
 
 - `loop`: `Worker`, its main loop and shutdown. `connections` creates the dependencies that `context` shares.
 - `deliveries`: owns every delivery, and alone acknowledges, releases or renews it. `renewal` runs the tasks that
-  must continue during a handler call.
+  must continue during a handler call. `acknowledgement_delay` lets lone events share an acknowledgement.
 - `fetching` adds deliveries, in amounts chosen by `batch_size`, and `running` passes them to the handlers.
 - `subscription`, `maintenance`: streams and consumer groups; ledger partitions and retention.
 - `outboxes`: finds the outboxes whose streams the subscription reads. `relay_watch` warns if no relay runs.
