@@ -298,8 +298,8 @@ def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transac
         statements = ["LEFT JOIN outbox_consumer_taskattempt", "INTO outbox_consumer_taskattempt", "SET finished_at"]
         for cuts, statement in enumerate(statements, 1):
             proxy.cut_at(statement.encode(), lambda count: when if count == 1 else None)
-            # A transaction that is lost takes the task's writes with it, so the task runs again.
-            attempts = 2 if transaction and statement == "SET finished_at" else 1
+            # The last statement shares its request with COMMIT. If that is lost, so are the task's writes.
+            attempts = 2 if transaction and (statement, when) == ("SET finished_at", "before") else 1
             assert _outcomes(project, f"note.enqueue('{cuts}')") == [["SUCCESSFUL", attempts, []]], statement
             assert proxy.cuts == cuts
         worker.terminate()
