@@ -148,6 +148,7 @@ class Deliveries:
         Those whose checkpoint could not be saved stay pending in Redis, and are later claimed and deduplicated.
 
         Raises:
+            DatabaseUnavailable: Also if the barrier, which runs first, misses a commit. The deliveries then run again.
             StaleConsumer: See `Checkpointer.save`.
         """
         with self._lock:

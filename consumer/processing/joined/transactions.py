@@ -135,7 +135,7 @@ class JoinedTransactions(Transactions):
             if record:
                 self._send_first(driver, record)
             return None
-        if not record:  # which commits, and so could not be sent again
+        if not record:  # a record commits, so a script that contains one cannot be sent again
             try:
                 script = self._scripts.first_script(insert, FIRST_SAVEPOINT, driver.native, self._is_pooled)
                 return _Begun(unit, InsertResult(self._send_first(driver, script)))
