@@ -115,7 +115,7 @@ BAD_SCOPES: list[tuple[Any, str]] = [
 
 
 @on_every_kind
-async def test_o_66_o_67_o_68_o_71_o_72_invalid_key_is_rejected_before_any_sql(doing: Doing, url: str) -> None:
+async def test_invalid_key_is_rejected_before_any_sql(doing: Doing, url: str) -> None:
     """The caller must format fractions and times as strings. The business row still commits."""
     assert await first(doing, "business")
     for key, message in BAD_KEYS:
@@ -142,7 +142,7 @@ TEXTS = [
 
 
 @on_every_kind
-async def test_o_66_o_68_o_71_o_72_every_text_is_a_key_of_its_own(doing: Doing, url: str) -> None:
+async def test_every_text_is_a_key_of_its_own(doing: Doing, url: str) -> None:
     assert [await first(doing, key) for key in TEXTS] == [True] * len(TEXTS)
     await doing.commit()
     assert [await first(doing, key) for key in TEXTS] == [False] * len(TEXTS)
@@ -394,7 +394,7 @@ async def test_a_ledger_in_another_schema(doing: Doing, url: str) -> None:
     assert not await first(doing, doing.kind, schema="else where")
 
 
-def test_o_77_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., Bouncer]) -> None:
+def test_duplicates_are_detected_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., Bouncer]) -> None:
     pooled = own_bouncer(url, pool_size=1).through(url)
     for kind, options in (("session", {"connect_args": {"prepare_threshold": None}}), ("psycopg", {})):
         for n in range(4):

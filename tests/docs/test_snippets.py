@@ -125,7 +125,7 @@ def commands_exposing_passwords(text: str) -> list[list[str]]:
 
 
 @pytest.mark.parametrize("page", [*PAGES, ROOT / "Dockerfile"], ids=lambda page: str(page.relative_to(ROOT)))
-def test_o_95_no_documented_command_has_a_password_among_its_arguments(page: Path) -> None:
+def test_no_documented_command_has_a_password_among_its_arguments(page: Path) -> None:
     assert commands_exposing_passwords(page.read_text()) == []
 
 
@@ -140,7 +140,7 @@ def test_o_95_no_documented_command_has_a_password_among_its_arguments(page: Pat
         '$ echo "$(openssl passwd "$PASSWORD")"',
     ],
 )
-def test_o_95_password_argument_is_detected(text: str) -> None:
+def test_password_argument_is_detected(text: str) -> None:
     assert len(commands_exposing_passwords(text)) == 1
 
 

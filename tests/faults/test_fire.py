@@ -54,7 +54,7 @@ def assert_every_role_was_killed(tally: Counter[str]) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("server", SERVERS if FULL else ["valkey9", "redis7"])
-def test_o_17_o_32_jobs_are_applied_once_and_never_early_despite_kills(
+def test_jobs_are_applied_once_and_never_early_despite_kills(
     database_url: str, own_valkey: Callable[..., ValkeyServer], server: str, tmp_path: Path
 ) -> None:
     url = own_valkey(server).url
@@ -88,7 +88,7 @@ def assert_corruption_is_detected(run: KillRun, client: Any) -> None:
 
 @pytest.mark.extended
 @pytest.mark.parametrize("server", SERVERS if FULL else ["redis8"])
-def test_o_17_o_32_jobs_survive_kills_on_a_cluster(database_url: str, server: str, tmp_path: Path) -> None:
+def test_jobs_survive_kills_on_a_cluster(database_url: str, server: str, tmp_path: Path) -> None:
     program = redis_servers().get(server) or missing(f"no {server}")
     with ExitStack() as stack:
         cluster = stack.enter_context(Cluster(replicas=False, program=program))

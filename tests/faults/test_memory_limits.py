@@ -30,7 +30,7 @@ from tests.support.waiting import eventually, fault_seconds
 @pytest.mark.parametrize(
     "server", ["valkey9", *(pytest.param(name, marks=pytest.mark.extended) for name in ("redis8", "redis7"))]
 )
-def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
+def test_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
     database_url: str, stack: ExitStack, own_valkey: Callable[..., ValkeyServer], kind: type[RelayHarness], server: str
 ) -> None:
     """maxmemory is lowered below current usage while messages are unread."""
@@ -62,7 +62,7 @@ def test_o_53_consumers_drain_a_server_over_maxmemory_and_the_relay_waits(
 
 
 @pytest.mark.long
-def test_o_54_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
+def test_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
     transport = harness.transport()
     for group in ("one", "two"):
         transport.open(group, [TOPIC])
@@ -82,7 +82,7 @@ def test_o_54_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarne
 
 
 @pytest.mark.parametrize("payload", ["x" * 7_990, "x" * 8_100, "x" * 200_000, "😀" * 3_000], ids=len)
-def test_o_60_payloads_of_any_length_are_delivered_byte_equal(harness: RelayHarness, payload: str) -> None:
+def test_payloads_of_any_length_are_delivered_byte_equal(harness: RelayHarness, payload: str) -> None:
     event = harness.event(payload=payload)
     with psycopg.connect(harness.database_url) as connection:
         record(connection, event)
@@ -93,9 +93,7 @@ def test_o_60_payloads_of_any_length_are_delivered_byte_equal(harness: RelayHarn
 
 @pytest.mark.long
 @pytest.mark.parametrize("reclaimed", [pytest.param(False, marks=pytest.mark.extended), True], ids=["new", "reclaimed"])
-def test_o_61_large_events_are_processed_in_bounded_memory(
-    harness: RelayHarness, tmp_path: Path, reclaimed: bool
-) -> None:
+def test_large_events_are_processed_in_bounded_memory(harness: RelayHarness, tmp_path: Path, reclaimed: bool) -> None:
     """A batch of 100 events of 1 MB fits in 256 MB. An oversized event is rejected without aborting the transaction."""
     harness.make_tables()
     with psycopg.connect(harness.database_url) as connection:

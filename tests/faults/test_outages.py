@@ -50,7 +50,7 @@ def write_credit_and_rename(harness: RelayHarness, version: int) -> list[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("attempts", [3, 20])
-def test_o_05_wrong_key_type_delays_only_its_stream_and_preserves_order(harness: RelayHarness, attempts: int) -> None:
+def test_wrong_key_type_delays_only_its_stream_and_preserves_order(harness: RelayHarness, attempts: int) -> None:
     """Versions 2 to 5 wait for version 1. The relay never discards events; status reports the backlog and its cause."""
     harness.db.execute(TABLES)
     harness.redis.set(harness.key(), "x")
@@ -90,7 +90,7 @@ def test_o_05_wrong_key_type_delays_only_its_stream_and_preserves_order(harness:
 
 
 @pytest.mark.long
-def test_o_24_relay_republishes_after_redis_restarts_empty(
+def test_relay_republishes_after_redis_restarts_empty(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     """Redis loses its data after about 40 of 100 events are applied. An additional manual replay is harmless."""
@@ -147,7 +147,7 @@ def test_o_24_relay_republishes_after_redis_restarts_empty(
 
 @pytest.mark.long
 @pytest.mark.timeout(280)  # shorter than the Redis timeout, which nothing may wait for
-def test_o_41_unresponsive_redis_does_not_block_producers_status_or_doctor(
+def test_unresponsive_redis_does_not_block_producers_status_or_doctor(
     stack: ExitStack,
     database_url: str,
     own_valkey: Callable[..., ValkeyServer],
@@ -207,7 +207,7 @@ def test_o_41_unresponsive_redis_does_not_block_producers_status_or_doctor(
 
 
 @pytest.mark.long
-def test_o_31_o_51_outage_causes_no_dead_letters_log_flood_or_busy_loop(
+def test_outage_causes_no_dead_letters_log_flood_or_busy_loop(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     """The outage lasts at least 30 times the maximum backoff delay."""
@@ -255,7 +255,7 @@ def _cpu_seconds(process: subprocess.Popen[bytes]) -> float:
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [RelayHarness, QueueBench], ids=["events", "jobs"])
-def test_o_43_delivery_survives_repeated_redis_restarts(
+def test_delivery_survives_repeated_redis_restarts(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer], kind: type[RelayHarness]
 ) -> None:
     """Five clean or forced restarts during 100 events, two of them in quick succession."""
@@ -278,7 +278,7 @@ def test_o_43_delivery_survives_repeated_redis_restarts(
 
 
 @pytest.mark.long
-def test_o_44_half_open_connections_are_replaced(
+def test_half_open_connections_are_replaced(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey()
@@ -312,7 +312,7 @@ def established(port: int) -> set[str]:
 
 
 @pytest.mark.long
-def test_o_45_blocking_read_may_outlast_the_socket_timeout(
+def test_blocking_read_may_outlast_the_socket_timeout(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     with pytest.raises(SettingsError, match="CONSUMER_BLOCK_SECONDS"):
@@ -350,7 +350,7 @@ def test_o_45_blocking_read_may_outlast_the_socket_timeout(
 
 
 @pytest.mark.long
-def test_o_50_startup_waits_for_redis_to_finish_loading(
+def test_startup_waits_for_redis_to_finish_loading(
     stack: ExitStack, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     server = own_valkey()

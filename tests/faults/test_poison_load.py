@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.extended
-def test_o_62_valid_events_are_applied_once_and_poison_messages_are_dead_lettered(
+def test_valid_events_are_applied_once_and_poison_messages_are_dead_lettered(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     events = int(fault_seconds(3000, 20_000))

@@ -123,7 +123,7 @@ class Writers:
         self.committed.append(str(event.id))
 
 
-def test_o_77_every_event_is_applied_once(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path) -> None:
+def test_every_event_is_applied_once_through_a_pooler(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path) -> None:
     """Three writers, two relays and two consumers share three sessions, at first undisturbed, then through kills."""
     log = tmp_path / "log"
     processes = [harness.start(log=log, OUTBOX_BATCH_ROWS="50") for _ in range(2)]
@@ -170,7 +170,7 @@ def test_prepared_statement_names_collide_through_a_pooler(bouncer: Bouncer, dat
             other.execute("SELECT 'yours'")
 
 
-def test_o_77_consumer_rejects_prepared_statements_that_the_pooler_does_not_support(
+def test_consumer_rejects_prepared_statements_that_the_pooler_does_not_support(
     harness: RelayHarness, bouncer: Bouncer, own_bouncer: Callable[..., Bouncer], database_url: str
 ) -> None:
     def level(**options: Any) -> str:
@@ -205,7 +205,7 @@ def publish_event(harness: RelayHarness) -> None:
     eventually(lambda: harness.ids()[-1:] == [event_id], message="published")
 
 
-def test_o_78_idle_relay_detects_events_without_listen(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path) -> None:
+def test_idle_relay_detects_events_without_listen(harness: RelayHarness, bouncer: Bouncer, tmp_path: Path) -> None:
     harness.start(log=tmp_path / "log")
     publish_event(harness)
     for _ in range(2):
@@ -220,7 +220,7 @@ def test_o_78_idle_relay_detects_events_without_listen(harness: RelayHarness, bo
             assert connection.execute("SELECT count(*) FROM pg_listening_channels()").fetchone() == (0,)
 
 
-def test_o_47_idle_relay_reconnects_after_losing_its_connection(
+def test_idle_relay_reconnects_after_losing_its_connection(
     database_url: str, redis_url: str, prefix: str, tmp_path: Path
 ) -> None:
     log = tmp_path / "log"
@@ -243,9 +243,7 @@ def test_o_47_idle_relay_reconnects_after_losing_its_connection(
         assert harness.ids() == harness.outbox()
 
 
-def test_o_47_standby_replaces_a_relay_with_a_half_open_connection(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_standby_replaces_a_relay_with_a_half_open_connection(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness, Proxy(port_of(database_url)) as proxy:
         direct, harness.database_url = harness.database_url, through(proxy, database_url)
         harness.start()
@@ -269,7 +267,7 @@ def credit_slowly(event: Envelope, session: Session) -> None:
 
 
 @pytest.mark.parametrize("pooled", [True, pytest.param(False, marks=pytest.mark.extended)], ids=["pooler", "direct"])
-def test_o_79_idle_transaction_timeout_affects_only_the_slow_handler(
+def test_idle_transaction_timeout_affects_only_the_slow_handler(
     harness: RelayHarness, database_url: str, bouncer: Bouncer, pooled: bool, tmp_path: Path
 ) -> None:
     """Redis replies and one handler both take longer than `idle_in_transaction_session_timeout`.
@@ -377,7 +375,7 @@ def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
     assert harness.one("SELECT count(*) FROM public.outbox_group") == 0
 
 
-def test_o_73_concurrent_migrations_succeed_through_a_pooler(bouncer: Bouncer, empty_database_url: str) -> None:
+def test_concurrent_migrations_succeed_through_a_pooler(bouncer: Bouncer, empty_database_url: str) -> None:
     """Four processes compete for three sessions and one transaction-level lock."""
     url = bouncer.through(empty_database_url)
     for package in ("outbox", "consumer"):

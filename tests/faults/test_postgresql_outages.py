@@ -84,7 +84,7 @@ def test_status_and_doctor_time_out_when_postgresql_hangs(
 
 
 @pytest.mark.long
-def test_o_46_delivery_survives_postgresql_restarts_and_terminated_backends(
+def test_delivery_survives_postgresql_restarts_and_terminated_backends(
     stack: ExitStack, postgres: PostgresServer, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     server = own_valkey()

@@ -70,7 +70,7 @@ def test_reconcile_repairs_jobs_completed_in_redis_but_missing_from_the_ledger(p
 
 @pytest.mark.long
 @pytest.mark.parametrize("lost", [False, True], ids=["new", "lost"])
-def test_o_53_worker_registers_and_drains_its_queue_when_memory_is_full(pipeline: JobPipeline, lost: bool) -> None:
+def test_worker_registers_and_drains_its_queue_when_memory_is_full(pipeline: JobPipeline, lost: bool) -> None:
     pipeline.record(*[job() for _ in range(3)])
     seen: list[Envelope] = []
     worker = pipeline.worker(recording_consumer(seen))
@@ -84,7 +84,7 @@ def test_o_53_worker_registers_and_drains_its_queue_when_memory_is_full(pipeline
 
 
 @pytest.mark.long
-def test_o_64_jobs_without_data_cause_no_blocking_or_busy_loop(queue: QueueHarness) -> None:
+def test_jobs_without_data_cause_no_blocking_or_busy_loop(queue: QueueHarness) -> None:
 
     def script_calls() -> int:
         return int(queue.redis.info("commandstats")["cmdstat_evalsha"]["calls"])

@@ -29,7 +29,7 @@ def start_counts(queue: QueueHarness) -> Counter[str]:
 
 
 @pytest.mark.long
-def test_o_27_jobs_survive_lost_claim_replies_and_kills(queue: QueueHarness) -> None:
+def test_jobs_survive_lost_claim_replies_and_kills(queue: QueueHarness) -> None:
     """A monitor thread checks that every job is always ready, running or completed."""
     claim, rng, stopping = {"CONSUMER_CLAIM_SECONDS": "1"}, random.Random(27), threading.Event()
     added, lost = 0, list[int]()
@@ -86,7 +86,7 @@ def test_o_27_jobs_survive_lost_claim_replies_and_kills(queue: QueueHarness) -> 
 
 
 @pytest.mark.long
-def test_o_28_rolling_restarts_neither_lose_nor_repeat_jobs(queue: QueueHarness) -> None:
+def test_rolling_restarts_neither_lose_nor_repeat_jobs(queue: QueueHarness) -> None:
     """Each worker is stopped once its replacement has started, at 50 jobs per second."""
     restarts, stopping, numbers = round(fault_seconds(3, 40)), threading.Event(), count(1)
     number = 0
@@ -122,7 +122,7 @@ def test_o_28_rolling_restarts_neither_lose_nor_repeat_jobs(queue: QueueHarness)
 
 
 @pytest.mark.long
-def test_o_29_killed_workers_job_is_reclaimed_before_the_handler_timeout(queue: QueueHarness) -> None:
+def test_killed_workers_job_is_reclaimed_before_the_handler_timeout(queue: QueueHarness) -> None:
     handlers = (queue.folder / "shop.py").read_text().replace("raw=True", "raw=True, timeout_seconds=3600")
     (queue.folder / "shop.py").write_text(handlers)
     claim = {"CONSUMER_CLAIM_SECONDS": "1"}
@@ -141,7 +141,7 @@ def test_o_29_killed_workers_job_is_reclaimed_before_the_handler_timeout(queue: 
 
 @pytest.mark.long
 @pytest.mark.parametrize("reads", ["queues=['paper']", "topics=['paper']"], ids=["queue worker", "topic consumer"])
-def test_o_39_unrelated_consumer_requeues_orphaned_jobs(queue: QueueHarness, reads: str) -> None:
+def test_unrelated_consumer_requeues_orphaned_jobs(queue: QueueHarness, reads: str) -> None:
     claim, decorator = {"CONSUMER_CLAIM_SECONDS": "1"}, "job" if "queues" in reads else "on"
     (queue.folder / "other.py").write_text(
         f"from consumer import Consumer\nwallet = Consumer('printer', {reads})\nwallet.{decorator}('print')(print)\n"
@@ -162,7 +162,7 @@ def test_o_39_unrelated_consumer_requeues_orphaned_jobs(queue: QueueHarness, rea
 
 
 @pytest.mark.parametrize("state", ["paused", "retry limit reached", "queue owned by another consumer"])
-def test_o_39_worker_that_cannot_fetch_still_requeues_orphaned_jobs(
+def test_worker_that_cannot_fetch_still_requeues_orphaned_jobs(
     pipeline: JobPipeline, monkeypatch: pytest.MonkeyPatch, state: str
 ) -> None:
     monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0.05)

@@ -24,7 +24,7 @@ from tests.support.waiting import eventually, fault_seconds
 
 
 @pytest.mark.long
-def test_o_68_o_72_payloads_and_results_are_preserved_exactly(pipeline: JobPipeline) -> None:
+def test_payloads_and_results_are_preserved_exactly(pipeline: JobPipeline) -> None:
     """Covers delayed, retried, dead-lettered and requeued jobs."""
     money = [Decimal("1234567890.123456789"), Decimal("1E+3"), *[Decimal("0.10")] * 3]
     values: list[Any] = [
@@ -77,7 +77,7 @@ def test_o_68_o_72_payloads_and_results_are_preserved_exactly(pipeline: JobPipel
 
 @pytest.mark.long
 @pytest.mark.usefixtures("process_time_zone")
-def test_o_71_delays_are_independent_of_time_zones(pipeline: JobPipeline) -> None:
+def test_delays_are_independent_of_time_zones(pipeline: JobPipeline) -> None:
     """The process and PostgreSQL use different time zones. A requeued dead letter keeps its `run_at`."""
     pipeline.db.execute(f"ALTER DATABASE \"{pipeline.db.info.dbname}\" SET timezone = 'Asia/Tokyo'")  # type: ignore[arg-type]
     pipeline.db.execute("SET TimeZone = 'Asia/Tokyo'")

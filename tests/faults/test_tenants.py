@@ -108,7 +108,7 @@ def levels(findings: list[Finding], code: str) -> set[str]:
     return {finding.level for finding in findings if finding.code == code}
 
 
-def test_o_92_faults_in_one_tenant_do_not_affect_another(
+def test_faults_in_one_tenant_do_not_affect_another(
     harnesses: tuple[RelayHarness, RelayHarness], prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first tenant's relay is suspended while another session holds its table and maintenance locks."""

@@ -72,7 +72,7 @@ def migrate_to_first_revision(url: str) -> None:
 
 
 @pytest.mark.long
-def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database_url: str) -> None:
+def test_producers_are_not_blocked_by_migrations_or_new_partitions(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         insert(connection, 20_000)
     with producing(database_url), connections.connect(database_url, "test", autocommit=True) as connection:
@@ -84,7 +84,7 @@ def test_o_75_producers_are_not_blocked_by_migrations_or_new_partitions(database
         eventually(lambda: Store().partitions.create(connection, 100_000, 3))
 
 
-def test_o_75_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_url: str) -> None:
+def test_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_url: str) -> None:
     """Its locks therefore block producers only briefly, whatever the size of the outbox."""
     migrate_to_first_revision(empty_database_url)
     rows_read = (
@@ -100,7 +100,7 @@ def test_o_75_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_databa
 
 
 @pytest.mark.long
-def test_o_75_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
+def test_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_database_url: str) -> None:
     migrate_to_first_revision(empty_database_url)
     blocked = (
         "SELECT FROM pg_stat_activity "

@@ -88,7 +88,7 @@ def shape(url: str, name: str) -> list[Any]:
 
 
 @pytest.mark.extended
-def test_o_73_eight_processes_migrate_concurrently(empty_database_url: str) -> None:
+def test_eight_processes_migrate_concurrently(empty_database_url: str) -> None:
     """The processes are reused, and the schema is dropped after each iteration."""
     with migrators(8) as processes, psycopg.connect(empty_database_url, autocommit=True) as connection:
         for number in range(6):
@@ -105,7 +105,7 @@ def test_o_73_eight_processes_migrate_concurrently(empty_database_url: str) -> N
 
 
 @pytest.mark.long
-def test_o_73_eight_commands_migrate_concurrently(empty_database_url: str) -> None:
+def test_eight_commands_migrate_concurrently(empty_database_url: str) -> None:
     command = [sys.executable, "-m", "outbox", "migrate"]
     processes = [
         Child(
@@ -122,7 +122,7 @@ def test_o_73_eight_commands_migrate_concurrently(empty_database_url: str) -> No
 
 
 @pytest.mark.long
-def test_o_89_tables_are_created_only_in_the_named_schema(empty_database_url: str) -> None:
+def test_tables_are_created_only_in_the_named_schema(empty_database_url: str) -> None:
     for name in NAMES:
         for branch in BRANCHES:
             assert schema.upgrade(empty_database_url, branch, schema=name) == schema.head(branch)
@@ -138,7 +138,7 @@ def test_o_89_tables_are_created_only_in_the_named_schema(empty_database_url: st
 
 
 @pytest.mark.parametrize("name", ['x"; DROP TABLE accounts; -- ', "x'); SELECT pg_sleep(5)--", "", "pg_x", "a%s"])
-def test_o_94_a_name_that_cannot_be_used_is_refused_before_any_sql(empty_database_url: str, name: str) -> None:
+def test_a_name_that_cannot_be_used_is_refused_before_any_sql(empty_database_url: str, name: str) -> None:
     with pytest.raises(SettingsError):
         schema.upgrade(empty_database_url, "outbox", schema=name)
     with pytest.raises(SettingsError):
@@ -149,7 +149,7 @@ def test_o_94_a_name_that_cannot_be_used_is_refused_before_any_sql(empty_databas
 
 
 @pytest.mark.long
-def test_o_94_a_name_that_cannot_be_used_is_refused_by_every_command(empty_database_url: str, tmp_path: Path) -> None:
+def test_a_name_that_cannot_be_used_is_refused_by_every_command(empty_database_url: str, tmp_path: Path) -> None:
     name = "x'); SELECT pg_sleep(5)--\"; DROP TABLE accounts; --"
     (tmp_path / "shop.py").write_text("from consumer import Consumer\nwallet = Consumer('wallet', topics=['a'])\n")
     with psycopg.connect(empty_database_url) as connection:
@@ -261,7 +261,7 @@ def test_migrate_runs_in_the_callers_transaction(empty_databases: Callable[[], s
 
 
 @pytest.mark.long
-def test_o_75_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_database_url: str) -> None:
+def test_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_database_url: str) -> None:
     def migrating(connection: psycopg.Connection[Any]) -> list[Any]:
         return connection.execute(
             "SELECT wait_event_type FROM pg_stat_activity WHERE application_name = 'outbox migrate' "

@@ -59,7 +59,7 @@ def test_default_delays_bound_recovery_at_five_seconds() -> None:
     assert sum(ConsumerSettings.model_fields[name].default for name in delays) <= 5
 
 
-def test_o_51_backoff_grows_to_the_maximum_with_jitter() -> None:
+def test_backoff_grows_to_the_maximum_with_jitter() -> None:
     many = [pauses(40) for _ in range(50)]
     for found in many:
         for number, pause in enumerate(found):

@@ -41,7 +41,7 @@ _JOINED, _KEY_ORDER = "consumer/processing/joined", "consumer/worker/key_order"
 _DELIVERIES = "consumer/worker/test_deliveries.py"
 _CATCH_UP, _SEALER = "outbox/relay/recovery/test_catch_up.py", "outbox/relay/test_sealer.py"
 _APPLIED_ONCE = Guard(_OUTCOMES, "test_event_is_applied_once_per_consumer_name", "== [DUPLICATE, DUPLICATE]")
-_NEWEST_WINS = Guard(_OUTCOMES, "test_o_06_an_older_or_unversioned_event_does_not_overwrite", "assert outcomes ==")
+_NEWEST_WINS = Guard(_OUTCOMES, "test_an_older_or_unversioned_event_does_not_overwrite", "assert outcomes ==")
 
 #: "reads-then-writes" has no guard, because it breaks the soak test's own handler and leaves the product intact.
 GUARDS = {
@@ -72,8 +72,8 @@ GUARDS = {
     "ignores-deletions": Guard(
         "outbox/relay/test_inspection.py", "test_externally_deleted_entries_are_republished", "repaired: 0 != 6"
     ),
-    "polls-by-last-position": Guard(_SEALER, "test_o_03_open_transaction_does_not_delay_other_events", "[5:] == held"),
-    "publishes-backwards": Guard(_SEALER, "test_o_08_order_after_a_heap_shuffle", "== list(range(1, 501))"),
+    "polls-by-last-position": Guard(_SEALER, "test_open_transaction_does_not_delay_other_events", "[5:] == held"),
+    "publishes-backwards": Guard(_SEALER, "test_order_is_preserved_after_a_heap_shuffle", "== list(range(1, 501))"),
     "commits-for-real": Guard(
         f"{_JOINED}/test_features.py", "test_failure_in_a_group_undoes_only_its_event", "'duplicate'> != 'dead'"
     ),

@@ -318,7 +318,7 @@ def test_dead_lettered_jobs_are_requeued(jobs: JobCommands, worker: Worker) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("unavailable", ["REDIS_URL", "DATABASE_URL"])
-def test_o_95_job_commands_do_not_print_passwords(
+def test_job_commands_do_not_print_passwords(
     jobs: JobCommands,
     worker: Worker,
     unavailable: str,

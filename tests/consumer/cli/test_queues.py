@@ -88,7 +88,7 @@ def test_queues_reports_a_queue_that_redis_has_lost(jobs: JobCommands) -> None:
 
 
 @pytest.mark.long
-def test_o_39_a_crashed_workers_job_is_orphaned_until_reclaimed(jobs: JobCommands, worker: Worker) -> None:
+def test_a_crashed_workers_job_is_orphaned_until_reclaimed(jobs: JobCommands, worker: Worker) -> None:
     jobs.job()
     jobs.claim(1)
     eventually(lambda: jobs.queues()["mail"]["orphaned"] == 1)
@@ -99,7 +99,7 @@ def test_o_39_a_crashed_workers_job_is_orphaned_until_reclaimed(jobs: JobCommand
 
 
 @pytest.mark.long
-def test_o_98_dead_letters_and_backlog_are_reported_accurately(
+def test_dead_letters_and_backlog_are_reported_accurately(
     jobs: JobCommands, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Three events and two jobs are dead, four jobs orphaned, five events cannot be published."""

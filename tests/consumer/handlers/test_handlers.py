@@ -80,7 +80,7 @@ def test_each_queue_has_its_own_topic() -> None:
         ],
     ],
 )
-def test_o_90_invalid_queues_are_rejected(arguments: dict[str, Any], rule: str) -> None:
+def test_invalid_queues_are_rejected(arguments: dict[str, Any], rule: str) -> None:
     """A queue name cannot produce keys that overlap another queue's."""
     with pytest.raises(SettingsError, match=rule):
         Consumer("mailer", **arguments)

@@ -259,7 +259,7 @@ def test_recorded_payload_round_trips(kind: Any) -> None:
     assert typed(kind, received(recorded)) == recorded
 
 
-def test_o_68_numbers_are_exact_and_money_adds_up() -> None:
+def test_numbers_are_exact_and_money_adds_up() -> None:
     """Covers big integers, and decimals that a third-party producer sends as strings or numbers."""
     for number in (9007199254740993, 9223372036854775807, -1, 10**40, -(10**300)):
         assert typed(int, received(number)) == number
@@ -275,7 +275,7 @@ def test_o_68_numbers_are_exact_and_money_adds_up() -> None:
 
 
 @pytest.mark.parametrize("text", ["NaN", "Infinity", "-Infinity", "sNaN"])
-def test_o_67_non_numbers_are_rejected_as_amounts(text: str) -> None:
+def test_non_numbers_are_rejected_as_amounts(text: str) -> None:
     assert refusal(Payment, received({"amount": text})).startswith("payload.amount: Expected a finite decimal")
     assert refusal(Deposit, received({"type": "deposit", "amount": text})).startswith("payload.amount: ")
     assert refusal(dict[str, Decimal], received({"a": text})) == "payload[...]: Expected a finite decimal"
@@ -285,7 +285,7 @@ def test_o_67_non_numbers_are_rejected_as_amounts(text: str) -> None:
     assert refusal(Model, received({"amount": text})) == "payload.amount: finite_number"
 
 
-def test_o_71_naive_datetimes_are_rejected_and_aware_ones_keep_their_instant() -> None:
+def test_naive_datetimes_are_rejected_and_aware_ones_keep_their_instant() -> None:
     for there in ("2026-01-02T03:04:05Z", "2026-01-02T08:34:05+05:30"):
         found = typed(Payment, received({"amount": "1", "at": there})).at
         assert found == datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
@@ -298,7 +298,7 @@ def test_o_71_naive_datetimes_are_rejected_and_aware_ones_keep_their_instant() -
 
 
 @pytest.mark.parametrize("value", [None, {}, [], "", 0, False])
-def test_o_72_null_and_empty_payloads_are_preserved(value: Any) -> None:
+def test_null_and_empty_payloads_are_preserved(value: Any) -> None:
     assert typed(type(value) if value is not None else None, received(value)) == value
     assert refusal(Payment, received(value)).startswith("payload: ")
     assert refusal(Model, received(value)).startswith("payload")
@@ -306,17 +306,17 @@ def test_o_72_null_and_empty_payloads_are_preserved(value: Any) -> None:
 
 
 @pytest.mark.parametrize("text", ["a\x00b", "😀", "مرحبا", "e\u0301", "\U00020000"])
-def test_o_66_text_round_trips(text: str) -> None:
+def test_text_round_trips(text: str) -> None:
     assert typed(str, received(text)) == text
     assert typed(dict[str, str], received({text: text})) == {text: text}
 
 
-def test_o_66_lone_surrogate_is_rejected() -> None:
+def test_lone_surrogate_is_rejected() -> None:
     assert "cannot be read" in refusal(str, foreign(b'"\\ud800"'))
     assert refusal(Model, foreign(b'{"amount": "\\ud800"}')) == "payload: json_invalid"
 
 
-def test_o_69_binary_payloads_require_a_bytes_handler() -> None:
+def test_binary_payloads_require_a_bytes_handler() -> None:
     binary = received(b"\xff\xfe\x00\x80", content_type="application/octet-stream")
     assert typed(bytes, binary) == b"\xff\xfe\x00\x80"
     assert refusal(Payment, binary) == "payload: is application/octet-stream, but the handler expects JSON"

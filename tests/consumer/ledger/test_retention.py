@@ -305,7 +305,7 @@ def test_another_consumer_respects_an_inactive_consumers_outbox_bound(harness: R
 
 
 @pytest.mark.long
-def test_o_59_ledger_retention_shorter_than_outbox_retention_is_rejected(harness: RelayHarness) -> None:
+def test_ledger_retention_shorter_than_outbox_retention_is_rejected(harness: RelayHarness) -> None:
     harness.write(1)
     drain(harness.relay(retention_seconds=10 * 86_400))
     settings = {"database_url": harness.database_url, "redis_url": harness.redis_url, "key_prefix": harness.prefix}

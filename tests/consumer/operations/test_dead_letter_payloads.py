@@ -25,9 +25,7 @@ from tests.support.time_zones import process_time_zone as process_time_zone
 
 @pytest.mark.long
 @pytest.mark.parametrize("time_zone", ["Asia/Kolkata", pytest.param("America/New_York", marks=pytest.mark.extended)])
-def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
-    shop: Shop, time_zone: str, process_time_zone: str
-) -> None:
+def test_payload_bytes_are_preserved_at_each_stage(shop: Shop, time_zone: str, process_time_zone: str) -> None:
     """The stages are stream, retry, dead letter, export, requeue and handler. The time zone has no effect."""
     shop.db.execute(f"ALTER DATABASE \"{shop.db.info.dbname}\" SET timezone = '{time_zone}'")  # type: ignore[arg-type]
     assert shop.connect().execute("SHOW timezone").fetchone() == (time_zone,)
@@ -98,7 +96,7 @@ def test_o_66_o_68_o_69_o_71_o_72_payload_bytes_are_preserved_at_each_stage(
 
 
 @pytest.mark.long
-def test_o_66_o_67_externally_written_entries_are_preserved_at_each_stage(shop: Shop) -> None:
+def test_externally_written_entries_are_preserved_at_each_stage(shop: Shop) -> None:
     """Entries that JSON or PostgreSQL cannot represent stay undecodable; the others are applied unchanged."""
     bad = [b"NaN", b'{"a": [Infinity]}', b"-1e400", b"\xff\xfe", b""]
     good = [
@@ -149,7 +147,7 @@ class _Trap:
 
 
 @pytest.mark.long
-def test_o_93_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tmp_path: Path) -> None:
+def test_a_pickle_is_shown_and_requeued_without_being_loaded(shop: Shop, tmp_path: Path) -> None:
     marker = tmp_path / "loaded"
     trap = pickle.dumps(_Trap(marker))
     shop.write(1)

@@ -39,9 +39,7 @@ def resp3(database_url: str, redis_url: str, prefix: str) -> Iterator[Shop]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("which", ["shop", "resp3"])
-def test_o_65_o_70_requeued_events_get_all_attempts_and_take_effect_once(
-    which: str, request: pytest.FixtureRequest
-) -> None:
+def test_requeued_events_get_all_attempts_and_take_effect_once(which: str, request: pytest.FixtureRequest) -> None:
     shop: Shop = request.getfixturevalue(which)
     ids = shop.write(3)
     shop.work(shop.wait_for_dead_letters(3))
@@ -115,7 +113,7 @@ def test_an_invalid_payload_is_applied_after_its_type_is_fixed(shop: Shop) -> No
 
 
 @pytest.mark.long
-def test_o_34_an_unhandled_event_is_requeued_after_its_handler_is_deployed(shop: Shop) -> None:
+def test_an_unhandled_event_is_requeued_after_its_handler_is_deployed(shop: Shop) -> None:
     shop.broken = False
     first, new, last = shop.write(1) + shop.write(1, type="refunded") + shop.write(1)
     shop.work(lambda: shop.effects().total() == 2 and shop.dead() == 1, no_handler_seconds=0.3)
@@ -261,7 +259,7 @@ def test_an_event_discarded_with_forget_is_applied_on_replay(shop: Shop) -> None
     assert shop.effects()[ids[0]] == 0
 
 
-def test_o_95_dead_letter_commands_do_not_print_passwords() -> None:
+def test_dead_letter_commands_do_not_print_passwords() -> None:
     address = "postgresql+psycopg://somebody:S3cr3t%21%2540@127.0.0.1:1/db"
     environment = os.environ | {"DATABASE_URL": address}
     command = [sys.executable, "-m", "consumer", "dead", "requeue", NAME, "--all"]

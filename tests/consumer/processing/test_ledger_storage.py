@@ -49,7 +49,7 @@ def shared_tables() -> None:
 
 
 @pytest.mark.long
-def test_o_57_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
+def test_the_ledgers_lookups_use_its_primary_key(database: Database, database_url: str) -> None:
     """100,000 rows instead of two million; prepared statements with generic plans too, as after many executions."""
     with psycopg.connect(database_url, autocommit=True) as connection:
         Ledger("ledger").partitions.create(connection, 7, 2)

@@ -1,4 +1,4 @@
-"""Worker threads and processes: poison messages (case O-62), startup and shutdown."""
+"""Worker threads and processes: poison messages, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def assert_new_events_are_processed(site: ConsumerHarness, while_: Callable[[], 
     ids=["processes", "and threads", "jobs"],
     indirect=["site"],
 )
-def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, options: tuple[str, ...]) -> None:
+def test_poison_message_is_started_five_times(site: ConsumerHarness, options: tuple[str, ...]) -> None:
     """Claims never expire here, so every redelivery comes from crash recovery."""
     good = send(site, *["credited"] * 20)
     bad = send(site, *POISON_TYPES)
@@ -104,7 +104,7 @@ def test_o_62_poison_message_is_started_five_times(site: ConsumerHarness, option
 
 @pytest.mark.long
 @pytest.mark.parametrize("site", ["queue", pytest.param("stream", marks=pytest.mark.extended)], indirect=True)
-def test_o_62_poison_message_under_an_external_supervisor(site: ConsumerHarness) -> None:
+def test_poison_message_is_dead_lettered_under_an_external_supervisor(site: ConsumerHarness) -> None:
     """With an external supervisor, only Redis counts deliveries; events fetched together are isolated too."""
     good, bad = send(site, *["credited"] * 20), send(site, "exit")
     good += send(site, *["credited"] * 20)
@@ -275,7 +275,7 @@ def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -
 
 
 @pytest.mark.long
-def test_o_84_health_reports_the_slowest_worker(site: ConsumerHarness, port: int) -> None:
+def test_health_reports_the_slowest_worker(site: ConsumerHarness, port: int) -> None:
     """A process that is frozen during a handler cannot respond."""
     start_consumer(site, "--processes", "2", CONSUMER_HTTP_PORT=str(port), CONSUMER_STANDSTILL_SECONDS="1")
     eventually(lambda: health(port, "/readyz")[0] == 200, ignoring=(OSError,))

@@ -1,4 +1,4 @@
-"""Objects created before a fork either work in the child or raise an error (case O-82)."""
+"""Objects created before a fork either work in the child or raise an error."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def script(database_url: str, redis_url: str) -> list[Any]:
 
 
 @pytest.mark.extended
-def test_o_82_recorded_and_consumed_before_and_after_forks(database_url: str, own_valkey: Any) -> None:
+def test_forked_children_open_their_own_connections(database_url: str, own_valkey: Any) -> None:
     reported = script(database_url, own_valkey().url)
     assert len({pid for pid, _, _ in reported}) == len({backend for _, backend, _ in reported}) == 4
     assert len({client for _, _, (client,) in reported}) == 4
@@ -158,7 +158,9 @@ def tls_postgres(own_postgres: Callable[..., PostgresServer], certificates: Path
 
 
 @pytest.mark.long
-def test_o_82_with_tls(tls_postgres: str, tls_server: Callable[[], str], certificates: Path) -> None:
+def test_forked_children_open_their_own_tls_connections(
+    tls_postgres: str, tls_server: Callable[[], str], certificates: Path
+) -> None:
     at = f"{certificates}/"
     keys = f"ssl_ca_certs={at}ca.crt&ssl_certfile={at}client.crt&ssl_keyfile={at}client.key"
     reported = script(tls_postgres, f"{tls_server()}?{keys}")
@@ -167,7 +169,7 @@ def test_o_82_with_tls(tls_postgres: str, tls_server: Callable[[], str], certifi
 
 
 @pytest.mark.long
-def test_o_82_on_a_cluster(database_url: str) -> None:
+def test_forked_children_open_their_own_cluster_connections(database_url: str) -> None:
     with Cluster(3, replicas=False) as cluster:
         reported = script(database_url, cluster.url)
         for clients in zip(*(ids for _, _, ids in reported), strict=True):
@@ -193,9 +195,7 @@ def in_a_child(work: Callable[[], object]) -> str:
 
 
 @pytest.mark.long
-def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_inherited_worker_is_refused_and_the_parent_continues(database_url: str, redis_url: str, prefix: str) -> None:
     settings = ConsumerSettings(
         database_url=database_url,
         redis_url=redis_url,
@@ -219,9 +219,7 @@ def test_o_82_inherited_worker_is_refused_and_the_parent_continues(
         assert set() < sessions() <= before, "the parent did not have to reconnect"
 
 
-def test_o_82_inherited_relay_is_refused_and_the_parent_continues(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_inherited_relay_is_refused_and_the_parent_continues(database_url: str, redis_url: str, prefix: str) -> None:
     settings = RelaySettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix)  # type: ignore[arg-type]
     with closing(Relay(settings)) as relay:
         relay.run_once()
@@ -242,7 +240,7 @@ def sockets_of(pid: int) -> set[str]:
 
 
 @pytest.mark.long
-def test_o_82_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
+def test_supervised_processes_share_nothing(site: ConsumerHarness) -> None:
     parent = start_consumer(site, "--processes", "3", "--threads", "2", CONSUMER_BLOCK_SECONDS="5")
     wait_for_processes(site, 3)
     with site.connect() as connection:

@@ -1,4 +1,4 @@
-"""Deliveries of a killed consumer are reclaimed in every execution mode (case O-40)."""
+"""Deliveries of a killed consumer are reclaimed in every execution mode."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def create_harness(
     [pytest.param(*mode, marks=() if mode in CI_MODES else pytest.mark.extended) for mode in MODES],
     ids=["-".join(mode) for mode in MODES],
 )
-def test_o_40_deliveries_of_a_killed_process_are_reclaimed(
+def test_deliveries_of_a_killed_process_are_reclaimed(
     create_harness: Callable[..., ConsumerHarness], kind: str, concurrency: str, registration: str, topology: str
 ) -> None:
     site = create_harness(topology, QueueHarness if registration == "jobs" else ConsumerHarness)

@@ -51,7 +51,7 @@ def cut_ten_of_twenty(number: int) -> Any:
 
 
 @pytest.mark.long
-def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
+def test_lost_commit_reply_causes_no_early_acknowledgement(site: ConsumerHarness) -> None:
     """Each transaction has one event, so that every cut affects one. No acknowledgement precedes its ledger row."""
     early: list[int] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -102,7 +102,7 @@ def test_o_18_commit_reply_is_lost(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.core
-def test_o_18_producer_retry_records_each_event_once(site: ConsumerHarness) -> None:
+def test_producer_retry_records_each_event_once(site: ConsumerHarness) -> None:
     """The caller's retry is guarded by its own row's primary key, in the transaction of the event.
 
     The outbox has no unique key on event_id by design: it is append-only and partitioned by position. A retry without a
@@ -134,7 +134,7 @@ def test_o_18_producer_retry_records_each_event_once(site: ConsumerHarness) -> N
 
 
 @pytest.mark.long
-def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
+def test_nothing_is_acknowledged_while_postgresql_is_down(
     own_postgres: Callable[..., PostgresServer], own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     """The outage lasts for ten failed attempts."""
@@ -164,7 +164,7 @@ def test_o_20_nothing_is_acknowledged_while_postgresql_is_down(
 
 
 @pytest.mark.long
-def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
+def test_events_take_effect_once_when_consumers_are_killed(site: ConsumerHarness) -> None:
     """Each kill comes during a batch or just after one."""
     rng, kills = random.Random(20), round(fault_seconds(3, 50))
     number = 50 * kills
@@ -184,7 +184,7 @@ def test_o_20_consumers_killed_at_random(site: ConsumerHarness) -> None:
 
 @pytest.mark.extended
 @both
-def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: ConsumerHarness) -> None:
+def test_eight_competing_consumers_reclaim_each_delivery_once(site: ConsumerHarness) -> None:
     site.leave(100)
     barrier = site.folder / "barrier"
     barrier.mkdir()
@@ -205,7 +205,7 @@ def test_o_13_eight_competing_consumers_reclaim_each_delivery_once(site: Consume
     indirect=["site"],
     ids=["stopped", "a handler hangs", "stopped with a job"],
 )
-def test_o_14_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung: bool) -> None:
+def test_frozen_consumer_does_not_block_others(site: ConsumerHarness, hung: bool) -> None:
     """The consumer freezes in a transaction, and commits it after resuming without retaking its lost claims.
 
     Its acknowledgement of a job that another worker has claimed is rejected.
@@ -262,7 +262,7 @@ ProcessedMessages.insert_one = frozen
 @pytest.mark.long
 @both
 @pytest.mark.parametrize("where", ["before it inserts", "in a transaction that is ended"])
-def test_o_14_resumed_consumer_skips_events_finished_by_others(site: ConsumerHarness, where: str) -> None:
+def test_resumed_consumer_skips_events_finished_by_others(site: ConsumerHarness, where: str) -> None:
     """Another worker reclaims and finishes the deliveries before the frozen one resumes."""
     early = where == "before it inserts"
     site.hand_out(HANDLERS + FREEZES)
@@ -317,7 +317,7 @@ def test_poison_message_does_not_block_other_events(site: ConsumerHarness) -> No
 
 
 @pytest.mark.long
-def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarness) -> None:
+def test_removing_names_during_a_restart_loses_nothing(site: ConsumerHarness) -> None:
     """c1 is killed with ten deliveries. Names are removed repeatedly while another worker and a new c1 run."""
     site.add(10)
     first = site.consumer(CONSUMER_PROCESS_NAME="c1", GATE=str(site.folder / "gate"))
@@ -346,7 +346,7 @@ def test_o_25_removing_names_during_a_restart_loses_nothing(site: ConsumerHarnes
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", each_server(others=pytest.mark.extended))
-def test_o_23_consumer_recovers_from_deleted_streams_and_groups(
+def test_consumer_recovers_from_deleted_streams_and_groups(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer], tmp_path: Path
 ) -> None:
     with ExitStack() as stack:

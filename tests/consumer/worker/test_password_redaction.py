@@ -1,4 +1,4 @@
-"""Passwords never appear in output, HTTP responses or stored errors (case O-95)."""
+"""Passwords never appear in output, HTTP responses or stored errors."""
 
 from __future__ import annotations
 
@@ -122,9 +122,7 @@ def closed_port() -> Iterator[int]:
 
 
 @pytest.mark.long
-def test_o_95_no_command_ever_shows_a_password(
-    protected_urls: dict[str, str], closed_port: int, tmp_path: Path
-) -> None:
+def test_no_command_ever_shows_a_password(protected_urls: dict[str, str], closed_port: int, tmp_path: Path) -> None:
     """Try each connection URL fault with full logging. Commands that retry are stopped once they log it."""
 
     def wrong(name: str) -> dict[str, str]:
@@ -223,7 +221,7 @@ if os.environ.get("BROKEN"):
 
 @pytest.mark.long
 @pytest.mark.parametrize("form", [pytest.param("text", marks=pytest.mark.extended), "json"])
-def test_o_95_url_passwords_in_handler_errors_are_redacted(
+def test_url_passwords_in_handler_errors_are_redacted(
     protected_urls: dict[str, str], tmp_path: Path, form: str
 ) -> None:
     """The URLs come from files. Logs, PostgreSQL and Redis are searched for the password."""

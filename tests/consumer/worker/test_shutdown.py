@@ -36,7 +36,7 @@ from tests.support.wallet import Database, entry, wallet
 
 @pytest.mark.long
 @both
-def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
+def test_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> None:
     """Other workers receive the deliveries before the claims expire. Only fast jobs are fetched together."""
     gate, other_gate = site.folder / "first", site.folder / "second"
     first = site.consumer(CONSUMER_CLAIM_SECONDS="3600", CONSUMER_PROCESS_NAME="first", GATE=str(gate))
@@ -60,7 +60,7 @@ def test_o_86_shutdown_releases_unstarted_deliveries(site: ConsumerHarness) -> N
 
 
 @pytest.mark.extended
-def test_o_86_shutdown_with_the_acceptance_case_parameters(site: ConsumerHarness) -> None:
+def test_shutdown_with_a_backlog_starts_no_delivery_twice(site: ConsumerHarness) -> None:
     settings = {"CONSUMER_CLAIM_SECONDS": "3600", "CONSUMER_BATCH_SIZE": "50", "CONSUMER_CHECK_SECONDS": "1"}
     gate = site.folder / "gate"  # blocks the second consumer, so that all effects are the first one's
     site.add(50)
@@ -79,7 +79,7 @@ def test_o_86_shutdown_with_the_acceptance_case_parameters(site: ConsumerHarness
 
 @pytest.mark.long
 @both
-def test_o_86_released_deliveries_are_not_counted(site: ConsumerHarness) -> None:
+def test_released_deliveries_are_not_counted(site: ConsumerHarness) -> None:
     """This holds for repeated releases, and for a delivery whose handler had started."""
     site.add(16)
     gate = site.folder / "gate"
@@ -94,7 +94,7 @@ def test_o_86_released_deliveries_are_not_counted(site: ConsumerHarness) -> None
     site.settled(16)
 
 
-def test_o_86_deliveries_outside_the_running_group_are_released_immediately(database_url: str) -> None:
+def test_deliveries_outside_the_running_group_are_released_immediately(database_url: str) -> None:
     """The release waits for neither the running handler nor the drain timeout."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
     consumer = Consumer("ledger", topics=["a", "b"])
@@ -124,7 +124,7 @@ def test_o_86_deliveries_outside_the_running_group_are_released_immediately(data
 
 @pytest.mark.long
 @both
-def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: ConsumerHarness) -> None:
+def test_shutdown_finishes_and_acknowledges_running_deliveries(site: ConsumerHarness) -> None:
     site.add(1)
     gate = site.folder / "gate"
     process = site.consumer(GATE=str(gate))
@@ -143,7 +143,7 @@ def test_o_87_shutdown_finishes_and_acknowledges_running_deliveries(site: Consum
     [("stream", "in Python"), ("stream", "in PostgreSQL"), ("queue", "in Python")],
     indirect=["site"],
 )
-def test_o_87_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHarness, where: str) -> None:
+def test_drain_timeout_rolls_back_and_releases_deliveries(site: ConsumerHarness, where: str) -> None:
     """A running statement is cancelled too, because its locks would block other workers."""
     site.add(2)
     gate = site.folder / "gate"
@@ -175,7 +175,7 @@ def sleeping(site: ConsumerHarness) -> bool:
         return connection.execute(query).fetchone() is not None
 
 
-def test_o_87_shutdown_preserves_scheduled_retries(database_url: str) -> None:
+def test_shutdown_preserves_scheduled_retries(database_url: str) -> None:
     """The interrupted retry is released uncounted, although the open transaction had locked its row."""
     transport, busy, gate = MemoryTransport(), threading.Event(), threading.Event()
     consumer = Consumer("ledger", topics=["a"], retry=Retry(first_seconds=0.01))
@@ -209,7 +209,7 @@ def test_o_87_shutdown_preserves_scheduled_retries(database_url: str) -> None:
 
 @both
 @pytest.mark.long
-def test_o_88_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
+def test_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
     process = site.consumer(CONSUMER_BLOCK_SECONDS="30", CONSUMER_CHECK_SECONDS="60", CONSUMER_CLAIM_SECONDS="3600")
     site.add(1)
     site.settled(1)
@@ -218,7 +218,7 @@ def test_o_88_sigterm_stops_an_idle_consumer(site: ConsumerHarness) -> None:
     assert "action=consumer_stopped" in site.output()
 
 
-def test_o_88_reads_request_at_most_one_second_of_blocking(start: Callable[..., Worker]) -> None:
+def test_reads_request_at_most_one_second_of_blocking(start: Callable[..., Worker]) -> None:
     """An idle worker notices a stop request only between reads."""
     timeouts: list[float] = []
 
@@ -252,7 +252,7 @@ def test_close_sends_no_requests_after_a_redis_timeout(
 
 @pytest.mark.long
 @both
-def test_o_88_sigterm_during_a_delivery(site: ConsumerHarness) -> None:
+def test_sigterm_during_a_delivery_loses_no_event(site: ConsumerHarness) -> None:
     """The signal arrives just before or after the event. The next worker need not wait for a claim to expire."""
     tries, rng = round(fault_seconds(3, 200)), random.Random(88)
     for number in range(1, tries + 1):
@@ -272,7 +272,7 @@ def test_o_88_sigterm_during_a_delivery(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.extended
-def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
+def test_stop_request_during_a_delivery_loses_no_event(site: ConsumerHarness) -> None:
     """The next worker need not wait for a claim to expire."""
     consumer = Consumer("ledger", topics=[TOPIC])
 
@@ -302,7 +302,7 @@ def test_o_88_stop_request_during_a_delivery(site: ConsumerHarness) -> None:
 
 @pytest.mark.long
 @both
-def test_o_88_second_signal_exits_immediately(site: ConsumerHarness) -> None:
+def test_second_signal_exits_immediately(site: ConsumerHarness) -> None:
     """Nothing unfinished is acknowledged."""
     site.add(1)
     gate = site.folder / "gate"

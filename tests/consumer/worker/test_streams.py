@@ -52,7 +52,7 @@ def five_credits() -> list[Event]:
 
 
 @pytest.mark.long
-def test_o_22_the_first_consumer_starts_late(site: StreamHarness) -> None:
+def test_a_consumer_that_starts_late_receives_earlier_events(site: StreamHarness) -> None:
     """A new group starts at the beginning of the stream, and an idle consumer blocks instead of polling."""
     site.record(*five_credits())
     site.relay().run_once()
@@ -95,7 +95,7 @@ def counting(name: str) -> Consumer:
 
 
 @pytest.mark.long
-def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
+def test_each_group_on_a_stream_receives_every_event(site: StreamHarness) -> None:
     """Trimming keeps the entries that a stopped group has not acknowledged."""
     relay = site.relay(stream_keep_seconds=0, trim_seconds=0.001)
     site.worker(counting("mailer")).run_once()  # creates the group
@@ -116,7 +116,7 @@ def test_o_19_two_groups_on_one_stream(site: StreamHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_21_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) -> None:
+def test_no_read_is_noack_and_no_ack_precedes_its_commit(site: StreamHarness) -> None:
     """Checks the commands with MONITOR, and the ledger from another session at each XACK."""
     site.record(*five_credits())
     site.relay().run_once()
@@ -218,7 +218,7 @@ VALUES: list[Any] = [
 ]  # fmt: skip
 
 
-def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
+def test_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     """Integers and floats are exact, Decimals become exact strings, and the bytes never change."""
     recorded = event("numbers", {"values": VALUES, "map": {str(n): v for n, v in enumerate(VALUES)}})
     seen: list[Envelope] = []
@@ -239,7 +239,7 @@ def test_o_68_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> None:
+def test_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> None:
     payloads: list[Any] = [None, {}, [], "", 0, False]
     seen: list[Any] = []
     consumer = Consumer("ledger", topics=[TOPIC])
@@ -256,7 +256,7 @@ def test_o_72_empty_payloads_are_delivered_unchanged(site: StreamHarness) -> Non
 @pytest.mark.parametrize(
     "threshold", [pytest.param(None, marks=pytest.mark.extended), 5], ids=["nothing prepared", "prepared"]
 )
-def test_o_74_a_column_is_added_under_running_processes(
+def test_running_processes_continue_after_a_column_is_added(
     site: StreamHarness, threshold: int | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """No statement fails, although prepared statements predate the column."""
@@ -291,7 +291,7 @@ def test_o_74_a_column_is_added_under_running_processes(
     [(2, _RESP2Parser), (2, _HiredisParser), (3, None)],  # parsers are chosen for RESP 2 only
     ids=["resp2-python", "resp2-hiredis", "resp3"],
 )
-def test_o_69_binary_values_do_not_affect_other_entries(
+def test_binary_values_do_not_affect_other_entries(
     site: StreamHarness, decode: bool, parser: Any, protocol: int
 ) -> None:
     if parser is _HiredisParser and not HIREDIS_AVAILABLE:

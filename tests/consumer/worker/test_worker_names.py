@@ -1,4 +1,4 @@
-"""Removal of worker names from consumer groups (case O-55)."""
+"""Removal of worker names from consumer groups."""
 
 from __future__ import annotations
 
@@ -30,9 +30,7 @@ def names(site: StreamHarness, group: str = "ledger") -> set[str]:
 
 
 @pytest.mark.long
-def test_o_55_worker_names_do_not_accumulate_across_restarts(
-    site: StreamHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_worker_names_do_not_accumulate_across_restarts(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half the workers stop cleanly and deregister. The others crash, half of them with a pending delivery."""
     restarts = round(fault_seconds(20, 200))
     abandoned = restarts // 4
@@ -66,7 +64,7 @@ def test_o_55_worker_names_do_not_accumulate_across_restarts(
     assert (site.pending(), site.count("SELECT count(*) FROM public.processed_messages")) == (0, restarts)
 
 
-def test_o_55_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
+def test_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
     held = entry()
     site.add(held, entry())
     keeps = site.worker(wallet(), process_name="keeps")
@@ -82,7 +80,7 @@ def test_o_55_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
     assert (site.effects, site.pending(), names(site)) == (2, 0, {"keeps"})
 
 
-def test_o_55_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.worker.loop.INTERVAL_SECONDS", 0)
     site.add(entry(), entry())
     site.redis.xgroup_create(site.key(), "ledger", "0")

@@ -1,4 +1,4 @@
-"""O-94: SQL in arguments and environment variables is not executed, and schema names are quoted."""
+"""SQL in arguments and environment variables is not executed, and schema names are quoted."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def lines() -> Iterator[list[str]]:
 
 
 @pytest.mark.extended
-def test_o_94_sql_in_arguments_is_not_executed(run: Run, database_url: str) -> None:
+def test_sql_in_arguments_is_not_executed(run: Run, database_url: str) -> None:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE public.accounts ()")
         tried = 0
@@ -92,7 +92,7 @@ def test_o_94_sql_in_arguments_is_not_executed(run: Run, database_url: str) -> N
         connection.execute("SELECT FROM public.accounts")
 
 
-def test_o_94_sql_in_environment_variables_is_rejected(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sql_in_environment_variables_is_rejected(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     outbox, consumer = ["outbox status", "outbox top --json", "outbox acl"], ["consumer doctor myapp.handlers:wallet"]
     for variable, lines in (
         ("OUTBOX_SCHEMA", outbox[:2]),

@@ -148,7 +148,7 @@ def test_unreadable_consumer_schema_is_skipped(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_56_reports_the_oldest_snapshot_and_its_session(harness: RelayHarness) -> None:
+def test_reports_the_oldest_snapshot_and_its_session(harness: RelayHarness) -> None:
     def oldest(seconds: float) -> Finding:
         return single(examine(harness.settings(), Limits(transaction_seconds=seconds)), "oldest-snapshot")
 

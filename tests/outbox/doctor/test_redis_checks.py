@@ -30,7 +30,7 @@ def redis_finding(server: ValkeyServer | ServerFacts, code: str) -> Finding:
 
 
 @pytest.mark.long
-def test_o_52_an_evicting_policy_is_found(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
+def test_an_evicting_policy_is_found(database_url: str, own_valkey: Callable[..., ValkeyServer]) -> None:
     levels = {"noeviction": "ok", "allkeys-lru": "error", "allkeys-random": "error", "volatile-lru": "warning"}
     with RelayHarness(database_url, own_valkey().url) as harness:
         for maxmemory in ("0", "1gb"):

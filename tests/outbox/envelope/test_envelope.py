@@ -127,7 +127,7 @@ def test_a_topic_is_checked_under_the_name_given() -> None:
 @pytest.mark.parametrize(
     "text", ["a\x00b", "emoji 😀", "שלום", "e\u0301", "𠜎", "\u2028", "\x7f", "\ufeff", "\\u0000", '"\\']
 )
-def test_o_66_any_text_in_a_payload_comes_back_equal(text: str) -> None:
+def test_any_text_in_a_payload_comes_back_equal(text: str) -> None:
     got = received(event(payload={"t": [text], text: 1}))
     assert got.payload == {"t": [text], text: 1}
     assert hashlib.sha256(got.data).digest() == hashlib.sha256(encode_json({"t": [text], text: 1})).digest()
@@ -137,20 +137,20 @@ def test_o_66_any_text_in_a_payload_comes_back_equal(text: str) -> None:
     ("payload", "field"),
     [({"t": ["\ud800"]}, "payload.t[0]"), ({"t": {"\udfff": 1}}, "payload.t.<key>"), ("\ud83d", "payload")],
 )
-def test_o_66_a_lone_surrogate_is_refused_with_its_path(payload: Any, field: str) -> None:
+def test_a_lone_surrogate_is_refused_with_its_path(payload: Any, field: str) -> None:
     with pytest.raises(InvalidEvent, match="surrogate") as refused:
         event(payload=payload)
     assert refused.value.field == field
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_o_67_numbers_that_json_cannot_hold_are_refused_with_their_path(number: float) -> None:
+def test_numbers_that_json_cannot_hold_are_refused_with_their_path(number: float) -> None:
     with pytest.raises(InvalidEvent, match="JSON cannot represent") as refused:
         event(payload={"a": [1, [number]]})
     assert refused.value.field == "payload.a[1][0]"
 
 
-def test_o_71_a_naive_datetime_is_refused_and_an_aware_one_keeps_its_instant() -> None:
+def test_a_naive_datetime_is_refused_and_an_aware_one_keeps_its_instant() -> None:
     with pytest.raises(InvalidEvent, match="naive datetime") as refused:
         event(payload={"at": NAIVE})
     assert refused.value.field == "payload.at"
@@ -242,14 +242,14 @@ def test_json_given_as_bytes_is_kept_to_the_byte_and_decoded() -> None:
 
 
 @pytest.mark.parametrize("number", [9007199254740993, 9223372036854775807, -1, 2**80, 0])
-def test_o_68_integers_are_exact(number: int) -> None:
+def test_integers_are_exact(number: int) -> None:
     got = received(event(payload={"n": number}, version=MAX_VERSION))
     assert (got.payload["n"], type(got.payload["n"])) == (number, int)
     assert got.version == MAX_VERSION
 
 
 @pytest.mark.parametrize("text", ["1234567890.123456789", "1E+3", "0.10", "0.1234567890123456789", "-0"])
-def test_o_68_decimals_are_exact_as_strings(text: str) -> None:
+def test_decimals_are_exact_as_strings(text: str) -> None:
     got = received(event(payload={"d": Decimal(text)}))
     assert got.payload == {"d": text}
     assert str(Decimal(got.payload["d"])) == text
@@ -257,7 +257,7 @@ def test_o_68_decimals_are_exact_as_strings(text: str) -> None:
 
 
 @pytest.mark.parametrize("payload", [None, {}, [], "", 0, False])
-def test_o_72_an_empty_payload_is_that_value(payload: Any) -> None:
+def test_an_empty_payload_is_that_value(payload: Any) -> None:
     got = received(event(payload=payload))
     assert got.payload == payload
     assert type(got.payload) is type(payload)

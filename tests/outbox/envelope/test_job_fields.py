@@ -70,7 +70,7 @@ def test_job_delay_is_relative_to_now() -> None:
         ("payload", {"payload": math.nan}, "nan"),
     ],
 )
-def test_o_71_job_validation_error_names_field_and_rule(field: str, broken: dict[str, Any], rule: str) -> None:
+def test_job_validation_error_names_field_and_rule(field: str, broken: dict[str, Any], rule: str) -> None:
     with pytest.raises(InvalidEvent, match=rule) as caught:
         Job(**{"queue": "mail", "type": "send", "payload": 1, **broken})
     assert caught.value.field == field
@@ -95,7 +95,7 @@ def test_a_jobs_headers_are_reserved_in_queues_only() -> None:
         b"2030-01-31_09:00:00Z", b"2030-01-31T09:00:00+05:30:15",
     ],
 )  # fmt: skip
-def test_o_64_job_with_invalid_time_is_undecodable(text: bytes) -> None:
+def test_job_with_invalid_time_is_undecodable(text: bytes) -> None:
     fields = entry(Job(queue="mail", type="send", payload=1)) | {b"runat": text}
     with pytest.raises(UndecodableEntry, match="runat"):
         decode("queue/mail", fields)

@@ -44,18 +44,18 @@ def runs_code(source: str) -> list[str]:
 
 
 @pytest.mark.long
-def test_o_93_nothing_in_the_packages_unpickles_or_evaluates() -> None:
+def test_nothing_in_the_packages_unpickles_or_evaluates() -> None:
     files = [file for package in ("outbox", "consumer", "migrations") for file in (ROOT / package).rglob("*.py")]
     assert len(files) > 10
     assert {str(file): found for file in files if (found := runs_code(file.read_text()))} == {}
 
 
-def test_o_93_code_execution_check_detects_violations() -> None:
+def test_code_execution_check_detects_violations() -> None:
     bad = "import pickle\nfrom yaml import load\ndef f(x):\n    import shelve.x\n    return eval(x), re.compile(x)\n"
     assert sorted(runs_code(bad)) == ["eval", "pickle", "shelve.x", "yaml"]
 
 
-def test_o_93_a_pickle_is_undecodable_and_runs_nothing(tmp_path: Path) -> None:
+def test_a_pickle_is_undecodable_and_runs_nothing(tmp_path: Path) -> None:
     marker = tmp_path / "ran"
     poison = b"cposix\nsystem\n(S'touch " + str(marker).encode() + b"'\ntR."
     for fields in ({b"data": poison}, {b"job": poison}, {b"id": poison}, {poison: poison}):

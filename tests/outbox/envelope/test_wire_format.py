@@ -187,7 +187,7 @@ def test_unknown_fields_are_headers_and_the_relays_own_are_not() -> None:
         ("\ufffd", {b"\xff": b"x"}),
     ],
 )
-def test_o_63_a_malformed_field_is_named(field: str, change: dict[bytes, bytes | None]) -> None:
+def test_a_malformed_field_is_named(field: str, change: dict[bytes, bytes | None]) -> None:
     fields = {name: value for name, value in (entry(event()) | change).items() if value is not None}
     with pytest.raises(UndecodableEntry) as refused:
         decode("payments", fields)
@@ -195,13 +195,13 @@ def test_o_63_a_malformed_field_is_named(field: str, change: dict[bytes, bytes |
     assert not refused.value.retryable
 
 
-def test_o_63_extra_unknown_fields_do_no_harm() -> None:
+def test_extra_unknown_fields_do_no_harm() -> None:
     assert decode("payments", entry(event()) | {b"whatever": b"1"}).payload == {"a": 1}
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.dictionaries(st.sampled_from([b"id", b"type", b"data", b"version", b"time", b"subject", b"z"]), st.binary()))
-def test_o_63_any_entry_is_decoded_or_refused_and_nothing_else(fields: dict[bytes, bytes]) -> None:
+def test_any_entry_is_decoded_or_refused_and_nothing_else(fields: dict[bytes, bytes]) -> None:
     with suppress(UndecodableEntry):
         assert isinstance(decode("payments", fields), Envelope)
 
@@ -263,7 +263,7 @@ _odd = [
 
 @pytest.mark.parametrize("name", [*_usual, b"time", b"datacontenttype", b"specversion", b"batch", b"runat"])
 @pytest.mark.parametrize("topic", ["payments", "queue/mail"])
-def test_o_63_unusual_entry_decodes_identically_in_bulk(name: bytes, topic: str) -> None:
+def test_unusual_entry_decodes_identically_in_bulk(name: bytes, topic: str) -> None:
     usual = {name: b"2026-01-02T03:04:05Z"} | _usual
     for odd in _odd:
         entries = [usual, usual | {name: odd}, usual]
@@ -297,7 +297,7 @@ def test_decoding_is_strict() -> None:
             decode_json(data)
 
 
-def test_o_67_no_number_becomes_infinite_on_the_way() -> None:
+def test_no_number_becomes_infinite_on_the_way() -> None:
     """Python's json parses overflow as inf, which would corrupt sums in a numeric column."""
     for data in (b"1e400", b'{"a": [-1e309]}', b"1" * 400 + b".5"):
         with pytest.raises(ValueError, match="too large for a float"):

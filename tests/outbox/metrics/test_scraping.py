@@ -108,7 +108,7 @@ def run_worker(consumer: Consumer, harness: RelayHarness, observer: Metrics | No
 
 
 @pytest.mark.long
-def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None:
+def test_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None:
     """The set of series is the same after the second restart and after the last."""
     wallet, mailer = Consumer("wallet", topics=["payments"]), Consumer("mailer", queues=["mail"])
     restarts = int(fault_seconds(5, 200))
@@ -148,9 +148,7 @@ def test_o_97_restarts_and_events_create_no_new_series(harness: RelayHarness) ->
 
 
 @pytest.mark.long
-def test_o_98_dead_letters_and_backlogs_match_the_servers(
-    harness: RelayHarness, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_dead_letters_and_backlogs_match_the_servers(harness: RelayHarness, caplog: pytest.LogCaptureFixture) -> None:
     ledger, mailer = Consumer("ledger", topics=["payments"]), Consumer("mailer", queues=["mail"])
 
     @ledger.on("paid")

@@ -35,7 +35,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 
 
 @pytest.mark.long
-def test_o_42_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
+def test_five_relays_and_five_cleaners_do_not_pile_up(harness: RelayHarness) -> None:
     """Run eight short rounds instead of five minutes of one-second rounds, with 50 events each.
 
     Continuous cleanup without retention maximizes contention. Brief waits are expected, so only long ones count.

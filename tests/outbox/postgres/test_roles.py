@@ -320,7 +320,7 @@ def test_database_owner_can_create_roles_and_still_migrate(
 
 
 @pytest.mark.parametrize("prefix", ["a b", 'a"; DROP TABLE x; --', "pg_mine", "Outbox", "", "a" * 60])
-def test_o_94_invalid_role_prefixes_are_rejected(prefix: str) -> None:
+def test_invalid_role_prefixes_are_rejected(prefix: str) -> None:
     made = cached_cli.invoke(app, ["roles", "--prefix", prefix])
     assert made.exit_code != 0
     assert made.stdout == ""

@@ -46,7 +46,7 @@ def test_long_stream_pauses_and_resumes(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_53_full_memory_pauses_publishing_until_trimmed(
+def test_full_memory_pauses_publishing_until_trimmed(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server = own_valkey(settings={"maxmemory": "30mb", "maxmemory-policy": "noeviction"})

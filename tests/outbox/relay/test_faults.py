@@ -34,7 +34,7 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 
 
 @pytest.mark.long
-def test_o_04_paused_relays_preserve_order(harness: RelayHarness) -> None:
+def test_paused_relays_preserve_order(harness: RelayHarness) -> None:
     """Each pause lasts twenty transactions. The next test pauses with a batch in flight."""
     relays = [harness.start(OUTBOX_BATCH_ROWS="5") for _ in range(3)]
     eventually(lambda: harness.relays_connected() == 3)
@@ -72,7 +72,7 @@ class BlockingTransport(StreamTransport):
 
 @pytest.mark.core
 @pytest.mark.long
-def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> None:
+def test_a_relay_paused_between_seal_and_publish_preserves_order(harness: RelayHarness) -> None:
     """Another relay publishes the batch, and the late publish adds no duplicates."""
 
     def record_versions(first: int, last: int) -> None:
@@ -104,7 +104,7 @@ def test_o_04_a_relay_paused_between_seal_and_publish(harness: RelayHarness) -> 
 
 
 @pytest.mark.core
-def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -> None:
+def test_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -> None:
     for _ in range(3):
         harness.write()
         dying = harness.start("tests.support.relay_harness")
@@ -115,7 +115,7 @@ def test_o_09_crash_after_publishing_adds_no_duplicates(harness: RelayHarness) -
 
 
 @pytest.mark.long
-def test_o_09_killed_at_random(harness: RelayHarness) -> None:
+def test_relays_killed_at_random_publish_each_event_once(harness: RelayHarness) -> None:
     rnd = random.Random(9)
     recorded = interrupted = 0
     while interrupted < 4:  # on a busy machine, a relay may finish before it is killed
@@ -132,7 +132,7 @@ def test_o_09_killed_at_random(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_10_four_relays_publish_nothing_twice(harness: RelayHarness) -> None:
+def test_four_relays_publish_nothing_twice(harness: RelayHarness) -> None:
     relays = [harness.start(OUTBOX_BATCH_ROWS="10") for _ in range(4)]
     eventually(lambda: harness.relays_connected() == 4)
     for number in range(20):
@@ -148,7 +148,9 @@ def test_o_10_four_relays_publish_nothing_twice(harness: RelayHarness) -> None:
 
 @pytest.mark.parametrize("retries", [0, 3], ids=["our client", "a client that retries"])
 @pytest.mark.long
-def test_o_11_lost_replies(database_url: str, own_valkey: Callable[..., ValkeyServer], retries: int) -> None:
+def test_lost_replies_cause_no_duplicates(
+    database_url: str, own_valkey: Callable[..., ValkeyServer], retries: int
+) -> None:
     """Every tenth publish loses its reply. The default client rereads the marker; a retrying client resends."""
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness, Proxy(port_of(server.url)) as proxy:

@@ -135,7 +135,7 @@ def running(relay: Relay) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_o_30_nothing_counts_as_published_while_redis_is_unavailable(
+def test_nothing_counts_as_published_while_redis_is_unavailable(
     own_valkey: Callable[..., ValkeyServer], database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The relay retries through refused connections and then through timeouts."""

@@ -66,7 +66,7 @@ def test_all_event_fields_are_published_unchanged(harness: RelayHarness) -> None
     assert label.startswith(b"1:")
 
 
-def test_o_48_script_flush(own_valkey: Callable[..., ValkeyServer], database_url: str) -> None:
+def test_publishing_continues_after_a_script_flush(own_valkey: Callable[..., ValkeyServer], database_url: str) -> None:
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness:
         relay = harness.relay()
@@ -166,7 +166,7 @@ def test_pipelined_batch_never_overtakes_a_rejected_one(
 
 
 @pytest.mark.parametrize("name", SEPARATED)
-def test_o_90_names_that_resemble_internal_keys_are_rejected(harness: RelayHarness, name: str) -> None:
+def test_names_that_resemble_internal_keys_are_rejected(harness: RelayHarness, name: str) -> None:
     with pytest.raises(InvalidEvent, match="topic"):
         Event(topic=name, type="t", payload=None)
     with pytest.raises(SettingsError, match="name"):
@@ -178,7 +178,7 @@ def test_o_90_names_that_resemble_internal_keys_are_rejected(harness: RelayHarne
 
 
 @pytest.mark.long
-def test_o_90_similar_topics_and_prefixes_do_not_collide(harness: RelayHarness, prefix: str) -> None:
+def test_similar_topics_and_prefixes_do_not_collide(harness: RelayHarness, prefix: str) -> None:
     """Prefixes overlap, and topics resemble the lane and metadata keys of other topics."""
     prefixes, expected = [f"{prefix}t1", f"{prefix}t1:", f"{prefix}t1:a"], {}
     for number, own in enumerate(prefixes):

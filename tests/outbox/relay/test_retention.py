@@ -196,7 +196,7 @@ def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_u
 
 
 @pytest.mark.long
-def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_url: str, prefix: str) -> None:
+def test_default_partition_cleanup_uses_the_index(database_url: str, redis_url: str, prefix: str) -> None:
     with RelayHarness(database_url, redis_url, prefix) as harness:
         harness.fill(100_000)
         harness.db.execute("ANALYZE public.outbox_default")
@@ -213,7 +213,7 @@ def test_o_57_default_partition_cleanup_uses_the_index(database_url: str, redis_
 
 
 @pytest.mark.long
-def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarness) -> None:
+def test_concurrent_retention_drops_each_partition_once(harness: RelayHarness) -> None:
     fill(harness, 3500, old=False)
     relay(harness)
     age(harness)
@@ -254,9 +254,7 @@ def test_o_58_concurrent_retention_drops_each_partition_once(harness: RelayHarne
 
 
 @pytest.mark.long
-def test_o_58_bulk_retention_runs_alongside_producers_and_a_relay(
-    database_url: str, redis_url: str, prefix: str
-) -> None:
+def test_bulk_retention_runs_alongside_producers_and_a_relay(database_url: str, redis_url: str, prefix: str) -> None:
     """Uses 60,000 rows instead of the case's million, a quarter of them in the default partition."""
     with RelayHarness(database_url, redis_url, prefix) as harness, ExitStack() as stack:
         assert Store().partitions.create(harness.db, 15_000, 2) == 3

@@ -63,7 +63,7 @@ def test_publishing_changes_no_rows_and_writes_little_wal(
 
 
 @pytest.mark.long
-def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
+def test_late_commits_of_lower_positions_are_published(harness: RelayHarness) -> None:
     """Uses a fifth of the transactions of the acceptance case, and shorter ones."""
     relay, late = harness.relay(), harness.connect()
     held = harness.write(connection=late)
@@ -100,7 +100,7 @@ def test_o_01_late_commits_of_lower_positions(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_02_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
+def test_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
     relay, writer = harness.relay(), harness.connect()
     for _ in range(5):
         harness.write()
@@ -118,7 +118,7 @@ def test_o_02_rolled_back_positions_do_not_stall(harness: RelayHarness) -> None:
 
 @pytest.mark.core
 @pytest.mark.parametrize("with_event", [False, True], ids=["unrelated", "with its own event"])
-def test_o_03_open_transaction_does_not_delay_other_events(harness: RelayHarness, with_event: bool) -> None:
+def test_open_transaction_does_not_delay_other_events(harness: RelayHarness, with_event: bool) -> None:
     relay, forgotten = harness.relay(), harness.connect()
     forgotten.execute("SELECT pg_current_xact_id()")
     held = harness.write(connection=forgotten) if with_event else []
@@ -133,7 +133,7 @@ def test_o_03_open_transaction_does_not_delay_other_events(harness: RelayHarness
 
 
 @pytest.mark.core
-def test_o_08_order_after_a_heap_shuffle(harness: RelayHarness) -> None:
+def test_order_is_preserved_after_a_heap_shuffle(harness: RelayHarness) -> None:
     harness.fill(500, keys=1)
     harness.db.execute("UPDATE public.outbox SET source = 'x' WHERE position % 2 = 0 AND position <= 250")
     harness.db.execute("VACUUM public.outbox_default")
@@ -149,7 +149,7 @@ def test_o_08_order_after_a_heap_shuffle(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_56_long_snapshot_neither_blocks_publishing_nor_causes_bloat(harness: RelayHarness) -> None:
+def test_long_snapshot_neither_blocks_publishing_nor_causes_bloat(harness: RelayHarness) -> None:
     """Shortened from five minutes to a thousand events."""
     reading = harness.connect()
     reading.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
@@ -169,7 +169,7 @@ def test_o_56_long_snapshot_neither_blocks_publishing_nor_causes_bloat(harness: 
 
 
 @pytest.mark.long
-def test_o_57_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
+def test_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
     """Uses 60,000 rows instead of the case's two million, and forty polls instead of one minute."""
     relay = harness.relay(partition_rows=20_000, batch_rows=10_000)
     drain(relay)  # creates partitions

@@ -35,7 +35,7 @@ def test_group_progress_is_stored(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_26_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
+def test_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = eager_relay(harness, batch_rows=5, stream_keep_seconds=0, observer=seen.append)
     group, slow = ManualGroup(harness), ManualGroup(harness, "slow")
@@ -55,7 +55,7 @@ def test_o_26_entries_acknowledged_by_all_groups_are_trimmed(harness: RelayHarne
 
 
 @pytest.mark.long
-def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
+def test_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     """Uses 400 entries instead of the case's 20,000. Status names the group, and MAXLEN is never used."""
     relay, group = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness)
     mailer = Consumer("mailer", topics=[TOPIC])
@@ -100,7 +100,7 @@ def test_o_26_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     assert harness.length() <= 1
 
 
-def test_o_26_group_missing_from_redis_prevents_trimming(harness: RelayHarness) -> None:
+def test_group_missing_from_redis_prevents_trimming(harness: RelayHarness) -> None:
     relay, group, lost = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness), ManualGroup(harness, "lost")
     ids = harness.write(10)
     relay()

@@ -334,7 +334,7 @@ def test_dead_letters_outlive_their_ledger_rows() -> None:
         ("redis_url", f"redis+sentinel://u:{PASSWORD}@h/x?sentinel_password=S3cr3t&x=1"),
     ],
 )
-def test_o_95_a_malformed_address_is_not_shown(field: str, url: str) -> None:
+def test_a_malformed_address_is_not_shown(field: str, url: str) -> None:
     with pytest.raises(SettingsError) as refused:
         settings(**{field: url})
     seen: BaseException | None = refused.value
@@ -345,7 +345,7 @@ def test_o_95_a_malformed_address_is_not_shown(field: str, url: str) -> None:
     assert field.upper() in str(refused.value)
 
 
-def test_o_95_settings_never_display_passwords() -> None:
+def test_settings_never_display_passwords() -> None:
     made = settings(database_url=f"postgresql://u:{PASSWORD}@h/d", redis_url=f"redis://:{PASSWORD}@h/0")
     for shown in (str(made), repr(made), f"{made}", str(made.model_dump()), made.model_dump_json()):
         assert "S3cr3t" not in shown
@@ -356,7 +356,7 @@ def test_o_95_settings_never_display_passwords() -> None:
 @pytest.mark.parametrize(
     "name", ["public", "tenant_a", "TenantA", "tenant-a", "select", "té", "a b", "a.b", "1a", "ü" * 31]
 )
-def test_o_89_schema_names_that_work(name: str) -> None:
+def test_valid_schema_names_are_accepted(name: str) -> None:
     assert check_schema(name) == name
 
 
@@ -367,7 +367,7 @@ def test_o_89_schema_names_that_work(name: str) -> None:
         "a{s}b", "a\x00", "pg_catalog", "PG_x", "n" * 64, "ü" * 32, None, 7,
     ],
 )  # fmt: skip
-def test_o_94_schema_names_that_are_refused(name: Any) -> None:
+def test_invalid_schema_names_are_rejected(name: Any) -> None:
     with pytest.raises(SettingsError, match="schema: "):
         check_schema(name)
 

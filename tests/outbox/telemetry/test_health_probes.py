@@ -1,4 +1,4 @@
-"""Health probes of real processes detect a stall or outage, name its cause and recover (case O-96)."""
+"""Health probes of real processes detect a stall or outage, name its cause and recover."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ CONSUMER = ("consumer", "run", "shop:wallet")
 
 
 @pytest.mark.long
-def test_o_96_idle_processes_are_healthy(site: ConsumerHarness) -> None:
+def test_idle_processes_are_healthy(site: ConsumerHarness) -> None:
     """Includes a standby relay."""
     processes = [ProbedProcess(site, *command, stall_seconds=2) for command in (RELAY, RELAY, CONSUMER)]
     for probed in processes:
@@ -63,7 +63,7 @@ def test_o_96_idle_processes_are_healthy(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_96_hung_handler_fails_readiness(site: ConsumerHarness) -> None:
+def test_hung_handler_fails_readiness(site: ConsumerHarness) -> None:
     gate = site.folder / "go"
     consumer = ProbedProcess(site, *CONSUMER, stall_seconds=SHORT_TIMEOUT, GATE=str(gate))
     consumer.wait_for("ok")
@@ -80,7 +80,7 @@ def test_o_96_hung_handler_fails_readiness(site: ConsumerHarness) -> None:
 
 @pytest.mark.long
 @both
-def test_o_96_unloadable_scripts_fail_readiness(site: ConsumerHarness) -> None:
+def test_unloadable_scripts_fail_readiness(site: ConsumerHarness) -> None:
     """Relays and queue workers both depend on Lua scripts."""
     processes = {ProbedProcess(site, *RELAY): f"{TOPIC}.*NOPERM"}
     if isinstance(site, QueueHarness):
@@ -100,7 +100,7 @@ def test_o_96_unloadable_scripts_fail_readiness(site: ConsumerHarness) -> None:
 
 
 @pytest.mark.long
-def test_o_96_unresponsive_connections_are_reported(site: ConsumerHarness) -> None:
+def test_unresponsive_connections_are_reported(site: ConsumerHarness) -> None:
     """Redis commands time out and are retried. PostgreSQL statements have no time limit, so the loop stalls."""
     with Proxy(port_of(site.redis_url)) as redis, Proxy(port_of(site.database_url)) as postgres:
         servers = {"REDIS_URL": through(redis, site.redis_url), "DATABASE_URL": through(postgres, site.database_url)}
@@ -124,7 +124,7 @@ def test_o_96_unresponsive_connections_are_reported(site: ConsumerHarness) -> No
 
 
 @pytest.mark.long
-def test_o_96_relay_blocked_on_a_lock_fails_liveness(site: ConsumerHarness) -> None:
+def test_relay_blocked_on_a_lock_fails_liveness(site: ConsumerHarness) -> None:
     relay = ProbedProcess(site, *RELAY, stall_seconds=SHORT_TIMEOUT)
     relay.wait_for("ok")
     with site.connect() as connection:

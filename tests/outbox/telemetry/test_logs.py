@@ -78,7 +78,7 @@ def failure() -> BaseException:
 
 
 @pytest.mark.parametrize("formatter", [JsonFormatter(), TextFormatter()])
-def test_o_95_passwords_are_redacted(formatter: logging.Formatter) -> None:
+def test_passwords_are_redacted(formatter: logging.Formatter) -> None:
     remember(PASSWORD)
     entry = record(
         "to %s", f"redis://:{PASSWORD}@h", error=failure(), url=f"redis://:{PASSWORD}@h", all=[{PASSWORD: PASSWORD}]

@@ -38,7 +38,7 @@ def _nothing_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
         lambda: redis_address(f"redis+sentinel://h/x?sentinel_password={quote(PASSWORD, safe='')}"),
     ],
 )
-def test_o_95_registered_password_is_redacted_in_every_encoding(address: object) -> None:
+def test_registered_password_is_redacted_in_every_encoding(address: object) -> None:
     texts = [
         f"it is {PASSWORD}, they say",
         f"x{PASSWORD}x",
@@ -89,7 +89,7 @@ def test_common_words_are_redacted_only_in_password_positions() -> None:
         ("PGPASSWORD=S3", "PGPASSWORD=***"),
     ],
 )
-def test_o_95_unregistered_passwords_are_redacted_by_position(text: str, left: str) -> None:
+def test_unregistered_passwords_are_redacted_by_position(text: str, left: str) -> None:
     assert redact(text) == left
 
 
@@ -113,7 +113,7 @@ def test_redaction_does_not_backtrack_excessively() -> None:
     assert time.thread_time() - started < 5
 
 
-def test_o_95_libraries_errors_and_reprs_that_quote_a_login() -> None:
+def test_passwords_in_library_errors_and_reprs_are_redacted() -> None:
     """Covers errors and reprs from the servers, redis-py and SQLAlchemy."""
     output = "unknown command 'AUTH', with args beginning with: 'default' 'S3cr3t!%40' "
     redis_address(f"redis://:{quote(PASSWORD, safe='')}@h/0")

@@ -25,7 +25,9 @@ from tests.support.wallet import TABLES, TOPIC, wallet
 
 
 @pytest.mark.long
-def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str) -> None:
+def test_cancelled_producers_record_events_only_with_their_business_data(
+    database_url: str, redis_url: str, prefix: str
+) -> None:
     """Cancel a third of 300 tasks at random times, with 100 ms of response latency.
 
     The business row and its event commit atomically. No connection leaks, stays in a transaction or returns another
@@ -95,7 +97,7 @@ def test_o_49_cancelled_producers(database_url: str, redis_url: str, prefix: str
 
 
 @pytest.mark.long
-def test_o_81_no_pool_has_threads_that_can_die(database_url: str, redis_url: str, prefix: str) -> None:
+def test_no_pool_has_threads_that_can_die(database_url: str, redis_url: str, prefix: str) -> None:
     """psycopg-pool is not used, and connections that close while idle are replaced."""
     program = "import sys, outbox.cli, consumer.cli, consumer.testing; sys.exit('psycopg_pool' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -34,7 +34,7 @@ def test_an_empty_search_path_does_no_harm(url: str, kind: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c"])
-def test_o_89_events_go_to_the_schema_they_are_meant_for(url: str, name: str) -> None:
+def test_events_go_to_the_schema_they_are_meant_for(url: str, name: str) -> None:
     schema.upgrade(url, "outbox", schema=name)
     writer = Writer(schema=name)
     for kind in ("psycopg", "session", "connection"):
@@ -48,7 +48,7 @@ def test_o_89_events_go_to_the_schema_they_are_meant_for(url: str, name: str) ->
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:Did not recognize type")  # xid8, pg_snapshot: by SQLAlchemy's reflection
-def test_o_89_schema_translate_map_applies_to_events(empty_database_url: str) -> None:
+def test_schema_translate_map_applies_to_events(empty_database_url: str) -> None:
     for name in ("public", "tenant"):
         schema.upgrade(empty_database_url, "outbox", schema=name)
     engine = sa.create_engine(dialect(empty_database_url), poolclass=NullPool)
@@ -200,7 +200,7 @@ def test_table_accepts_values_at_the_limits(url: str) -> None:
         record(connection, Event(topic="a", type="b", payload=1, headers=most))
 
 
-def test_o_94_values_in_the_sql_function_are_only_ever_values(url: str) -> None:
+def test_values_in_the_sql_function_are_only_ever_values(url: str) -> None:
     nasty = "x'); SELECT pg_sleep(5)--\"; DROP TABLE accounts; --"
     with psycopg.connect(url) as connection:
         connection.execute(

@@ -56,8 +56,8 @@ def test_all_fields_arrive_as_recorded(database_url: str) -> None:
     )  # fmt: skip
 
 
-def test_o_66_text_is_equal_to_the_byte(database_url: str) -> None:
-    """`test_writer.py` covers rejected text (NUL in a key, lone surrogates); O-69 covers bytes on real streams."""
+def test_text_is_equal_to_the_byte(database_url: str) -> None:
+    """`test_writer.py` covers rejected text (NUL in a key, lone surrogates)."""
     texts = ["a\x00b", "😀", "שלום", "e\u0301", "𠜎", "\u2028", "\\u0000", "%s %(a)s :name {x}"]
     events = [event({"t": text}) for text in texts]
     got = delivered(database_url, events)
@@ -65,7 +65,7 @@ def test_o_66_text_is_equal_to_the_byte(database_url: str) -> None:
     assert [hashlib.sha256(one.data).digest() for one in got] == [hashlib.sha256(e.data).digest() for e in events]
 
 
-def test_o_68_numbers_are_exact(database_url: str) -> None:
+def test_numbers_are_exact(database_url: str) -> None:
     integers = [9007199254740993, 9223372036854775807, -1, 2**80]
     decimals = ["1234567890.123456789", "1E+3", "0.10", "0.1234567890123456789"]
     raw = b'{"n": 0.1234567890123456789, "m":1.10 }'
@@ -78,13 +78,13 @@ def test_o_68_numbers_are_exact(database_url: str) -> None:
     assert got[2].data == raw
 
 
-def test_o_69_bytes_are_equal(database_url: str) -> None:
+def test_binary_payloads_are_preserved(database_url: str) -> None:
     (got,) = delivered(database_url, [event(bytes(range(256)), content_type="application/octet-stream")])
     assert (got.payload, got.content_type) == (bytes(range(256)), "application/octet-stream")
 
 
 @pytest.mark.parametrize("time_zone", ["Asia/Kolkata", "America/New_York"])
-def test_o_71_instants_depend_on_no_time_zone(database_url: str, time_zone: str, process_time_zone: str) -> None:
+def test_instants_depend_on_no_time_zone(database_url: str, time_zone: str, process_time_zone: str) -> None:
     """Covers session and process time zones, but not the case's delayed events."""
     assert time.tzname[0] in {"Asia/Kolkata": ("IST",), "America/New_York": ("EST",)}[process_time_zone]
     instants = [
@@ -100,7 +100,7 @@ def test_o_71_instants_depend_on_no_time_zone(database_url: str, time_zone: str,
     assert [datetime.fromisoformat(one.payload["at"]) for one in got] == instants
 
 
-def test_o_72_empty_payloads_are_preserved(database_url: str) -> None:
+def test_empty_payloads_are_preserved(database_url: str) -> None:
     values: list[Any] = [None, {}, [], "", 0, False]
     got = [one.payload for one in delivered(database_url, [event(value) for value in values])]
     assert got == values

@@ -59,7 +59,7 @@ async def test_an_event_is_rolled_back_with_the_business_data(doing: Doing, url:
 
 @pytest.mark.core
 @on_every_kind
-async def test_o_76_a_savepoint_that_is_rolled_back_publishes_nothing(doing: Doing, url: str) -> None:
+async def test_a_savepoint_that_is_rolled_back_publishes_nothing(doing: Doing, url: str) -> None:
     await doing.execute(CREDIT.format(50))
     kept = event(50)
     await doing.record(kept)
@@ -73,7 +73,7 @@ async def test_o_76_a_savepoint_that_is_rolled_back_publishes_nothing(doing: Doi
 
 
 @on_every_kind
-async def test_o_76_an_outer_rollback_undoes_a_released_savepoint(doing: Doing, url: str) -> None:
+async def test_an_outer_rollback_undoes_a_released_savepoint(doing: Doing, url: str) -> None:
     await doing.execute(CREDIT.format(50))
     async with doing.savepoint():
         await doing.record(event())
@@ -142,7 +142,7 @@ async def test_a_refusal_leaves_the_transaction_usable(doing: Doing, url: str) -
     ],
 )
 @pytest.mark.parametrize("kind", ["session", "psycopg"])
-def test_o_66_and_o_67_invalid_values_are_rejected_and_the_business_row_commits(
+def test_invalid_values_are_rejected_and_the_business_row_commits(
     url: str, kind: str, broken: dict[str, Any], field: str
 ) -> None:
     with opened(kind, url) as session:
@@ -284,7 +284,9 @@ def test_explicit_transaction_on_autocommit_connection_is_accepted(url: str) -> 
 
 
 @pytest.mark.parametrize("kind", SYNC + ASYNC)
-def test_o_77_through_a_transaction_pooler(kind: str, url: str, own_bouncer: Callable[..., Bouncer]) -> None:
+def test_events_are_recorded_through_a_transaction_pooler(
+    kind: str, url: str, own_bouncer: Callable[..., Bouncer]
+) -> None:
     """Two clients alternate between two backends. The writer needs no session state."""
     pooled = own_bouncer(url, pool_size=2).through(url)
     given = {"prepare_threshold": None}
@@ -316,7 +318,9 @@ def test_o_77_through_a_transaction_pooler(kind: str, url: str, own_bouncer: Cal
     ]
 
 
-def test_o_77_the_sql_function_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., Bouncer]) -> None:
+def test_the_sql_function_records_events_through_a_transaction_pooler(
+    url: str, own_bouncer: Callable[..., Bouncer]
+) -> None:
     pooled = own_bouncer(url, pool_size=1).through(url)
     for n in range(3):
         with psycopg.connect(pooled, prepare_threshold=None) as connection:

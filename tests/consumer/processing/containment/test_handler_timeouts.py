@@ -244,7 +244,7 @@ def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) 
 
 
 @pytest.mark.long
-def test_o_49_o_80_interrupted_handlers_leave_no_lost_or_partial_effects(
+def test_interrupted_handlers_leave_no_lost_or_partial_effects(
     database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Timeouts and shutdowns interrupt handlers of every kind in four threads, with network latency.

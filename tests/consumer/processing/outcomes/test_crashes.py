@@ -41,7 +41,7 @@ from tests.support.wallet import (
 )
 
 
-def test_o_62_event_over_max_deliveries_is_dead_lettered(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_event_over_max_deliveries_is_dead_lettered(database: Database, engine: sqlalchemy.Engine) -> None:
     fields = entry()
     processor = Processor(wallet(), engine)
     assert processor.process([Delivery(TOPIC, "1-0", fields, 6), Delivery(TOPIC, "2-0", entry(), 5)]) == [DEAD, APPLIED]
@@ -51,7 +51,7 @@ def test_o_62_event_over_max_deliveries_is_dead_lettered(database: Database, eng
     assert database.processed == {"applied": 1, "dead": 1}
 
 
-def test_o_62_crashes_during_retries_are_counted(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_crashes_during_retries_are_counted(database: Database, engine: sqlalchemy.Engine) -> None:
     handler = FailingHandler(ValueError())
     processor = Processor(fails(handler), engine, limits=ProcessingLimits(max_deliveries=3))
     processor.process(deliveries(entry("bad"), entry("bad")))
@@ -67,7 +67,7 @@ def test_o_62_crashes_during_retries_are_counted(database: Database, engine: sql
     assert len(handler.started) == 2
 
 
-def test_o_62_crash_is_recorded_against_the_running_event(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_crash_is_recorded_against_the_running_event(database: Database, engine: sqlalchemy.Engine) -> None:
     processor = Processor(wallet(), engine, limits=ProcessingLimits(max_deliveries=3))
     fields = entry()
     assert processor.record_crash(Delivery(TOPIC, "1-0", fields, 1)).outcome is RETRY

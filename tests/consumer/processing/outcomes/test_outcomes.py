@@ -170,7 +170,7 @@ def test_nothing_is_acknowledged_before_the_commit(database: Database, start: Ca
 
 
 @pytest.mark.core
-def test_o_21_an_event_whose_handler_fails_is_kept(database: Database, start: Callable[..., Worker]) -> None:
+def test_an_event_whose_handler_fails_is_kept(database: Database, start: Callable[..., Worker]) -> None:
     failed: set[uuid.UUID] = set()
     counts: dict[uuid.UUID, int] = {}
     ids = [uuid7() for _ in range(5)]
@@ -231,7 +231,7 @@ def test_large_deliveries_are_read_in_small_batches(database: Database, start: C
 
 
 @pytest.mark.core
-def test_o_63_undecodable_message_is_dead_lettered_verbatim(database: Database, start: Callable[..., Worker]) -> None:
+def test_undecodable_message_is_dead_lettered_verbatim(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     bad = [entry() | {b"id": b"not-a-uuid"}, entry(data=b"{"), entry()]
     del bad[2][b"id"]
@@ -267,14 +267,14 @@ def test_o_63_undecodable_message_is_dead_lettered_verbatim(database: Database, 
     ],
     ids=lambda fields: repr(sorted(fields))[:40],
 )
-def test_o_63_bytes_that_are_not_valid_text_are_dead_lettered(
+def test_bytes_that_are_not_valid_text_are_dead_lettered(
     fields: Fields, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     assert Processor(wallet(), engine).process(deliveries(fields, entry())) == [DEAD, APPLIED]
     assert database.dead == ["undecodable"]
 
 
-def test_o_93_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.Engine, tmp_path: Any) -> None:
+def test_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.Engine, tmp_path: Any) -> None:
     marker = tmp_path / "loaded"
     pickled = b"cos\nsystem\n(S'touch " + str(marker).encode() + b"'\ntR."
     batch = deliveries(
@@ -295,7 +295,7 @@ def test_o_93_a_pickle_is_never_loaded(database: Database, engine: sqlalchemy.En
 
 @pytest.mark.core
 @pytest.mark.parametrize("batch_size", [1, 2, 500])
-def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
+def test_an_older_or_unversioned_event_does_not_overwrite(
     batch_size: int, database: Database, start: Callable[..., Worker]
 ) -> None:
     """The unversioned event is dead-lettered and also has a ledger row, which makes 6 rows rather than 5."""
@@ -310,7 +310,7 @@ def test_o_06_an_older_or_unversioned_event_does_not_overwrite(
 
 
 @pytest.mark.long
-def test_o_07_an_update_before_its_create_does_not_touch_its_neighbors(
+def test_an_update_before_its_create_does_not_touch_its_neighbors(
     database: Database, start: Callable[..., Worker]
 ) -> None:
     """A's update raises until its create was seen; B's credits share the batch and are applied once."""

@@ -45,7 +45,7 @@ from tests.support.wallet import (
 )
 
 
-def test_o_34_unknown_type_is_parked_until_a_deploy(database: Database, start: Callable[..., Worker]) -> None:
+def test_unknown_type_is_parked_until_a_deploy(database: Database, start: Callable[..., Worker]) -> None:
     """The old version of a service parks type B; the new one handles it if deployed in time."""
     transport = MemoryTransport()
     unknown = entry("B")
@@ -64,9 +64,7 @@ def test_o_34_unknown_type_is_parked_until_a_deploy(database: Database, start: C
 
 
 @pytest.mark.long
-def test_o_34_unknown_type_is_dead_lettered_after_the_grace_period(
-    database: Database, start: Callable[..., Worker]
-) -> None:
+def test_unknown_type_is_dead_lettered_after_the_grace_period(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     unknown = entry("B")
     for fields in (entry(), unknown, entry()):

@@ -143,7 +143,7 @@ def test_commit_in_a_handler_is_deferred_until_it_returns(
 def _batch_of_ten(
     database: Database, engine: sqlalchemy.Engine, handler: Any
 ) -> tuple[list[Outcome | None], Counter[str]]:
-    """Three of ten events are duplicates; the sixth violates a unique constraint. O-21 covers acknowledgement."""
+    """Three of ten events are duplicates; the sixth violates a unique constraint."""
     database.connection.execute("INSERT INTO public.names VALUES ('taken')")
     consumer = wallet()
     consumer.on("named")(handler)
@@ -155,7 +155,7 @@ def _batch_of_ten(
     return processor.process(batch), database.processed
 
 
-def test_o_38_integrity_error_caught_in_a_savepoint_is_allowed(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_integrity_error_caught_in_a_savepoint_is_allowed(database: Database, engine: sqlalchemy.Engine) -> None:
     def handler(event: Envelope, session: Session) -> None:
         try:
             with session.begin_nested():
@@ -168,7 +168,7 @@ def test_o_38_integrity_error_caught_in_a_savepoint_is_allowed(database: Databas
     assert (database.effects, processed) == (10, {"applied": 10})
 
 
-def test_o_38_an_integrity_error_caught_without_a_savepoint_fails_that_event_only(
+def test_an_integrity_error_caught_without_a_savepoint_fails_that_event_only(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     def handler(event: Envelope, session: Session) -> None:
@@ -184,9 +184,7 @@ def test_o_38_an_integrity_error_caught_without_a_savepoint_fails_that_event_onl
     assert "session.begin_nested()" in caplog.text  # the remedy
 
 
-def test_o_38_continuing_in_an_aborted_transaction_fails_the_event(
-    database: Database, engine: sqlalchemy.Engine
-) -> None:
+def test_continuing_in_an_aborted_transaction_fails_the_event(database: Database, engine: sqlalchemy.Engine) -> None:
     def handler(event: Envelope, session: Session) -> None:
         try:
             session.add(Name(name=event.payload["name"]))
@@ -224,7 +222,7 @@ def test_flush_error_is_attributed_to_its_event(
 
 
 @pytest.mark.core
-def test_o_94_message_content_is_never_executed_as_sql(database: Database, engine: sqlalchemy.Engine) -> None:
+def test_message_content_is_never_executed_as_sql(database: Database, engine: sqlalchemy.Engine) -> None:
     """SQL in the type, key, field name or payload is inert in applied, dead-lettered and parked events."""
     injection = "x'); SELECT pg_sleep(3600)--\"; DROP TABLE accounts; --%s %(a)s {x} :y"
     consumer = wallet()
@@ -262,7 +260,7 @@ def test_failures_do_not_log_payloads(
     assert all("S3cr3t" not in record.getMessage() for record in caplog.records)
 
 
-def test_o_36_deliveries_deleted_while_pending_are_counted(database: Database, start: Callable[..., Worker]) -> None:
+def test_deliveries_deleted_while_pending_are_counted(database: Database, start: Callable[..., Worker]) -> None:
     """Covers the counting, which needs no Redis server."""
     transport, seen = MemoryTransport(), list[Measurement]()
     receipts = [transport.add(TOPIC, entry()) for _ in range(5)]

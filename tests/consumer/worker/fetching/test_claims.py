@@ -79,7 +79,7 @@ def claimed_until(site: ConsumerHarness, claim_seconds: float) -> float:
     [("stream", "sleeping"), ("stream", "CPU-bound"), ("stream", "blocked event loop"), ("queue", "sleeping")],
     indirect=["site"],
 )
-def test_o_12_o_85_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str) -> None:
+def test_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str) -> None:
     """No other worker runs, because it would rightly take over the claim whenever this one is denied the CPU."""
     claim_seconds = 0.3
     site.hand_out(SLOW_HANDLERS)
@@ -96,7 +96,7 @@ def test_o_12_o_85_slow_handler_keeps_its_claim(site: ConsumerHarness, kind: str
 
 @pytest.mark.long
 @both
-def test_o_15_o_16_new_workers_do_not_reclaim_running_deliveries(site: ConsumerHarness) -> None:
+def test_new_workers_do_not_reclaim_running_deliveries(site: ConsumerHarness) -> None:
     """Starting or restarting a worker reclaims nothing, and reclaiming does not depend on a worker starting."""
     gate = site.folder / "gate"
     first = site.consumer(CONSUMER_PROCESS_NAME="first", CONSUMER_CLAIM_SECONDS="60", GATE=str(gate))
@@ -145,7 +145,7 @@ def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness
 
 
 @pytest.mark.long
-def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_processed(site: ConsumerHarness) -> None:
+def test_deliveries_abandoned_by_the_only_consumer_are_reported_and_processed(site: ConsumerHarness) -> None:
     """`outbox status` reports the deliveries until a consumer of that topic reclaims them."""
     site.run("outbox", "relay")
     (site.folder / "other.py").write_text(
@@ -169,7 +169,7 @@ def test_o_39_deliveries_abandoned_by_the_only_consumer_are_reported_and_process
 
 
 @pytest.mark.long
-def test_o_35_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarness) -> None:
+def test_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarness) -> None:
     settings = {"CONSUMER_CLAIM_SECONDS": "0.3", "CONSUMER_MAX_DELIVERIES": "1000"}
     rng, rounds = random.Random(35), round(fault_seconds(2, 10))
     number = 50 * rounds
@@ -196,7 +196,7 @@ def test_o_35_consumers_killed_while_reclaiming_lose_nothing(site: ConsumerHarne
 
 @pytest.mark.extended
 @both
-def test_o_83_clock_skew_does_not_affect_claims_or_delayed_jobs(site: ConsumerHarness) -> None:
+def test_clock_skew_does_not_affect_claims_or_delayed_jobs(site: ConsumerHarness) -> None:
     """Relays and consumers run ten minutes ahead or behind, while a consumer with a correct clock is killed."""
     ahead, behind = skewed_clock("+10m"), skewed_clock("-10m")
     claim_seconds = 2.0  # four interpreters start concurrently, which can delay a renewal
@@ -254,7 +254,7 @@ def credit(event, connection):
 
 @pytest.mark.long
 @pytest.mark.parametrize("offset", ["+10m", pytest.param("-10m", marks=pytest.mark.extended)])
-def test_o_83_retries_follow_the_database_clock(site: ConsumerHarness, offset: str) -> None:
+def test_retries_follow_the_database_clock(site: ConsumerHarness, offset: str) -> None:
     """A skewed process clock neither skips the retry delay nor extends it by ten minutes."""
     site.hand_out(FAILS_ONCE)
     site.tracebacks = 3
@@ -277,7 +277,7 @@ def ports() -> Iterator[list[int]]:
 
 
 @pytest.mark.long
-def test_o_84_idle_workers_keep_updating_their_heartbeat(site: ConsumerHarness, ports: list[int]) -> None:
+def test_idle_workers_keep_updating_their_heartbeat(site: ConsumerHarness, ports: list[int]) -> None:
     """This includes a worker whose reads stay empty because another worker receives the events."""
     for port in ports:
         site.consumer(CONSUMER_HTTP_PORT=str(port), CONSUMER_BLOCK_SECONDS="2", CONSUMER_CHECK_SECONDS="0.4")

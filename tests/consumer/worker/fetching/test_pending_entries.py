@@ -27,7 +27,7 @@ def site(database_url: str, redis_url: str, prefix: str) -> Iterator[StreamHarne
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(redis_servers()))
-def test_o_36_deliveries_deleted_while_pending(
+def test_deliveries_deleted_while_pending_do_not_block_reclaiming(
     name: str, database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     with ExitStack() as stack:
@@ -48,7 +48,7 @@ def test_o_36_deliveries_deleted_while_pending(
         assert site.effects == 21
 
 
-def test_o_37_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
+def test_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
     """A previous process with the same name read five entries, of which two were then deleted."""
     ids = site.add(*(entry() for _ in range(5)))
     site.redis.xgroup_create(site.key(), "ledger", "0")

@@ -1,4 +1,4 @@
-"""Backends and helpers for the transport contract: memory, standalone servers and clusters (case O-91).
+"""Backends and helpers for the transport contract: memory, standalone servers and clusters.
 
 Queues differ from streams: they have one group, include the claim token in receipts, requeue released jobs, need no
 trimming, and deduplicate jobs by ID.

@@ -76,7 +76,7 @@ def test_deleted_pending_entries_are_reported_and_removed(backend: Any) -> None:
     assert backend.transport.claim(GROUP, "three", "a", 0, 10).missing == []
 
 
-def test_o_13_concurrent_claimers_get_each_delivery_once(backend: Any) -> None:
+def test_concurrent_claimers_get_each_delivery_once(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     names = [str(n) for n in range(100)]
     published(backend, *names)
@@ -174,7 +174,7 @@ def test_release_restores_previous_count(backend: Any) -> None:
     assert released(backend, "three", "a")[0].count == 2
 
 
-def test_o_14_release_ignores_deliveries_of_other_consumers(backend: Any) -> None:
+def test_release_ignores_deliveries_of_other_consumers(backend: Any) -> None:
     backend.transport.open(GROUP, ["a"])
     published(backend, "1", "2")
     late = backend.transport.read(GROUP, "paused", ["a"], 10, 0)
@@ -209,7 +209,7 @@ def test_owned_deliveries_are_recounted(backend: Any) -> None:
     assert backend.transport.recount(GROUP, "three", []) == []
 
 
-def test_o_12_renewed_delivery_is_not_claimed_or_counted(backend: Any) -> None:
+def test_renewed_delivery_is_not_claimed_or_counted(backend: Any) -> None:
     backend.transport.open(GROUP, ["a", "b"])
     published(backend, "1", "2")
     published(backend, "3", stream="b")
@@ -223,7 +223,7 @@ def test_o_12_renewed_delivery_is_not_claimed_or_counted(backend: Any) -> None:
     assert backend.transport.renew(GROUP, "one", []) == []
 
 
-def test_o_14_lost_claims_are_not_taken_back(backend: Any) -> None:
+def test_lost_claims_are_not_taken_back(backend: Any) -> None:
     """No operation regains a delivery that was claimed, acknowledged or lost with its group."""
     backend.transport.open(GROUP, ["a", "b"])
     published(backend, "1", "2", "3")

@@ -74,7 +74,7 @@ def test_group_progress(backend: Any) -> None:
 
 
 @only_streams
-def test_o_26_only_fully_acknowledged_entries_are_trimmed(backend: Any) -> None:
+def test_only_fully_acknowledged_entries_are_trimmed(backend: Any) -> None:
     publish_batches(backend, 1, 2, 3)
     assert trim(backend) == 6, "nothing is trimmed without a group"
     backend.transport.open(GROUP, ["a"])
@@ -92,7 +92,7 @@ def test_o_26_only_fully_acknowledged_entries_are_trimmed(backend: Any) -> None:
     assert backend.transport.markers(["a"]) == {"a": marker(3)}
 
 
-def test_o_26_entries_within_retention_are_not_trimmed(server: Server) -> None:
+def test_entries_within_retention_are_not_trimmed(server: Server) -> None:
     publish_batches(server, 1)
     server.transport.open(GROUP, ["a"])
     server.transport.ack(GROUP, server.transport.read(GROUP, "one", ["a"], 10, 0))
@@ -298,7 +298,7 @@ def test_republished_batches_do_not_count_as_progress(backend: Any) -> None:
     assert group_of(backend.transport.inspect("a")).acked == 3
 
 
-def test_o_25_names_with_pending_deliveries_are_never_removed(server: Server) -> None:
+def test_names_with_pending_deliveries_are_never_removed(server: Server) -> None:
     backend = server.transport
     publish_batches(server, 1, 2)
     backend.open(GROUP, ["a"])

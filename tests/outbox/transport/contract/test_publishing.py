@@ -177,7 +177,7 @@ def test_deleted_entries_do_not_disturb_the_marker(backend: Any) -> None:
     assert backend.transport.markers(["a"]) == {"a": marker(1)}
 
 
-def test_o_69_payload_bytes_are_preserved(backend: Any) -> None:
+def test_payload_bytes_are_preserved(backend: Any) -> None:
     payloads = [b"\xff\xfe\x00\x80", BINARY, b"", b"x" * 100_000, "é😀".encode()]
     ids = [str(n) for n in range(len(payloads))]
     run = Run(["data", "id", "type", "x"], [payloads, ids, ["té😀"] * len(payloads), [""] * len(payloads)])
@@ -192,7 +192,7 @@ def test_o_69_payload_bytes_are_preserved(backend: Any) -> None:
     assert backend.pending("a") == 0
 
 
-def test_o_69_external_fields_may_contain_any_bytes(backend: Any) -> None:
+def test_external_fields_may_contain_any_bytes(backend: Any) -> None:
     backend.add("a", {b"\xff\x00": BINARY})
     backend.transport.open(GROUP, ["a"])
     (found,) = backend.transport.read(GROUP, "one", ["a"], 10, 0)
@@ -200,7 +200,7 @@ def test_o_69_external_fields_may_contain_any_bytes(backend: Any) -> None:
 
 
 @pytest.mark.parametrize("backend", ALL_CLIENTS, indirect=True)
-def test_o_70_replies_are_independent_of_client_configuration(backend: Any) -> None:
+def test_replies_are_independent_of_client_configuration(backend: Any) -> None:
     """Covers empty and non-empty replies of every command."""
     transport = backend.transport
     assert transport.markers(["a"]) == {"a": None}

@@ -126,7 +126,7 @@ def test_one_key_of_another_type_stops_only_its_own_stream(server: Server) -> No
     assert server.transport.publish([part(1, stream="b")]) == [marker(1)]
 
 
-def test_o_48_scripts_may_be_flushed_at_any_time(server: Server) -> None:
+def test_scripts_may_be_flushed_at_any_time(server: Server) -> None:
     expected = None
     for seq in range(1, 4):
         server.raw.script_flush()

@@ -30,7 +30,7 @@ from tests.outbox.transport.transports import SERVERS, Queue, label, marker
 from tests.support.waiting import eventually
 
 
-def test_o_90_names_with_separators_do_not_collide(dedicated_backend: Callable[[str], Queue]) -> None:
+def test_names_with_separators_do_not_collide(dedicated_backend: Callable[[str], Queue]) -> None:
     """Validation rejects such names, but their keys would not collide. Neither do different prefixes."""
     backend, started = dedicated_backend(SERVERS[-1]), 1
     names = ["a", "a:processing", "a:delayed", "a:failed", "b{x}", " "]
@@ -51,7 +51,7 @@ def test_o_90_names_with_separators_do_not_collide(dedicated_backend: Callable[[
     backend.close()
 
 
-def test_o_91_all_keys_of_a_queue_are_in_one_slot(backend: Queue) -> None:
+def test_all_keys_of_a_queue_are_in_one_slot(backend: Queue) -> None:
     add(backend, job(), job(run_at=datetime.now(UTC) + timedelta(hours=1)), job(priority="low"), job(priority="high"))
     backend.transport.ack(GROUP, take(backend, 2), [COMPLETED, FAILED])
     found = list(keys(backend).values())
@@ -59,7 +59,7 @@ def test_o_91_all_keys_of_a_queue_are_in_one_slot(backend: Queue) -> None:
     assert {key.removeprefix(backend.prefix)[: len("{queue/mail}:")] for key in found} == {"{queue/mail}:"}
 
 
-def test_o_68_o_69_payload_bytes_are_preserved(backend: Queue) -> None:
+def test_payload_bytes_are_preserved(backend: Queue) -> None:
     """Payloads survive delay, release, claim and requeue."""
     payloads = [
         b'{"n":9007199254740993,"m":9223372036854775807,"d":0.1234567890123456789,"e":1E+3,"z":0.10}',

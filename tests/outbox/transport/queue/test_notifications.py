@@ -78,7 +78,7 @@ def test_a_worker_wakes_when_a_delayed_job_is_due(backend: Queue) -> None:
 
 
 @pytest.mark.long
-def test_o_27_o_44_read_returns_when_subscription_is_half_open(
+def test_read_returns_when_subscription_is_half_open(
     dedicated_backend: Callable[[str], Queue],
 ) -> None:
     """The subscription is silently dropped while the worker is busy. The command connection is new."""

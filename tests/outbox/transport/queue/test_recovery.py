@@ -40,7 +40,7 @@ def make_due(backend: Queue, job_ids: list[str]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", SERVERS)
-def test_o_53_full_server_rejects_new_jobs_and_drains_existing_jobs(
+def test_full_server_rejects_new_jobs_and_drains_existing_jobs(
     name: str, dedicated_backend: Callable[[str], Queue]
 ) -> None:
     backend = dedicated_backend(name)
@@ -174,7 +174,7 @@ def test_a_key_of_another_type_is_named_and_loses_no_job(backend: Queue, end: st
     assert transport.inspect(MAIL).missing == 0
 
 
-def test_o_64_delayed_jobs_without_data_do_not_hold_up_good_ones(backend: Queue) -> None:
+def test_delayed_jobs_without_data_do_not_hold_up_good_ones(backend: Queue) -> None:
     due = datetime.now(UTC) + timedelta(hours=1)
     broken, good = [job(run_at=due) for _ in range(200)], [job(run_at=due) for _ in range(50)]
     add(backend, *broken, *good)

@@ -15,7 +15,7 @@ from tests.outbox.transport.queue.harness import GROUP, MAIL, WAITING, add, batc
 from tests.outbox.transport.transports import Queue
 
 
-def test_o_13_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> None:
+def test_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> None:
     job_ids = add(backend, *[job() for _ in range(100)])
     take(backend, process="dead")
     transports = [backend.another() for _ in range(8)]
@@ -31,7 +31,7 @@ def test_o_13_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("claims", ["overdue", "lost"])
-def test_o_13_o_39_reclaim_requeues_at_most_128_jobs_per_queue(backend: Queue, claims: str) -> None:
+def test_reclaim_requeues_at_most_128_jobs_per_queue(backend: Queue, claims: str) -> None:
     """Scripts block the server, so requeuing and claim recreation run in consecutive bounded batches."""
     transport, key = backend.transport, f"{backend.key(MAIL)}:claims"
     job_ids = add(backend, *[job() for _ in range(300)])
@@ -135,7 +135,7 @@ def test_priority_rotation_prevents_starvation(backend: Queue, at_once: int) -> 
 
 
 @pytest.mark.long
-def test_o_17_o_32_delayed_jobs_are_claimed_once_and_never_early(backend: Queue) -> None:
+def test_delayed_jobs_are_claimed_once_and_never_early(backend: Queue) -> None:
     """Four producers and four workers, with many jobs due in the same millisecond of the server's clock."""
     due = [datetime.now(UTC) + timedelta(seconds=0.3 + 0.1 * n) for n in range(4)]
     backend.transport.open(GROUP, [MAIL])
@@ -170,7 +170,7 @@ def test_o_17_o_32_delayed_jobs_are_claimed_once_and_never_early(backend: Queue)
 @pytest.mark.parametrize(
     "written", ["{:%Y-%m-%dT%H:%M:%S.%fZ}", "{:%Y-%m-%dT%H:%M:%S.%f}+00:00", "{:%Y-%m-%d %H:%M:%S.%f+00}"]
 )
-def test_o_71_equivalent_timestamps_have_same_due_time(backend: Queue, written: str) -> None:
+def test_equivalent_timestamps_have_same_due_time(backend: Queue, written: str) -> None:
     due = datetime.now(UTC).replace(microsecond=123_456) + timedelta(days=3)
     zones = [timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(hours=-5)), UTC]
     jobs = [job(runat=written.format(due)), *[job(run_at=due.astimezone(zone)) for zone in zones]]
@@ -185,7 +185,7 @@ def test_o_71_equivalent_timestamps_have_same_due_time(backend: Queue, written: 
     "instant",
     ["2024-02-29T23:59:59Z", "2099-12-31T23:59:59.999999Z", "2100-03-01T00:00:00+14:00", "2000-01-01T00:00:00-00:30"],
 )
-def test_o_71_every_calendar_day_is_parsed(backend: Queue, instant: str) -> None:
+def test_every_calendar_day_is_parsed(backend: Queue, instant: str) -> None:
     backend.transport.open(GROUP, [MAIL])
     backend.transport.publish([batch([created := job(runat=instant)])])
     expected = datetime.fromisoformat(instant)
@@ -195,14 +195,14 @@ def test_o_71_every_calendar_day_is_parsed(backend: Queue, instant: str) -> None
 
 
 @pytest.mark.parametrize("nonsense", ["", "tomorrow", "2099-01-01T00:00:00", "2099-01-01", "9" * 40])
-def test_o_71_invalid_timestamp_does_not_delay_job(backend: Queue, nonsense: str) -> None:
+def test_invalid_timestamp_does_not_delay_job(backend: Queue, nonsense: str) -> None:
     """The consumer dead-letters the malformed job."""
     (job_id,) = add(backend, job(runat=nonsense))
     (found,) = take(backend)
     assert (ids([found]), found.fields[b"runat"]) == ([job_id], nonsense.encode())
 
 
-def test_o_33_a_job_of_next_month_has_no_ttl_and_is_done_once(backend: Queue) -> None:
+def test_a_job_of_next_month_has_no_ttl_and_is_done_once(backend: Queue) -> None:
     (job_id,) = add(backend, job(run_at=datetime.now(UTC) + timedelta(days=30)))
     (other,) = add(backend, job())
     backend.transport.ack(GROUP, take(backend), [WAITING])
@@ -213,7 +213,7 @@ def test_o_33_a_job_of_next_month_has_no_ttl_and_is_done_once(backend: Queue) ->
     assert take(backend) == []
 
 
-def test_o_39_unrenewed_job_is_requeued_within_two_claim_periods(backend: Queue) -> None:
+def test_unrenewed_job_is_requeued_within_two_claim_periods(backend: Queue) -> None:
     """The queue's own workers get half a claim period first; `reclaim_when_due` runs four times per period."""
     (job_id,) = add(backend, job())
     take(backend, process="dead")

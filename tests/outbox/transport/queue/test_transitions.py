@@ -101,9 +101,7 @@ def test_after_every_transition_each_job_is_in_one_place(backend: Queue, seed: i
 
 @pytest.mark.parametrize("other", OTHERS)
 @pytest.mark.parametrize("step", STEPS)
-def test_o_14_stale_claim_changes_nothing(
-    backend: Queue, step: str, other: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_stale_claim_changes_nothing(backend: Queue, step: str, other: str, caplog: pytest.LogCaptureFixture) -> None:
     add(backend, job())
     (stale,) = take(backend, process="late")
     OTHERS[other](backend, stale)
@@ -116,7 +114,7 @@ def test_o_14_stale_claim_changes_nothing(
     assert [getattr(record, "action", None) for record in caplog.records] == ["claim_lost"] * lost
 
 
-def test_o_14_replaced_worker_owns_no_claims(backend: Queue) -> None:
+def test_replaced_worker_owns_no_claims(backend: Queue) -> None:
     """The replacement keeps the token, so ownership must also depend on the process name."""
     add(backend, job(), job())
     held = take(backend, process="frozen")
@@ -138,7 +136,7 @@ def test_externally_duplicated_id_is_claimed_once(backend: Queue) -> None:
     assert list(where(backend)) == job_ids[1:]
 
 
-def test_o_14_stale_worker_does_not_affect_new_owner(backend: Queue) -> None:
+def test_stale_worker_does_not_affect_new_owner(backend: Queue) -> None:
     (job_id,) = add(backend, job())
     (stale,) = take(backend, process="paused")
     (taken,) = backend.transport.claim(GROUP, "successor", MAIL, 0, 1).deliveries
@@ -151,7 +149,7 @@ def test_o_14_stale_worker_does_not_affect_new_owner(backend: Queue) -> None:
 
 
 @pytest.mark.parametrize("backend", [each for each in BACKENDS if each.values[0][0] == "queue"], indirect=True)
-def test_o_11_o_27_a_step_whose_reply_is_lost_loses_no_job(backend: Queue) -> None:
+def test_a_step_whose_reply_is_lost_loses_no_job(backend: Queue) -> None:
     """A lost reply is equivalent to a crash after the step: other workers continue, or the step is repeated."""
     backend.transport.open(GROUP, [MAIL])
     servers = ReplyDroppingServer(backend.client())

@@ -208,7 +208,7 @@ def test_passwords_are_preserved(own_valkey: Callable[..., ValkeyServer]) -> Non
 
 
 @pytest.mark.parametrize("arguments", [["a b"], ["{a}"], ["*"], ["--prefix", "a b"], ["queue/a:b"]])
-def test_o_94_names_that_inject_rules_are_rejected(arguments: list[str]) -> None:
+def test_names_that_inject_rules_are_rejected(arguments: list[str]) -> None:
     done = cached_cli.invoke(app, ["acl", *arguments])
     assert done.exit_code != 0
     assert done.stdout == ""

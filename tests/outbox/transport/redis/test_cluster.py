@@ -1,4 +1,4 @@
-"""Relay and consumer processes survive slot migration and failover (case O-91)."""
+"""Relay and consumer processes survive slot migration and failover."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def deployment(request: pytest.FixtureRequest, database_url: str, stack: ExitSta
 
 
 @pytest.mark.parametrize("deployment", ["valkey9", pytest.param("redis8", marks=pytest.mark.extended)], indirect=True)
-def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
+def test_delivery_survives_slot_migration_under_load(deployment: Deployment) -> None:
     """Every lane's slot migrates, and one migration pauses halfway."""
     cluster = deployment.cluster
     for stream, slot in zip(STREAMS, deployment.slots(*STREAMS), strict=True):
@@ -158,7 +158,7 @@ def test_o_91_slots_migrate_under_load(deployment: Deployment) -> None:
     ],
     indirect=["deployment"],
 )
-def test_o_91_a_primary_is_killed(deployment: Deployment, behind: bool) -> None:
+def test_delivery_survives_a_killed_primary(deployment: Deployment, behind: bool) -> None:
     cluster = deployment.cluster
     victim = cluster.owner(deployment.harness.key(STREAMS[0]))
     replacement = cluster.replica_of(victim)
@@ -193,7 +193,7 @@ def _fail_over(cluster: Cluster, replica: int) -> bool:
     return eventually(lambda: replica in cluster.primaries(), 10)
 
 
-def test_o_91_manual_failover(deployment: Deployment) -> None:
+def test_delivery_survives_a_manual_failover(deployment: Deployment) -> None:
     cluster = deployment.cluster
     for primary in range(cluster.size):
         replacement = cluster.replica_of(primary)

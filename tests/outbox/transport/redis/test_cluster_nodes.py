@@ -207,7 +207,7 @@ def test_migrating_slot(stack: ExitStack, primaries: Cluster) -> None:
     assert primaries.owner(f"{{{stream}}}") == 1
 
 
-def test_o_91_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluster) -> None:
+def test_queue_waits_for_slot_migration(stack: ExitStack, primaries: Cluster) -> None:
     """Scripts are rejected while the keys are split between nodes, so every job runs once."""
     subject, stream = close_on_exit(stack, ListTransport.from_url(primaries.url, timeout_seconds=30)), "queue/moved"
     subject.open("mailer", [stream])

@@ -80,7 +80,7 @@ def test_a_unix_socket(database_url: str, own_valkey: Callable[..., ValkeyServer
 # --- sentinels ---
 
 
-def test_o_95_sentinel_errors_omit_password(closed_ports: list[int]) -> None:
+def test_sentinel_errors_omit_password(closed_ports: list[int]) -> None:
     """In this error, redis-py 6 and 7.0 print all connection options, including the password."""
     first, second = (f"127.0.0.1:{port}" for port in closed_ports)
     url = f"redis+sentinel://{first},{second}/main?sentinel_password=S3cr3t"
