@@ -84,11 +84,11 @@ bench-full: $(READY)  ## also compare job queues, and use tables of up to 50 mil
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
 bench-failures: $(READY)  ## compare failure behavior with other outbox libraries (10 minutes)
-	@$(BIN)/python -m benchmarks.behavior $(ARGS)
+	@$(BIN)/python -m benchmarks.suites.behavior $(ARGS)
 
 bench-publish: $(READY)  ## update the plots and tables in the documentation; ARGS names other result files
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'
-	@$(BIN)/python -m benchmarks.publish $(ARGS) && $(BIN)/python -m docs.site.reference
+	@$(BIN)/python -m benchmarks.reporting.publish $(ARGS) && $(BIN)/python -m docs.site.reference
 
 SECONDS ?= 60
 soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster

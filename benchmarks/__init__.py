@@ -1,7 +1,10 @@
 """Comparative benchmarks, run on temporary servers.
 
-Each suite measures variants of one workload: this project, hand-written equivalents and other libraries. `measure`
-takes the measurements, `report` summarizes them, `publish` stores them for the documentation, and `manual` formats
-them. `capacity` extrapolates the results to higher rates. `behavior` compares failure handling, and `peers` contains
-the adapter for each library.
+* `suites`: what is measured, with one module per comparison.
+* `baselines`: the hand-written code and the other libraries that this project is compared with.
+* `workload`: the application code that the variants share, and this project's adapters.
+* `harness`: servers, processes and measurements.
+* `reporting`: summaries, tables and plots.
+
+Other libraries run in virtual environments without this project's dependencies, so no ``__init__.py`` imports anything.
 """

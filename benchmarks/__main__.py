@@ -20,12 +20,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from benchmarks.measure import Bench, Measurement
-from benchmarks.report import describe_environment, serialize, summary, table, text, write
+from benchmarks.harness.measure import Bench, Measurement
+from benchmarks.reporting.report import describe_environment, serialize, summary, table, text, write
 
 #: These take about 20 minutes together. `steady` and `outboxes` install other libraries.
 DEFAULT_SUITES = ("steady", "idle", "consumer", "writer", "relay", "outboxes")
-#: Modules of this package. Each has a `run(bench)` function that measures one round.
+#: Modules of `benchmarks.suites`. Each has a `run(bench)` function that measures one round.
 SUITES = (*DEFAULT_SUITES, "jobs", "growth")
 
 
@@ -84,7 +84,7 @@ def main() -> int:
 
 def _measure(name: str, results: dict[str, Any], arguments: argparse.Namespace) -> bool:
     """Run a suite's missing rounds, saving the results after each. Return whether all succeeded."""
-    suite = importlib.import_module(f"benchmarks.{name}")
+    suite = importlib.import_module(f"benchmarks.suites.{name}")
     completed = results.get("suites", {}).get(name, {}).get("measurements", [])
     rounds = [[Measurement(**measurement) for measurement in measurements] for measurements in completed]
     wanted = min(arguments.rounds, getattr(suite, "MAX_ROUNDS", arguments.rounds))

@@ -30,8 +30,8 @@ import outbox.errors
 import outbox.metrics
 import outbox.settings
 import outbox.tables
-from benchmarks import capacity, manual
 from benchmarks.__main__ import SUITES
+from benchmarks.reporting import capacity, manual
 
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs/reference"

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from benchmarks import steady
-from benchmarks.measure import Bench
+from benchmarks.harness.measure import Bench
+from benchmarks.suites import steady
 from outbox.embedded import PostgresServer, ValkeyServer
 from tests.support.forkserver import Child
 

@@ -8,7 +8,8 @@ from dataclasses import asdict
 
 import pytest
 
-from benchmarks import behavior, deployment
+from benchmarks.harness import deployment
+from benchmarks.suites import behavior
 from outbox.embedded import ValkeyServer
 
 

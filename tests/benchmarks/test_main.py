@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from benchmarks import measure
 from benchmarks.__main__ import main
-from benchmarks.measure import Bench, Measurement
+from benchmarks.harness import measure
+from benchmarks.harness.measure import Bench, Measurement
 
 pytestmark = pytest.mark.extended
 
@@ -57,7 +57,7 @@ def test_suite_chooses_its_rounds_and_servers(
         bench.measurements.append(Measurement("row", events=100 + bench.round, seconds=1))
 
     file = tmp_path / "results.json"
-    monkeypatch.setitem(sys.modules, "benchmarks.relay", SimpleNamespace(run=run, **options))
+    monkeypatch.setitem(sys.modules, "benchmarks.suites.relay", SimpleNamespace(run=run, **options))
     monkeypatch.setattr(sys, "argv", ["benchmarks", "relay", "--rounds", "2", "--json", str(file)])
     assert main() == 0
     [row] = json.loads(file.read_text())["suites"]["relay"]["sides"]

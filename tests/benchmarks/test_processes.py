@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from benchmarks.processes import cpu_seconds, process_tree
+from benchmarks.harness.processes import cpu_seconds, process_tree
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from benchmarks import publish, report
 from benchmarks.__main__ import SUITES
-from benchmarks.measure import Measurement
+from benchmarks.harness.measure import Measurement
+from benchmarks.reporting import publish, report
 
 STEADY_DETAILS = {"cpu_ms": 3, "p50_ms": 2}
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from benchmarks import manual, report
-from benchmarks.measure import Measurement
-from benchmarks.report import summary, table
+from benchmarks.harness.measure import Measurement
+from benchmarks.reporting import manual, report
+from benchmarks.reporting.report import summary, table
 from tests.support.paths import ROOT
 
 

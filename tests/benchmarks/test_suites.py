@@ -8,9 +8,10 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks import consumer, growth, idle, jobs, outboxes, pipeline, relay, report, steady, writer
-from benchmarks.measure import Bench
-from benchmarks.peers import environments
+from benchmarks.harness import environments, pipeline
+from benchmarks.harness.measure import Bench
+from benchmarks.reporting import report
+from benchmarks.suites import consumer, growth, idle, jobs, outboxes, relay, steady, writer
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -121,5 +122,5 @@ def test_growth_is_measured_in_pairs(bench: Bench) -> None:
 def test_every_recorded_variant_is_measured(bench: Bench, monkeypatch: pytest.MonkeyPatch, suite: ModuleType) -> None:
     monkeypatch.setattr(writer, "_SLICES", 1)
     suite.run(bench)
-    assert_labels_match_recorded_results(bench, suite.__name__.removeprefix("benchmarks."))
+    assert_labels_match_recorded_results(bench, suite.__name__.removeprefix("benchmarks.suites."))
     assert all(measurement.rate for measurement in bench.measurements)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-from benchmarks.peers import wallet
+from benchmarks.workload import wallet
 
 
 @pytest.mark.long

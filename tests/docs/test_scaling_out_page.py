@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks import capacity
+from benchmarks.reporting import capacity
 from docs.site.reference import BENCHMARKS
 from outbox import Event, record
 from outbox.postgres import schema

@@ -1,0 +1,1 @@
+"""What this project is compared with: `hand_written` code and other `libraries`."""

@@ -1,0 +1,5 @@
+"""Run and measure the variants of a suite.
+
+`measure` starts the servers and takes measurements, for which `processes` reads CPU time and memory. `environments`
+installs other libraries. `pipeline` runs an outbox library to measure it, and `deployment` runs one to inject failures.
+"""
