@@ -10,16 +10,16 @@ from typing import Any
 import psycopg
 
 WALLETS, AMOUNT = 1000, 5000
-#: PostgreSQL timestamps the first and last job, so timing does not depend on the poll interval.
+#: PostgreSQL timestamps the last job, so timing does not depend on the poll interval.
 CREDIT = """
     UPDATE wallet
-    SET balance = balance + %s, first_at = coalesce(first_at, clock_timestamp()), last_at = clock_timestamp()
+    SET balance = balance + %s, last_at = clock_timestamp()
     WHERE id = %s
 """
 #: The batch form, which takes arrays of wallet IDs and amounts.
 CREDIT_MANY = """
     UPDATE wallet
-    SET balance = balance + batch.amount, first_at = coalesce(first_at, clock_timestamp()), last_at = clock_timestamp()
+    SET balance = balance + batch.amount, last_at = clock_timestamp()
     FROM (
         SELECT id, sum(amount) AS amount FROM unnest(%s::text[], %s::bigint[]) AS batch (id, amount) GROUP BY id
     ) AS batch
@@ -27,7 +27,7 @@ CREDIT_MANY = """
 """
 _CREATE = """
     CREATE TABLE IF NOT EXISTS wallet (
-        id text PRIMARY KEY, balance bigint NOT NULL, version bigint, first_at timestamptz, last_at timestamptz)
+        id text PRIMARY KEY, balance bigint NOT NULL, version bigint, last_at timestamptz)
 """
 _NOTE = "x" * 160
 _thread_local = threading.local()
