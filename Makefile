@@ -1,4 +1,4 @@
-# Development tasks. `make help` lists them.
+# Development tasks. `make help` lists them under their `##@` headings.
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
@@ -15,10 +15,6 @@ DEMO_ONLY  := $(VENV)/.demo-$(CHECKSUM)
 DEMO_READY := $(or $(wildcard $(READY)),$(DEMO_ONLY))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo failures core test test-ci test-long check lint types audit docs docs-serve screenshots pictures reference bench bench-full bench-failures behaviour bench-publish soak soak-jobs soak-shards soak-services fire combinations crash-points models matrix mutants fuzz sabotage clean
-
-help:  ## list the targets
-	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(READY): EXTRA = dev
 $(DEMO_ONLY): EXTRA = embedded
@@ -29,16 +25,16 @@ $(READY) $(DEMO_ONLY): pyproject.toml
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[$(EXTRA)]'
 	@touch $@
 
+# Without cached bytecode, every worker and subprocess compiles its imports again.
+core test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
+
+##@ Everyday
+.PHONY: setup demo core test check lint types clean help
+
 setup: $(READY)  ## create .venv with all development dependencies
 
 demo: $(DEMO_READY)  ## run the wallet demo: crashes, duplicates and late events on real servers
 	@$(BIN)/python -m examples.wallet
-
-failures: $(DEMO_READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
-	@$(BIN)/python -m examples.failures $(ARGS)
-
-# Without cached bytecode, every worker and subprocess compiles its imports again.
-core test test-ci test-long: export PYTHONDONTWRITEBYTECODE =
 
 core: $(READY)  ## run the tests that guard the guarantees
 	@$(BIN)/python -m pytest -m 'core and not extended' $(WORKERS) $(ARGS)
@@ -46,11 +42,7 @@ core: $(READY)  ## run the tests that guard the guarantees
 test: $(READY)  ## run the quick and the core tests on embedded servers, or on DATABASE_URL and REDIS_URL
 	@$(BIN)/python -m pytest $(WORKERS) $(ARGS)
 
-test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants
-	@$(BIN)/python -m pytest -m 'not extended' $(WORKERS) $(ARGS)
-
-test-long: $(READY)  ## run every test, including extended variants
-	@$(BIN)/python -m pytest -m '' $(WORKERS) $(ARGS)
+check: lint types test  ## run lint, types and test
 
 lint: $(READY)  ## check style, formatting and import layers
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/lint-imports --no-cache
@@ -58,13 +50,33 @@ lint: $(READY)  ## check style, formatting and import layers
 types: $(READY)  ## check the source with mypy
 	@$(BIN)/mypy
 
-check: lint types test  ## run lint, types and test
+clean:  ## remove the virtual environment and caches
+	@rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache
+	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-reference: $(READY)  ## regenerate the reference pages from the source
-	@$(BIN)/python -m docs.site.reference
+help:  ## list the targets
+	@awk -F':.*## ' '/^##@ /{printf "\n%s\n", substr($$0, 5)} /^[a-z-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-screenshots: $(READY)  ## retake the dashboard screenshots with Chromium
-	@DASHBOARD_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q -m long tests/consumer/dashboard -k screenshots
+##@ Further checks
+.PHONY: test-ci test-long failures audit matrix
+
+test-ci: $(READY)  ## run the tests that CI runs: the quick and the long ones, without extended variants
+	@$(BIN)/python -m pytest -m 'not extended' $(WORKERS) $(ARGS)
+
+test-long: $(READY)  ## run every test, including extended variants
+	@$(BIN)/python -m pytest -m '' $(WORKERS) $(ARGS)
+
+failures: $(DEMO_READY)  ## compare a naive implementation with this one in classic failure scenarios (1 minute)
+	@$(BIN)/python -m examples.failures $(ARGS)
+
+audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
+	@$(BIN)/python .ci/audit.py
+
+matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (up to an hour)
+	@$(BIN)/python -m tests.proof.matrix $(ARGS)
+
+##@ Documentation
+.PHONY: docs docs-serve reference screenshots
 
 docs: export NO_MKDOCS_2_WARNING = 1
 docs: $(READY)  ## build the documentation in build/site; warnings are errors
@@ -74,8 +86,14 @@ docs-serve: export NO_MKDOCS_2_WARNING = 1
 docs-serve: $(READY)  ## preview the documentation on http://127.0.0.1:8000
 	@$(BIN)/mkdocs serve
 
-audit: $(READY)  ## check dependencies for known vulnerabilities at osv.dev
-	@$(BIN)/python .ci/audit.py
+reference: $(READY)  ## regenerate the reference pages from the source
+	@$(BIN)/python -m docs.site.reference
+
+screenshots: $(READY)  ## retake the dashboard screenshots with Chromium
+	@DASHBOARD_SCREENSHOTS=docs/images $(BIN)/python -m pytest -q -m long tests/consumer/dashboard -k screenshots
+
+##@ Benchmarks
+.PHONY: bench bench-full bench-failures bench-publish
 
 bench: $(READY)  ## compare speed with hand-written code and other outboxes; writes benchmarks/results.json (20 minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
@@ -90,6 +108,9 @@ bench-publish: $(READY)  ## update the plots and tables in the documentation; AR
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[benchmarks]'
 	@$(BIN)/python -m benchmarks.reporting.publish $(ARGS) && $(BIN)/python -m docs.site.reference
 
+##@ Soak tests
+.PHONY: soak soak-jobs soak-shards soak-services
+
 SECONDS ?= 60
 soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster
 	@$(BIN)/python -m tests.faults.soak $(SECONDS) $(ARGS)
@@ -103,11 +124,8 @@ soak-shards: $(READY)  ## fail three outboxes of one topic independently: make s
 soak-services: $(READY)  ## add, stop, drop and rename consumers while events flow: make soak-services SECONDS=600
 	@$(BIN)/python -m tests.faults.soak.services $(SECONDS) $(ARGS)
 
-models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
-	@$(BIN)/python -m tests.proof.models $(ARGS)
-
-fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
-	@$(BIN)/python -m tests.proof.fuzz $(ARGS)
+##@ Proofs
+.PHONY: combinations crash-points models fuzz sabotage mutants
 
 combinations: export PYTHONDONTWRITEBYTECODE =
 combinations: $(READY)  ## run one application over every pair of stacks, launchers, add-ons, routes and faults, resumably; see ARGS=--help
@@ -116,21 +134,21 @@ combinations: $(READY)  ## run one application over every pair of stacks, launch
 crash-points: $(READY)  ## crash each process at every server round trip (over an hour); see ARGS=--help
 	@$(BIN)/python -m tests.proof.crash_points $(ARGS)
 
+models: $(READY)  ## compare random operations with a reference model: make models ARGS="--steps 10000 --seed 2"
+	@$(BIN)/python -m tests.proof.models $(ARGS)
+
+fuzz: $(READY)  ## send malformed data to every input: make fuzz ARGS="--seed 2"
+	@$(BIN)/python -m tests.proof.fuzz $(ARGS)
+
 sabotage: $(READY)  ## break the code on purpose and check that the core tests and the proofs fail: make sabotage ARGS="--by core"
 	@$(BIN)/python -m tests.proof.sabotage $(ARGS)
-
-matrix: $(READY)  ## test each supported version of PostgreSQL, Redis, Python and the dependencies (up to an hour)
-	@$(BIN)/python -m tests.proof.matrix $(ARGS)
 
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage
 	@$(BIN)/python -m tests.proof.mutants $(ARGS)
 
 # Aliases, which `make help` omits.
+.PHONY: behaviour fire pictures
 behaviour: bench-failures
 fire: soak-jobs
 pictures: screenshots
-
-clean:  ## remove the virtual environment and caches
-	@rm -rf $(VENV) build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache
-	@find . -name __pycache__ -type d -prune -exec rm -rf {} +
