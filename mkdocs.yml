@@ -11,7 +11,7 @@ not_in_nav: /repository/ # copies of linked source files
 strict: true
 use_directory_urls: false # allows browsing without a server
 hooks: [docs/site/hooks.py]
-watch: [README.md, CONTRIBUTING.md, examples, outbox, consumer]
+watch: [README.md, CONTRIBUTING.md, INTERNALS.md, tests/README.md, benchmarks/README.md, examples, outbox, consumer]
 
 theme:
   name: material

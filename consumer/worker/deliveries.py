@@ -1,6 +1,6 @@
 """The owner of a worker's deliveries. No other class acknowledges, releases or renews one.
 
-CONTRIBUTING.md has a diagram of the states. Another thread may release a delivery at any time, so a
+INTERNALS.md has a diagram of the states. Another thread may release a delivery at any time, so a
 transition skips the deliveries that are no longer owned. Any other illegal transition raises RuntimeError.
 
 Ownership only avoids wasted work. The ledger applies each event once, so a worker that has lost a claim or a lease can

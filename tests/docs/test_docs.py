@@ -250,10 +250,13 @@ def test_cited_tests_exist() -> None:
     assert {name for name in named if f"def {name}(" not in tests} == set()
 
 
-def test_source_layout_names_files_that_exist() -> None:
-    name = "CONTRIBUTING.md"
-    for line in shown(name, "folders").splitlines():
+def test_source_layout_names_directories_that_exist() -> None:
+    for line in shown("INTERNALS.md", "folders").splitlines():
         assert (ROOT / line.split()[0]).is_dir(), line
+
+
+@pytest.mark.parametrize("name", ["CONTRIBUTING.md", "INTERNALS.md", "tests/README.md"])
+def test_contributor_page_names_files_that_exist(name: str) -> None:
     page = (ROOT / name).read_text()
-    for path in re.findall(r"`((?:outbox|consumer|migrations)/[\w/.]+)`", page):
+    for path in re.findall(r"`((?:outbox|consumer|migrations|tests)/[\w/.]+)`", page):
         assert (ROOT / path).exists(), path

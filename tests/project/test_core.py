@@ -1,4 +1,4 @@
-"""The guarantees, their table in CONTRIBUTING.md, the `core` marker and the sabotages agree."""
+"""The guarantees, their table in tests/README.md, the `core` marker and the sabotages agree."""
 
 import re
 import subprocess
@@ -21,7 +21,7 @@ def promises(page: str) -> dict[str, set[str]]:
 
 
 def test_every_guarantee_has_a_guard():
-    guarded = {promise for promise, tests in promises("CONTRIBUTING.md").items() if tests}
+    guarded = {promise for promise, tests in promises("tests/README.md").items() if tests}
     assert promises("docs/explanation/guarantees.md").keys() - guarded == set()
 
 
@@ -32,7 +32,7 @@ def test_the_core_suite_is_the_listed_tests_and_includes_the_guard_of_each_sabot
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", CORE, *files]
     output = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     collected = set(re.findall(r"^tests/(\S+\.py)::(\w+)", output, re.MULTILINE))
-    assert {test for _, test in collected} == set().union(*promises("CONTRIBUTING.md").values())
+    assert {test for _, test in collected} == set().union(*promises("tests/README.md").values())
     assert {(guard.file, guard.test) for guard in GUARDS.values()} - collected == set()
 
 

@@ -1,4 +1,4 @@
-"""Each mechanism has one owner in the source, and CONTRIBUTING.md lists the uses of private APIs."""
+"""Each mechanism has one owner in the source, and INTERNALS.md lists the uses of private APIs."""
 
 import ast
 import re
@@ -49,7 +49,7 @@ def uses_private_api(text):
 
 @pytest.mark.long
 def test_every_use_of_a_private_api_is_listed_with_a_test():
-    page = (ROOT / "CONTRIBUTING.md").read_text()
+    page = (ROOT / "INTERNALS.md").read_text()
     section = page.partition("## Private APIs and stack frames")[2].partition("\n#")[0]
     rows = [row for row in section.splitlines() if row.startswith("| `")]
     listed = {module for row in rows for module in re.findall(r"`(\S+\.py)`", row.split("|")[1])}

@@ -9,7 +9,13 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
+_CONTRIBUTOR_PAGES = ("CONTRIBUTING.md", "INTERNALS.md", "tests/README.md", "benchmarks/README.md")
+PAGES = [
+    ROOT / "README.md",
+    ROOT / "SECURITY.md",
+    *(ROOT / name for name in _CONTRIBUTOR_PAGES),
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 #: Generated sections have their own test.
 _GENERATED = re.compile(r"<!-- generated: .*?<!-- end -->", re.DOTALL)
 _BLOCK = re.compile(r"(?:^ *<!-- ([a-z]+)(?:: (\S+))? -->\n)?^( *)```(\w*)\n(.*?)^\3```$", re.DOTALL | re.MULTILINE)
