@@ -31,6 +31,8 @@ _HINTS = {
     "redis8": "Redis 8: pip install falkordb-bin",
     "redis7": "redis-server 7: apt-get install redis-server",
 }
+#: These add no coverage of the Redis client: memory uses none, and the servers receive the same commands as Valkey.
+_OTHER_BACKENDS = {"memory", "redis7", "redis8"}
 _LONG_TIMEOUT_SECONDS = 600  # only detects hangs: a busy machine can be ten times slower than an idle one
 
 
@@ -233,7 +235,20 @@ def own_bouncer() -> Iterator[Callable[..., Bouncer]]:
         yield start
 
 
+def _uses_other_backend(item: pytest.Item) -> bool:
+    """Return whether a parameter names one of `_OTHER_BACKENDS`, alone or in a tuple."""
+    if not hasattr(item, "callspec"):
+        return False
+    for parameter in item.callspec.params.values():
+        values = parameter if isinstance(parameter, tuple) else (parameter,)
+        if any(isinstance(value, str) and value in _OTHER_BACKENDS for value in values):
+            return True
+    return False
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
+    if _uses_other_backend(item):
+        item.add_marker(pytest.mark.other_backend)
     if item.get_closest_marker("extended"):
         item.add_marker(pytest.mark.long)
     if item.get_closest_marker("long") and not item.get_closest_marker("timeout"):

@@ -97,6 +97,7 @@ def test_migrate_explains_tables_without_a_revision(project):
     assert "schema-only dump" in project.manage("migrate", check=False).stderr
 
 
+@pytest.mark.any_django
 def test_migrate_gives_up_a_lock_wait(project):
     project.manage("migrate")
     with psycopg.connect(project.database_url) as blocker:
@@ -116,6 +117,7 @@ def test_migrate_gives_up_a_lock_wait(project):
         ("INSTALLED_APPS.remove('consumer.django')", "requires 'consumer.django' in INSTALLED_APPS"),
     ],
 )
+@pytest.mark.any_django
 def test_check_names_the_mistake(project, setting, message):
     project.configure(setting)
     project.module("__init__", "")  # Django registers the backends' checks when the task framework is imported
@@ -128,6 +130,7 @@ def test_checks_are_quiet_on_a_site_that_keeps_psycopg2(project):
     assert "no issues (0 silenced)" in project.manage("check").stdout
 
 
+@pytest.mark.any_django
 def test_commands_use_the_settings(project):
     project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
     project.manage("migrate")
@@ -147,6 +150,7 @@ def test_commands_use_the_settings(project):
     assert called == [[schemas.head("consumer")]]
 
 
+@pytest.mark.any_django
 def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
     project.is_forked = False  # the one test in which the worker starts new interpreters, as in production
     project.environment["DATABASE_URL"] = "postgis://read-by-the-settings-only"
@@ -208,6 +212,7 @@ def test_worker_runs_the_consumers_of_all_apps_and_stops_them(project):
 
 
 @pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.any_django
 def test_worker_drains_when_a_service_manager_signals_every_process(project, processes):
     project.module(
         "work",
@@ -234,6 +239,7 @@ def test_worker_drains_when_a_service_manager_signals_every_process(project, pro
     assert project.effects() == ["done"]
 
 
+@pytest.mark.any_django
 def test_worker_runs_consumers_with_any_name(project):
     names = ["apps", "settings", "by_name", "annotations", "Consumer", "my-shop/bulk.py"]
     project.configure("del TASKS")
@@ -259,6 +265,7 @@ def _install(project, app, tasks):
     project.configure(f"INSTALLED_APPS += [{app!r}]")
 
 
+@pytest.mark.any_django
 def test_worker_skips_a_third_party_module_that_needs_a_missing_package(project):
     _install(project, "thumbnails", "import absent_queue")
     project.manage("migrate")
@@ -290,6 +297,7 @@ def test_other_error_in_a_third_party_module_stops_the_worker(project):
     assert project.manage("outbox_worker", check=False).stderr.splitlines()[-1].startswith("ImportError")
 
 
+@pytest.mark.any_django
 def test_worker_and_its_relay_follow_the_consumers_log_format(project):
     project.configure("OUTBOX['CONSUMER_LOG_FORMAT'] = 'json'")
     project.module("tasks", "import warnings; warnings.warn('outdated')")
@@ -300,6 +308,7 @@ def test_worker_and_its_relay_follow_the_consumers_log_format(project):
         assert any(text in record["message"] for record in records)
 
 
+@pytest.mark.any_django
 def test_worker_stops_although_its_relay_hangs(project):
     project.manage("migrate")
     worker = psutil.Process(project.start("outbox_worker").pid)
@@ -325,6 +334,7 @@ def test_worker_stops_although_its_relay_hangs(project):
         ("", [], "has no (outbox|consumer) tables"),
     ],
 )
+@pytest.mark.any_django
 def test_worker_refuses_to_start(project, setting, arguments, message):
     project.configure(setting)
     done = project.manage("outbox_worker", *arguments, check=False)

@@ -8,7 +8,7 @@ from tests.support.django_project import DjangoProject
 from tests.support.recreation import recreate_database
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.any_django]
 
 
 @pytest.fixture

@@ -165,6 +165,7 @@ def test_dead_task_is_failed_until_it_is_requeued(site):
     assert site.shell(f"show(framework.default_task_backend.get_result({result_id!r}).status)") == [["SUCCESSFUL"]]
 
 
+@pytest.mark.any_django
 def test_task_that_ends_its_process_fails_with_an_error(site):
     site.configure("OUTBOX['CONSUMER_MAX_DELIVERIES'] = 1")
     site.module("fatal", "@task\ndef crash():\n    os._exit(9)")
@@ -215,6 +216,7 @@ def test_only_declared_tasks_run(site):
     assert not (site.folder / "imported").exists()
 
 
+@pytest.mark.any_django
 def test_task_takes_effect_once_after_a_crash_and_redis_data_loss(tmp_path, empty_database_url, own_valkey):
     server = own_valkey()
     with DjangoProject(tmp_path, empty_database_url, server.url, "") as project:
@@ -231,6 +233,7 @@ def test_task_takes_effect_once_after_a_crash_and_redis_data_loss(tmp_path, empt
         assert site.effects() == ["crash"]
 
 
+@pytest.mark.any_django
 def test_only_old_successful_results_expire(site):
     site.sql("""
         INSERT INTO outbox_consumer_taskcall

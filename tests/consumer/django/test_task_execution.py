@@ -52,6 +52,7 @@ def _use_port(project, port):
 
 
 @either_mode
+@pytest.mark.any_django
 def test_one_task_can_have_its_own_options(project, transaction):
     tasks = """
         @task
@@ -82,6 +83,7 @@ def test_one_task_can_have_its_own_options(project, transaction):
         ({"TASKS": {"shop.work.note": {"ATOMIC": False}}}, "not ATOMIC"),
     ],
 )
+@pytest.mark.any_django
 def test_check_names_an_invalid_option(project, options, message):
     project.module("work", "@task\ndef note(): ...")
     project.configure(f"TASKS['default']['OPTIONS'] = {options!r}")
@@ -130,6 +132,7 @@ _LOCKING = """
 """
 
 
+@pytest.mark.any_django
 def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project):
     project.configure("DATABASES['other'] = DATABASES['default']")
     project.sql("INSERT INTO effects VALUES ('')")
@@ -140,6 +143,7 @@ def test_task_that_waits_for_its_own_lock_fails_with_the_cause(project):
 
 
 @pytest.mark.parametrize(("name", "pooled"), [("in_thread", False), ("on_alias", True)], ids=["thread", "pooled"])
+@pytest.mark.any_django
 def test_wait_that_may_be_for_its_own_lock_is_only_logged(project, own_bouncer, name, pooled):
     if pooled:
         _use_port(project, own_bouncer(project.database_url, pool_size=10).port)
@@ -179,6 +183,7 @@ def test_sql_on_another_alias_is_unchanged(project):
 
 
 @pytest.mark.parametrize("uses_thread", [True, False])
+@pytest.mark.any_django
 def test_waiting_for_another_task_fails_neither(project, uses_thread):
     project.configure("TASKS['default']['QUEUES'] = ['default', 'other']")
     project.sql("INSERT INTO effects VALUES ('')")
@@ -189,6 +194,7 @@ def test_waiting_for_another_task_fails_neither(project, uses_thread):
     assert project.effects() == ["++"]
 
 
+@pytest.mark.any_django
 def test_consumer_task_that_waits_for_its_own_lock_fails_too(project):
     project.sql("INSERT INTO effects VALUES ('')")
     project.module(
@@ -205,6 +211,7 @@ def test_consumer_task_that_waits_for_its_own_lock_fails_too(project):
     eventually(lambda: project.sql("SELECT 1 FROM dead_letters WHERE error LIKE '%own transaction%'"))
 
 
+@pytest.mark.any_django
 def test_second_delivery_of_a_running_task_is_no_attempt(tmp_path, empty_database_url, own_valkey):
     tasks = """
         @task
@@ -244,6 +251,7 @@ def test_receiver_hears_of_each_task_before_the_next_starts(project, transaction
     assert [key.split()[0] for (key,) in project.sql("SELECT key FROM effects")] == ["task", "signal"] * 20
 
 
+@pytest.mark.any_django
 def test_transaction_that_the_server_ends_for_idling_uses_an_attempt(project):
     tasks = """
         @task
@@ -271,6 +279,7 @@ def test_transaction_that_the_server_ends_for_idling_uses_an_attempt(project):
 
 
 @both_modes
+@pytest.mark.any_django
 def test_more_tasks_than_pooled_connections_take_turns(project, own_bouncer, transaction):
     _use_port(project, own_bouncer(project.database_url, pool_size=3).port)
     tasks = """
@@ -289,6 +298,7 @@ def test_more_tasks_than_pooled_connections_take_turns(project, own_bouncer, tra
 
 @both_modes
 @pytest.mark.parametrize("when", [pytest.param("before", marks=pytest.mark.extended), "after"])
+@pytest.mark.any_django
 def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transaction, when):
     server = conninfo_to_dict(project.database_url)
     with Proxy(int(server["port"]), server["host"]) as proxy:
@@ -308,6 +318,7 @@ def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transac
 
 
 @both_modes
+@pytest.mark.any_django
 def test_refused_bookkeeping_is_no_attempt(project, transaction):
     _start(project, "@task\ndef note(): write('ran')", TRANSACTION=transaction, RETRY={"attempts": 1})
     project.sql("""
@@ -320,6 +331,7 @@ def test_refused_bookkeeping_is_no_attempt(project, transaction):
     assert _outcomes(project, f"note.get_result({result_id!r})") == [["SUCCESSFUL", 1, []]]
 
 
+@pytest.mark.any_django
 def test_task_without_a_transaction_runs_again_after_a_crash_and_redis_data_loss(
     tmp_path, empty_database_url, own_valkey
 ):
@@ -388,6 +400,7 @@ def test_error_is_located_in_the_task(project):
 
 
 @either_mode
+@pytest.mark.any_django
 def test_task_that_an_old_worker_cannot_import_waits_for_a_new_one(project, transaction):
     old = _start(project, "@task\ndef existing(): ...", TRANSACTION=transaction, RETRY={"attempts": 1})
     _outcomes(project, "existing.enqueue()")
@@ -429,6 +442,7 @@ def test_receiver_sees_the_exception_and_its_writes_commit(project, transaction)
 
 @either_mode
 @pytest.mark.parametrize("database_template", ["template0"])
+@pytest.mark.any_django
 def test_worker_assumes_the_role_of_the_alias(project, transaction):
     owner = urlsplit(project.database_url).path[1:]
     project.sql(f"""
@@ -444,6 +458,7 @@ def test_worker_assumes_the_role_of_the_alias(project, transaction):
     assert _outcomes(project, "note.enqueue()") == [["SUCCESSFUL", 1, []]]
 
 
+@pytest.mark.any_django
 def test_pooler_that_refuses_the_role_option_still_works(project, own_bouncer):
     _use_port(project, own_bouncer(project.database_url, pool_mode="session", pool_size=20).port)
     project.configure(f"DATABASES['default']['OPTIONS']['assume_role'] = {project.sql('SELECT user')[0][0]!r}")
