@@ -20,6 +20,11 @@ from outbox.postgres.schema import COLUMNS
 if TYPE_CHECKING:
     import sqlalchemy
 
+#: An event's values, in the order of `COLUMNS`.
+InsertRow = tuple[Any, ...]
+_EVENT_ID = COLUMNS.index("event_id")
+_HEADERS = COLUMNS.index("headers")
+
 #: The drivers that `insert` supports, by their names in SQLAlchemy.
 DRIVERS = frozenset(["psycopg", "psycopg2", "asyncpg"])
 _CASTS = {"event_id": "::text::uuid", "headers": "::text::jsonb"}
@@ -31,10 +36,7 @@ def insert(schema: str, events: int, driver: str = "psycopg") -> LiteralString:
 
     Cached, because composing it takes as long as a round trip.
     """
-    values = ["%s"] * (events * len(COLUMNS))
-    if driver == "asyncpg":
-        values = [f"${n + 1}{_CASTS.get(COLUMNS[n % len(COLUMNS)], '')}" for n in range(len(values))]
-    rows = (", ".join(values[at : at + len(COLUMNS)]) for at in range(0, len(values), len(COLUMNS)))
+    rows = [_placeholders(index, driver) for index in range(events)]
     statement = sql.SQL("INSERT INTO {} ({}) VALUES {}").format(
         sql.Identifier(schema, "outbox"),
         sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
@@ -43,22 +45,34 @@ def insert(schema: str, events: int, driver: str = "psycopg") -> LiteralString:
     return statement.as_string(None)
 
 
-def insert_parameters(rows: Sequence[tuple[Any, ...]], driver: str = "psycopg") -> list[Any]:
+def _placeholders(row_index: int, driver: str) -> str:
+    if driver != "asyncpg":
+        return ", ".join(["%s"] * len(COLUMNS))
+    first = row_index * len(COLUMNS) + 1
+    return ", ".join(f"${number}{_CASTS.get(column, '')}" for number, column in enumerate(COLUMNS, first))
+
+
+def insert_parameters(rows: Sequence[InsertRow], driver: str = "psycopg") -> list[Any]:
     """Return the parameters of `insert`.
 
     psycopg2 and asyncpg receive IDs and headers as text, so the application's adapters and codecs do not affect them.
     """
     parameters: list[Any] = []
     for row in rows:
-        parameters += row
-        if driver != "psycopg":
-            parameters[-len(row)] = str(row[0])
-        if headers := row[-1]:
-            parameters[-1] = Jsonb(headers) if driver == "psycopg" else json.dumps(headers)
+        values = list(row)
+        headers = row[_HEADERS]
+        if driver == "psycopg":
+            if headers:
+                values[_HEADERS] = Jsonb(headers)
+        else:
+            values[_EVENT_ID] = str(row[_EVENT_ID])
+            if headers:
+                values[_HEADERS] = json.dumps(headers)
+        parameters += values
     return parameters
 
 
-def insert_expression(schema: str, rows: Sequence[tuple[Any, ...]]) -> sqlalchemy.Insert:
+def insert_expression(schema: str, rows: Sequence[InsertRow]) -> sqlalchemy.Insert:
     """Return the same INSERT as a SQLAlchemy expression, for other drivers and for ``schema_translate_map``."""
     import sqlalchemy  # imported lazily: only callers that use SQLAlchemy need it
 

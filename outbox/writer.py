@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import uuid
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,7 @@ import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent
-from outbox.inserts import DRIVERS, insert, insert_expression, insert_parameters
+from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
 from outbox.postgres import drivers
 from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import MissingTablesTranslator, connection_of, interceptors
@@ -74,8 +75,11 @@ class Writer:
                 the transaction must be rolled back.
         """
         rows = self._rows(events)
-        orm_session = drivers.unscoped(session) if drivers.is_session(session) else None
-        begins_transaction = orm_session is not None and not orm_session.in_transaction()
+        orm_session = None
+        begins_transaction = False
+        if drivers.is_session(session):
+            orm_session = drivers.unscoped(session)
+            begins_transaction = not orm_session.in_transaction()
         connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
@@ -84,9 +88,7 @@ class Writer:
             warn_if_discarded(orm_session, connection, events[0].type, despite_other_writes=begins_transaction)
         self._store(session, connection, events, rows)
 
-    def _store(
-        self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[tuple[Any, ...]]
-    ) -> None:
+    def _store(self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[InsertRow]) -> None:
         intercepted = interceptors and _intercept(session, connection, events, rows)
         if isinstance(connection, psycopg.Connection):
             with self._writing():
@@ -120,19 +122,19 @@ class Writer:
                 statement, parameters = self._insert(rows, "asyncpg")
                 await connection.execute(statement, *parameters)
 
-    def _insert_with_sqlalchemy(self, connection: Connection, rows: list[tuple[Any, ...]]) -> None:
+    def _insert_with_sqlalchemy(self, connection: Connection, rows: list[InsertRow]) -> None:
         driver = connection.dialect.driver
-        translated = connection.get_execution_options().get("schema_translate_map")
-        with self._writing(translated and translated.get(self.schema)):
-            if driver in DRIVERS and not translated:  # compiling an expression costs more than the insert itself
+        schema_map = connection.get_execution_options().get("schema_translate_map")
+        with self._writing(schema_map and schema_map.get(self.schema)):
+            if driver in DRIVERS and not schema_map:  # compiling an expression costs more than the insert itself
                 connection.exec_driver_sql(*self._insert(rows, driver))
             else:
                 connection.execute(self._expression(rows))
 
-    def _insert(self, rows: list[tuple[Any, ...]], driver: str) -> tuple[str, tuple[Any, ...]]:
+    def _insert(self, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
         return insert(self.schema, len(rows), driver), tuple(insert_parameters(rows, driver))
 
-    def _expression(self, rows: list[tuple[Any, ...]]) -> Insert:
+    def _expression(self, rows: list[InsertRow]) -> Insert:
         return insert_expression(self.schema, rows)
 
     def _writing(self, translated_schema: str | None = None) -> MissingTablesTranslator:
@@ -142,7 +144,14 @@ class Writer:
             _compare_with_environment(schema)
         return MissingTablesTranslator("outbox", schema)
 
-    def _rows(self, events: tuple[Event, ...]) -> list[tuple[Any, ...]]:
+    def _rows(self, events: tuple[Event, ...]) -> list[InsertRow]:
+        self._validate(events)
+        if not events:
+            return []
+        trace_headers = otel.current_headers()
+        return [_row(event, trace_headers) for event in events]
+
+    def _validate(self, events: tuple[Event, ...]) -> None:
         if len(events) > _MAX_EVENTS:
             raise InvalidEvent("events", f"at most {_MAX_EVENTS} in one call, got {len(events)}")
         for event in events:
@@ -154,25 +163,8 @@ class Writer:
                     f"has {len(event.data)} bytes, more than the limit of {self.max_payload_bytes}; store the data and "
                     "pass its ID, or use a Writer with a larger max_payload_bytes",
                 )
-        if len(events) > 1 and len({event.id for event in events}) < len(events):
-            twice = next(e.id for n, e in enumerate(events) if e.id in {other.id for other in events[:n]})
-            raise InvalidEvent("id", f"{twice} occurs twice in one call; consumers would apply only the first event")
-        context = otel.current_headers() if events else {}
-        return [
-            (
-                e.id,
-                e.topic,
-                e.type,
-                e.key,
-                e.version,
-                e.data,
-                e.content_type,
-                e.time or _default_time(e.id),
-                e.source,
-                dict(otel.merge_headers(e.all_headers, context)) or None,
-            )
-            for e in events
-        ]
+        if len(events) > 1:
+            _require_distinct_ids(events)
 
 
 class JobWriter(Writer):
@@ -187,34 +179,63 @@ class JobWriter(Writer):
 
     def __init__(self, schema: str, also: str = "", values: tuple[str | None, ...] = ()) -> None:
         super().__init__(schema)
-        self._also, self._values = also, values
+        self._also = also
+        self._values = values
 
-    def _insert(self, rows: list[tuple[Any, ...]], driver: str) -> tuple[str, tuple[Any, ...]]:
+    def _insert(self, rows: list[InsertRow], driver: str) -> tuple[str, tuple[Any, ...]]:
         statement, parameters = super()._insert(rows, driver)
         if not self._also:
             return statement, parameters
         if driver != "asyncpg":
             return f"WITH other AS ({self._also}) {statement}", self._values + parameters
-        placeholders = tuple(f"${len(parameters) + n + 1}" for n in range(len(self._values)))
+        first = len(parameters) + 1
+        placeholders = tuple(f"${first + index}" for index in range(len(self._values)))
         return f"WITH other AS ({self._also % placeholders}) {statement}", parameters + self._values
 
-    def _expression(self, rows: list[tuple[Any, ...]]) -> Insert:
+    def _expression(self, rows: list[InsertRow]) -> Insert:
         from sqlalchemy import text
 
         if not self._also:
             return super()._expression(rows)
-        named = {f"other_{n}": value for n, value in enumerate(self._values)}
+        named = {f"other_{index}": value for index, value in enumerate(self._values)}
         other = text(self._also % tuple(f":{name}" for name in named)).bindparams(**named)
         return super()._expression(rows).add_cte(other.columns().cte("other"))
+
+
+def _require_distinct_ids(events: tuple[Event, ...]) -> None:
+    seen = set()
+    for event in events:
+        if event.id in seen:
+            raise InvalidEvent("id", f"{event.id} occurs twice in one call; consumers would apply only the first event")
+        seen.add(event.id)
+
+
+def _row(event: Event, trace_headers: Mapping[str, str]) -> InsertRow:
+    return (
+        event.id,
+        event.topic,
+        event.type,
+        event.key,
+        event.version,
+        event.data,
+        event.content_type,
+        event.time or _default_time(event.id),
+        event.source,
+        dict(otel.merge_headers(event.all_headers, trace_headers)) or None,
+    )
 
 
 def _default_time(event_id: uuid.UUID) -> datetime | None:
     """Return the default event time, or None for a UUIDv7, which embeds it. `UUID.version` is ten times slower."""
     bits = event_id.int
-    return None if bits >> 76 & 15 == 7 and bits >> 62 & 3 == 2 else datetime.now(UTC)
+    version = (bits >> 76) & 0b1111
+    variant = (bits >> 62) & 0b11
+    if version == 7 and variant == 0b10:
+        return None
+    return datetime.now(UTC)
 
 
-def _intercept(session: object, connection: object, events: tuple[Event, ...], rows: list[tuple[Any, ...]]) -> bool:
+def _intercept(session: object, connection: object, events: tuple[Event, ...], rows: list[InsertRow]) -> bool:
     """Pass the events to every interceptor, and return whether any covers the connection."""
     covered = [interceptor.record(session, connection, events, rows) for interceptor in tuple(interceptors)]
     return any(covered)
