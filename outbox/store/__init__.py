@@ -109,5 +109,7 @@ class Store:
     @property
     def application(self) -> str:
         """The ``application_name`` of this schema's relays, within PostgreSQL's limit of 63 ASCII characters."""
-        name = "outbox relay" if self.schema == "public" else f"outbox relay {self.schema}"
+        name = "outbox relay"
+        if self.schema != "public":
+            name += f" {self.schema}"
         return name.encode("ascii", "replace").decode()[:63]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import msgspec
 import psycopg
@@ -39,6 +40,13 @@ class StreamHead:
     seq: int
     token: str
     lanes: int
+
+
+class StreamBatch(NamedTuple):
+    """A batch and one stream's share of it."""
+
+    batch: Batch
+    share: StreamPart
 
 
 class BatchQueries(Queries):
@@ -97,7 +105,9 @@ class BatchQueries(Queries):
 
     def newest_valid(self, connection: Connection) -> Batch | None:
         """The newest batch, or None in a moved outbox, whose snapshots are invalid until it is adopted."""
-        return None if moves.locate(connection, self._sql.schema).moved else self.newest(connection)
+        if moves.locate(connection, self._sql.schema).moved:
+            return None
+        return self.newest(connection)
 
     def end_of_first_epoch(self, connection: Connection, seq: int) -> Batch | None:
         """Return the last batch of the oldest retained epoch, if that epoch ended at or before batch `seq`.
@@ -119,8 +129,8 @@ class BatchQueries(Queries):
 
     def oldest_seq(self, connection: Connection) -> int | None:
         """Return the oldest retained batch number. Uses outbox_batch_pkey."""
-        [row] = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}"))
-        return None if row[0] is None else int(row[0])
+        [(seq,)] = connection.execute(self._sql("SELECT min(seq) FROM {outbox_batch}"))
+        return None if seq is None else int(seq)
 
     def token(self, connection: Connection, seq: int) -> str | None:
         """Return a batch's token, or None if the batch does not exist. Uses outbox_batch_pkey.
@@ -136,9 +146,14 @@ class BatchQueries(Queries):
 
         Uses outbox_batch_pkey.
         """
-        pairs = [(int(seq), token) for seq, _, token in (label.partition(":") for label in labels)]
-        pairs = [(seq, token) for seq, token in pairs if seq < 2**63]
-        if not pairs:
+        seqs = []
+        tokens = []
+        for label in labels:
+            seq, _, token = label.partition(":")
+            if int(seq) < 2**63:  # the range of bigint
+                seqs.append(int(seq))
+                tokens.append(token)
+        if not seqs:
             return set()
         rows = connection.execute(
             self._sql("""
@@ -146,11 +161,11 @@ class BatchQueries(Queries):
             WHERE EXISTS (SELECT FROM {outbox_batch} b WHERE b.seq = label.seq AND left(b.token::text, 8) = label.token)
                 OR label.seq < (SELECT min(seq) FROM {outbox_batch})
             """),
-            ([seq for seq, _ in pairs], [token for _, token in pairs]),
+            (seqs, tokens),
         )
         return {f"{seq}:{token}" for seq, token in rows}
 
-    def of_stream(self, connection: Connection, stream: str, seq: int, limit: int) -> list[tuple[Batch, StreamPart]]:
+    def of_stream(self, connection: Connection, stream: str, seq: int, limit: int) -> list[StreamBatch]:
         """Return a stream's batches after `seq`, oldest first. Uses outbox_stream_pkey and outbox_batch_pkey."""
         rows = connection.execute(
             self._sql("""
@@ -160,7 +175,7 @@ class BatchQueries(Queries):
             """),
             (stream, seq, limit),
         ).fetchall()
-        return [(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
+        return [StreamBatch(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
 
     def last_sealed_before(self, connection: Connection, after: int, unix_seconds: float) -> int:
         """Return the last of the consecutive batches after `after` that were sealed before a time, or else `after`.
@@ -179,8 +194,8 @@ class BatchQueries(Queries):
     def last_of_stream(self, connection: Connection, stream: str, seq: int) -> int:
         """Return the number of a stream's newest batch up to `seq`, or 0 if it has none. Uses outbox_stream_pkey."""
         query = self._sql("SELECT coalesce(max(seq), 0) FROM {outbox_stream} WHERE stream = %s AND seq <= %s")
-        [(found,)] = connection.execute(query, (stream, seq)).fetchall()
-        return int(found)
+        [(last,)] = connection.execute(query, (stream, seq)).fetchall()
+        return int(last)
 
     def heads(self, connection: Connection) -> list[StreamHead]:
         """Return the newest batch of every stream. Skip-scans outbox_stream_pkey."""
@@ -204,13 +219,13 @@ class BatchQueries(Queries):
 
     def events_between(self, connection: Connection, stream: str, after: int, last: int) -> int:
         """Count the stream's events in batches (after, last]. Scans that range of outbox_stream_pkey."""
-        [row] = connection.execute(
+        [(events,)] = connection.execute(
             self._sql(
                 "SELECT coalesce(sum(events), 0) FROM {outbox_stream} WHERE stream = %s AND seq > %s AND seq <= %s"
             ),
             (stream, after, last),
         )
-        return int(row[0])
+        return int(events)
 
     def range_totals(
         self, connection: Connection, parts: Collection[tuple[str, int, int]]
@@ -220,6 +235,9 @@ class BatchQueries(Queries):
         The age is the seconds since the first batch was sealed, or None if there is none. Scans those ranges of
         outbox_stream_pkey and probes outbox_batch_pkey.
         """
+        streams = [stream for stream, _, _ in parts]
+        afters = [after for _, after, _ in parts]
+        lasts = [last for _, _, last in parts]
         rows = connection.execute(
             self._sql("""
             SELECT part.stream, part.after, part.last, coalesce(share.events, 0)::bigint,
@@ -231,6 +249,6 @@ class BatchQueries(Queries):
                  ) share
                  LEFT JOIN {outbox_batch} b ON b.seq = share.first
             """),
-            ([part[0] for part in parts], [part[1] for part in parts], [part[2] for part in parts]),
+            (streams, afters, lasts),
         )
         return {(stream, after, last): (events, seconds) for stream, after, last, events, seconds in rows}

@@ -221,10 +221,10 @@ class EventQueries:
 
     def positions(self, connection: Connection) -> tuple[int, int]:
         """Return the lowest and highest position, or (0, 0) if empty. Two primary key probes per partition."""
-        [row] = connection.execute(
+        [(lowest, highest)] = connection.execute(
             self._sql("SELECT coalesce(min(position), 0), coalesce(max(position), 0) FROM {outbox}")
         )
-        return row[0], row[1]
+        return lowest, highest
 
     def position_at(self, connection: Connection, instant: datetime) -> int:
         """Return the first position assigned at or after `instant`, by the database clock.
@@ -312,5 +312,10 @@ class EventQueries:
             "oldest": self._batches.oldest_seq(connection) or newest.seq,
             "newest": newest.seq,
         }
-        found = connection.execute(query, parameters, binary=True)
-        return {position: None if seq is None else SealedBatch(seq, *rest) for position, seq, *rest in found}
+        batches: dict[int, SealedBatch | None] = {}
+        for position, seq, *columns in connection.execute(query, parameters, binary=True):
+            if seq is None:
+                batches[position] = None
+            else:
+                batches[position] = SealedBatch(seq, *columns)
+        return batches

@@ -32,10 +32,10 @@ class GroupProgress:
 
 def groups_by_stream(groups: Iterable[Group]) -> dict[str, dict[str, int]]:
     """Return the last acknowledged batch by stream and group."""
-    found: dict[str, dict[str, int]] = {}
+    by_stream: dict[str, dict[str, int]] = {}
     for group in groups:
-        found.setdefault(group.stream, {})[group.name] = group.acked
-    return found
+        by_stream.setdefault(group.stream, {})[group.name] = group.acked
+    return by_stream
 
 
 class GroupQueries(Queries):
@@ -66,6 +66,9 @@ class GroupQueries(Queries):
         An idle group is updated once per minute. Locks rows in key order and uses outbox_group_pkey.
         """
         ordered = sorted(groups, key=lambda group: (group.stream, group.name))
+        streams = [group.stream for group in ordered]
+        names = [group.name for group in ordered]
+        acked = [group.acked for group in ordered]
         connection.execute(
             self._sql("""
             INSERT INTO {outbox_group} AS g (stream, name, acked)
@@ -75,7 +78,7 @@ class GroupQueries(Queries):
                 acked_at = CASE WHEN excluded.acked > g.acked THEN clock_timestamp() ELSE g.acked_at END
             WHERE excluded.acked > g.acked OR g.seen_at < clock_timestamp() - interval '1 minute'
             """),
-            ([g.stream for g in ordered], [g.name for g in ordered], [g.acked for g in ordered]),
+            (streams, names, acked),
         )
 
     def drop(self, connection: Connection, name: str, topic: str | None = None) -> list[str]:

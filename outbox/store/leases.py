@@ -138,11 +138,11 @@ class LeaseQueries:
 def _system_identifier(connection: Connection) -> str:
     """Return the cluster's system identifier, or an empty string on services that hide it."""
     try:
-        [(found,)] = connection.execute("SELECT system_identifier::text FROM pg_control_system()").fetchall()
+        [(identifier,)] = connection.execute("SELECT system_identifier::text FROM pg_control_system()").fetchall()
     except (
         psycopg.errors.FeatureNotSupported,
         psycopg.errors.InsufficientPrivilege,
         psycopg.errors.UndefinedFunction,
     ):
         return ""
-    return str(found)
+    return str(identifier)

@@ -20,12 +20,15 @@ class NameQueries(Queries):
             SettingsError: Another name is stored.
         """
         row = connection.execute(self._sql("SELECT name, unnamed_topics FROM {outbox_name}")).fetchone()
-        if row and expected not in (None, row[0]):
+        if row is None:
+            return Namespace()
+        name, unnamed_topics = row
+        if expected not in (None, name):
             raise SettingsError(
-                f"OUTBOX_NAME is {expected!r}, but the outbox in this database is named {row[0]!r}, and its consumers "
-                f"know it by that name. Set OUTBOX_NAME={row[0]}, or check DATABASE_URL"
+                f"OUTBOX_NAME is {expected!r}, but the outbox in this database is named {name!r}, and its consumers "
+                f"know it by that name. Set OUTBOX_NAME={name}, or check DATABASE_URL"
             )
-        return Namespace(row[0], frozenset(row[1])) if row else Namespace()
+        return Namespace(name, frozenset(unnamed_topics))
 
     def save(self, connection: Connection, namespace: Namespace, identity: str) -> None:
         """Store a name, unless one is stored."""

@@ -24,7 +24,7 @@ class PartitionQueries:
         """
         newest = newest_position(self._sql, connection)
         present = self._partitions.present(connection)
-        low = max((found.high for found in present if found.low <= newest), default=0)
+        low = max((partition.high for partition in present if partition.low <= newest), default=0)
         if newest - low > 2 * rows:  # after a long relay outage, the gap stays in the default partition
             low = newest - newest % rows
         return self._partitions.create(connection, low, newest + ahead * rows, rows, busy=newest + rows)
@@ -40,7 +40,7 @@ class PartitionQueries:
 
     def rows_in_default(self, connection: Connection, limit: int) -> int | None:
         """Count the default partition's rows up to `limit`, or return None if it is missing or unreadable."""
-        default = next((found for found in self._partitions.present(connection) if found.default), None)
+        default = next((partition for partition in self._partitions.present(connection) if partition.default), None)
         if default is None or not is_readable(connection, default.schema, default.name):
             return None
         name = sql.Identifier(default.schema, default.name)

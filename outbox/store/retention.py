@@ -74,6 +74,14 @@ class Expiry:
         return window | backlogs | {"keep": self.keep_seconds}
 
 
+@dataclass(frozen=True, slots=True)
+class _Deletion:
+    """The number of rows that one statement deleted, and the position at which the scan continues."""
+
+    rows: int
+    next_position: int
+
+
 class RetentionQueries:
     """Removes expired rows and batches."""
 
@@ -121,8 +129,11 @@ class RetentionQueries:
         """)
 
         def next_is_complete(seq: int) -> bool:
-            found = connection.execute(query, (stream, seq)).fetchone()
-            return found is None or bool(found[2])
+            row = connection.execute(query, (stream, seq)).fetchone()
+            if row is None:
+                return True
+            _, _, is_complete = row
+            return bool(is_complete)
 
         first, newest, is_complete = connection.execute(query, (stream, 0)).fetchone() or (0, 0, True)
         if is_complete:
@@ -147,12 +158,13 @@ class RetentionQueries:
         newest = newest_position(self._sql, connection)
 
         @functools.cache  # not repeated under the lock: a row that commits meanwhile is not sealed
-        def is_retained(found: Partition) -> bool:
-            return bool(self._retaining(connection, found, expiry))
+        def is_retained(partition: Partition) -> bool:
+            return bool(self._retaining(connection, partition, expiry))
 
-        return self._partitions.drop_oldest(
-            connection, lambda found: self._has_expired(connection, found, expiry, newest) and not is_retained(found)
-        )
+        def may_drop(partition: Partition) -> bool:
+            return self._has_expired(connection, partition, expiry, newest) and not is_retained(partition)
+
+        return self._partitions.drop_oldest(connection, may_drop)
 
     def thin_partition(self, connection: Connection, expiry: Expiry, limit: int) -> int | None:
         """Delete up to `limit` removable rows from the oldest expired partition that a backlog retains.
@@ -163,21 +175,25 @@ class RetentionQueries:
             The number of rows deleted, or None if nothing is left to scan.
         """
         newest = newest_position(self._sql, connection)
-        managed = [found for found in self._partitions.present(connection) if found.ours]
-        self._thinned = {found.name: self._thinned[found.name] for found in managed if found.name in self._thinned}
-        for found in managed if expiry.backlogs else ():
-            if not self._has_expired(connection, found, expiry, newest):
+        managed = [partition for partition in self._partitions.present(connection) if partition.ours]
+        names = {partition.name for partition in managed}
+        self._thinned = {name: progress for name, progress in self._thinned.items() if name in names}
+        if not expiry.backlogs:
+            return None
+        for partition in managed:
+            if not self._has_expired(connection, partition, expiry, newest):
                 continue
-            streams = self._retaining(connection, found, expiry)
-            previous, low = self._thinned.get(found.name, (streams, found.low))
-            low = low if previous == streams else found.low
-            if streams and low < found.high:
+            streams = self._retaining(connection, partition, expiry)
+            previous, low = self._thinned.get(partition.name, (streams, partition.low))
+            if previous != streams:
+                low = partition.low
+            if streams and low < partition.high:
                 high = low + _SCANNED_POSITIONS
-                table = sql.Identifier(found.schema, found.name)
+                table = sql.Identifier(partition.schema, partition.name)
                 relevant = replace(expiry, backlogs={stream: expiry.backlogs[stream] for stream in streams})
-                deleted, last = self._delete_rows(connection, table, relevant, range(low, high), limit)
-                self._thinned[found.name] = streams, last + 1 if deleted == limit else high
-                return deleted
+                deletion = self._delete_rows(connection, table, relevant, range(low, high), limit)
+                self._thinned[partition.name] = (streams, deletion.next_position)
+                return deletion.rows
         return None
 
     def delete_overdue(self, connection: Connection, expiry: Expiry, limit: int) -> int | None:
@@ -190,22 +206,23 @@ class RetentionQueries:
             The number of rows deleted, or None if nothing is left to scan.
         """
         # The wall clock, unlike the monotonic one, includes the time for which the host was suspended.
-        if (interval := int(time.time() // _RESCAN_SECONDS)) != self._interval:
+        interval = int(time.time() // _RESCAN_SECONDS)
+        if interval != self._interval:
             self._interval = interval
             self._position = 0
         newest = newest_position(self._sql, connection)
-        for found in self._partitions.present(connection):
-            if not found.ours or found.high <= self._position:
+        for partition in self._partitions.present(connection):
+            if not partition.ours or partition.high <= self._position:
                 continue
-            low = self._next_if_overdue(connection, expiry, max(found.low, self._position))
+            low = self._next_if_overdue(connection, expiry, max(partition.low, self._position))
             if low is None:
                 break
-            if low < found.high and not self._has_expired(connection, found, expiry, newest):
-                high = min(low + _SCANNED_POSITIONS, found.high)
-                table = sql.Identifier(found.schema, found.name)
-                deleted, last = self._delete_rows(connection, table, expiry, range(low, high), limit)
-                self._position = last + 1 if deleted == limit else high
-                return deleted
+            if low < partition.high and not self._has_expired(connection, partition, expiry, newest):
+                high = min(low + _SCANNED_POSITIONS, partition.high)
+                table = sql.Identifier(partition.schema, partition.name)
+                deletion = self._delete_rows(connection, table, expiry, range(low, high), limit)
+                self._position = deletion.next_position
+                return deletion.rows
         return None
 
     def _next_if_overdue(self, connection: Connection, expiry: Expiry, low: int) -> int | None:
@@ -224,11 +241,16 @@ class RetentionQueries:
     def delete_from_default(self, connection: Connection, expiry: Expiry, limit: int) -> int:
         """Delete up to `limit` removable rows from the default partition, and return their number."""
         default = self._partitions.default(connection)
-        return self._delete_rows(connection, default, expiry, range(-(2**63), 2**63 - 1), limit)[0] if default else 0
+        if not default:
+            return 0
+        all_positions = range(-(2**63), 2**63 - 1)
+        return self._delete_rows(connection, default, expiry, all_positions, limit).rows
 
-    def _has_expired(self, connection: Connection, found: Partition, expiry: Expiry, newest: int) -> bool:
+    def _has_expired(self, connection: Connection, partition: Partition, expiry: Expiry, newest: int) -> bool:
         """Return whether a partition is full and sealed, and its last row has expired. Costs two index probes."""
-        if found.high > (min(newest, expiry.sealed.after + 1) if expiry.sealed.open else newest):
+        if partition.high > newest:
+            return False
+        if expiry.sealed.open and partition.high > expiry.sealed.after + 1:
             return False
         # An empty partition was either thinned or is receiving uncommitted rows. The next row's age tells which.
         # Tables are locked in the order of the text. The outbox comes first, as in a drop, or the two would deadlock.
@@ -241,24 +263,24 @@ class RetentionQueries:
                 (SELECT created_at FROM {child} ORDER BY position DESC LIMIT 1), (SELECT created_at FROM next_row)
             ) < clock_timestamp() - make_interval(secs => %(keep)s)
             WHERE {fence}
-        """).format(child=sql.Identifier(found.schema, found.name), **self._sql.names)
-        row = connection.execute(query, expiry.parameters() | {"high": found.high}).fetchone()
+        """).format(child=sql.Identifier(partition.schema, partition.name), **self._sql.names)
+        row = connection.execute(query, expiry.parameters() | {"high": partition.high}).fetchone()
         return bool(row and row[0])
 
-    def _retaining(self, connection: Connection, found: Partition, expiry: Expiry) -> frozenset[str]:
+    def _retaining(self, connection: Connection, partition: Partition, expiry: Expiry) -> frozenset[str]:
         """Return the streams whose backlog spans rows of a partition.
 
         Rows of any topic count, because that takes one probe of the xid index per backlog instead of a scan.
         """
         statement = "SELECT stream FROM backlog b, LATERAL (SELECT FROM {child} o WHERE {in_range} LIMIT 1) o"
-        child = sql.Identifier(found.schema, found.name)
+        child = sql.Identifier(partition.schema, partition.name)
         query = sql.SQL(_BACKLOGS + statement).format(child=child, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
         return frozenset(stream for (stream,) in connection.execute(query, expiry.parameters()))
 
     def _delete_rows(
         self, connection: Connection, table: sql.Identifier, expiry: Expiry, positions: range, limit: int
-    ) -> tuple[int, int]:
-        """Delete up to `limit` removable rows, and return their number and last position.
+    ) -> _Deletion:
+        """Delete up to `limit` removable rows at `positions`.
 
         Scans the primary key and locks only the deleted rows.
         """
@@ -279,7 +301,9 @@ class RetentionQueries:
         query = sql.SQL(_BACKLOGS + statement).format(table=table, in_range=sql.SQL(_IN_RANGE), **self._sql.names)
         bounds = {"low": positions.start, "high": positions.stop, "limit": limit}
         [(deleted, last)] = connection.execute(query, expiry.parameters() | bounds).fetchall()
-        return deleted, last
+        if deleted == limit:
+            return _Deletion(deleted, next_position=last + 1)
+        return _Deletion(deleted, next_position=positions.stop)
 
     def delete_batches(self, connection: Connection, before: int, keep_seconds: float, limit: int) -> int:
         """Delete up to `limit` of the oldest batches and their outbox_stream rows, leaving no gap.
@@ -288,7 +312,7 @@ class RetentionQueries:
         start.
         """
         with connection.transaction():
-            [row] = connection.execute(
+            [(deleted, last_seq)] = connection.execute(
                 self._sql("""
                 WITH oldest AS (
                     SELECT seq, sealed_at FROM {outbox_batch} WHERE seq < %(before)s AND {fence}
@@ -304,6 +328,6 @@ class RetentionQueries:
                 """),
                 {"before": before, "keep": keep_seconds, "limit": limit},
             )
-            if row[0]:
-                connection.execute(self._sql("DELETE FROM {outbox_stream} WHERE seq <= %s"), (row[1],))
-        return int(row[0])
+            if deleted:
+                connection.execute(self._sql("DELETE FROM {outbox_stream} WHERE seq <= %s"), (last_seq,))
+        return int(deleted)

@@ -17,7 +17,11 @@ from outbox.store import moves
 
 Connection = psycopg.Connection[Any]
 Row = tuple[Any, ...]  #: `outbox.envelope.ROW`, then position and topic
+DATA = ROW.index("data")
+EVENT_ID = ROW.index("event_id")
+TYPE = ROW.index("type")
 KEY = ROW.index("key")
+HEADERS = ROW.index("headers")
 POSITION = len(ROW)
 TOPIC = len(ROW) + 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from outbox.postgres import poolers
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Statements
-from outbox.store.windows import BEGINNING, Window
+from outbox.store.windows import INITIAL_WINDOW
 from outbox.text.counts import LowerBound
 
 
@@ -24,7 +24,7 @@ class StatusQueries:
         snapshot.
         """
         newest = self._batches.newest_valid(connection)
-        rest = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
+        rest = newest.rest if newest else INITIAL_WINDOW
         rows = connection.execute(
             self._sql("""
             SELECT topic, count(*), extract(epoch FROM clock_timestamp() - min(created_at))::float8

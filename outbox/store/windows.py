@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
-from outbox.store.statements import POSITION, Connection, Queries, Row, fetch_rows
+from outbox.store.statements import DATA, POSITION, Connection, Queries, Row, fetch_rows
 
 #: Maximum events that `WindowQueries.poll` fetches in a single statement.
 _SMALL_WINDOW: Final = 20
@@ -37,6 +37,10 @@ class Window:
     snap: str
     after: int
     open: bool
+
+
+#: The cursor of an outbox that has no batch.
+INITIAL_WINDOW: Final = Window(prev=BEGINNING, snap=BEGINNING, after=0, open=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +63,13 @@ class Batch:
         if self.done:
             return Window(prev=self.snap, snap=self.snap, after=self.last, open=False)
         return Window(prev=self.prev, snap=self.snap, after=self.last, open=True)
+
+
+class Page(NamedTuple):
+    """Consecutive rows of a window; `done` if they are its last."""
+
+    rows: list[Row]
+    done: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,9 +127,10 @@ class WindowQueries(Queries):
             return Window(prev=snap, snap=snap, after=window.after, open=False)
         return Window(prev=window.prev, snap=snap, after=low - 1, open=True)
 
-    def poll(self, connection: Connection, window: Window, rows: int, size_bytes: int) -> Poll:
+    def poll(self, connection: Connection, window: Window, max_rows: int, max_bytes: int) -> Poll:
         """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency."""
-        found = fetch_rows(
+        small_rows = min(_SMALL_WINDOW, max_rows)
+        fresh = fetch_rows(
             connection,
             self._sql("""
             WITH fresh AS MATERIALIZED (
@@ -138,36 +150,36 @@ class WindowQueries(Queries):
                  ON true
             WHERE {fence}
             """),
-            {"prev": window.prev, "small": _SMALL_WINDOW, "share": size_bytes // min(_SMALL_WINDOW, rows)},
+            {"prev": window.prev, "small": _SMALL_WINDOW, "share": max_bytes // small_rows},
         )
-        snap, has_standby = found[0][-2:]
-        if found[0][POSITION] is None:
+        snap, has_standby = fresh[0][-2:]
+        if fresh[0][POSITION] is None:
             closed = Window(prev=snap, snap=snap, after=window.after, open=False)
             return Poll(closed, rows=[], done=True, has_synchronous_standby=has_standby)
-        if len(found) <= min(_SMALL_WINDOW, rows) and all(row[0] is not None for row in found):
-            found.sort(key=itemgetter(POSITION))
-            small = Window(prev=window.prev, snap=snap, after=found[0][POSITION] - 1, open=True)
-            return Poll(small, rows=found, done=True, has_synchronous_standby=has_standby)
+        if len(fresh) <= small_rows and _have_payloads(fresh):
+            fresh.sort(key=itemgetter(POSITION))
+            small = Window(prev=window.prev, snap=snap, after=fresh[0][POSITION] - 1, open=True)
+            return Poll(small, rows=fresh, done=True, has_synchronous_standby=has_standby)
         large = self.advance(connection, window)
-        page, done = self.page(connection, large, rows, size_bytes)
-        return Poll(large, rows=page, done=done, has_synchronous_standby=has_standby)
+        page = self.page(connection, large, max_rows, max_bytes)
+        return Poll(large, rows=page.rows, done=page.done, has_synchronous_standby=has_standby)
 
-    def page(self, connection: Connection, window: Window, rows: int, size_bytes: int) -> tuple[list[Row], bool]:
-        """Return the next rows of an open window, and whether they are its last.
+    def page(self, connection: Connection, window: Window, max_rows: int, max_bytes: int) -> Page:
+        """Return the next rows of an open window.
 
-        Stops at `rows` rows, or after the row that reaches `size_bytes` of payload. Scans the primary key from `after`
+        Stops at `max_rows`, or after the row that reaches `max_bytes` of payload. Scans the primary key from `after`
         and locks no rows.
         """
         parameters = {
             "after": window.after,
             "prev": window.prev,
             "snap": window.snap,
-            "rows": rows,
-            "bytes": size_bytes,
-            "share": size_bytes // rows,
+            "rows": max_rows,
+            "bytes": max_bytes,
+            "share": max_bytes // max_rows,
         }
         # If no payload exceeds its share of the limit, skip the running total, which doubles the cost.
-        found = fetch_rows(
+        fetched = fetch_rows(
             connection,
             self._sql("""
             SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row}
@@ -175,9 +187,9 @@ class WindowQueries(Queries):
             """),
             parameters,
         )
-        if all(row[0] is not None for row in found):
-            return found, len(found) < rows
-        found = fetch_rows(
+        if _have_payloads(fetched):
+            return Page(fetched, done=len(fetched) < max_rows)
+        fetched = fetch_rows(
             connection,
             self._sql("""
             SELECT data, {row}, bytes
@@ -190,7 +202,10 @@ class WindowQueries(Queries):
             """),
             parameters,
         )
-        return found, len(found) < rows and found[-1][-1] < size_bytes
+        if len(fetched) >= max_rows:
+            return Page(fetched, done=False)
+        total_bytes = fetched[-1][-1]
+        return Page(fetched, done=total_bytes < max_bytes)
 
     def read_batch(self, connection: Connection, batch: Batch, topic: str) -> list[Row]:
         """Return one topic's rows of a sealed batch, in order. Scans a primary key range."""
@@ -204,3 +219,8 @@ class WindowQueries(Queries):
             """),
             {"after": batch.after, "last": batch.last, "prev": batch.prev, "snap": batch.snap, "topic": topic},
         )
+
+
+def _have_payloads(rows: list[Row]) -> bool:
+    """Return whether the query returned every payload. It omits those that exceed their share of the byte limit."""
+    return all(row[DATA] is not None for row in rows)
