@@ -46,7 +46,8 @@ class Backpressure:
         """Adopt the pauses stored by any relay. Call `write_pauses` first to preserve local changes."""
         written = self._context.store.pauses.all(connection)
         for name, stream in self._streams.items():
-            self._set_pause(name, stream, written[name].reason if name in written else None)
+            reason = written[name].reason if name in written else None
+            self._set_pause(name, stream, reason)
 
     def write_pauses(self, connection: Connection) -> None:
         """Persist pending pause changes, if any."""
@@ -102,12 +103,13 @@ class Backpressure:
         limit = self._context.settings.max_stream_length
         if stream.paused:
             limit -= limit // 10
-        long = stream.length > limit
-        if long and stream.acked and stream.marker:  # exclude entries that are acknowledged but not yet trimmed
-            long = (
-                self._context.store.batches.events_between(connection, name, stream.needed, stream.marker.seq) > limit
+        is_too_long = stream.length > limit
+        if is_too_long and stream.acked and stream.marker:  # exclude entries that are acknowledged but not yet trimmed
+            unacknowledged = self._context.store.batches.events_between(
+                connection, name, stream.needed, stream.marker.seq
             )
-        self._pause(name, stream, "length" if long else None)
+            is_too_long = unacknowledged > limit
+        self._pause(name, stream, "length" if is_too_long else None)
 
     def _pause(self, name: str, stream: Stream, reason: str | None) -> None:
         if reason != stream.paused:

@@ -175,7 +175,8 @@ class DelayedJobs:
                     return
             if not self._compare(connection, queues, name, stored, until):
                 return
-        if stored != (current := f"{self._epochs.current}:{through}"):
+        current = f"{self._epochs.current}:{through}"
+        if stored != current:
             queues.swap_stored(name, stored, current)
 
     def _compare(self, connection: Connection, queues: QueueDelays, name: str, token: str, until: float) -> bool:
@@ -187,7 +188,10 @@ class DelayedJobs:
             lost, finished = queues.check(name, ids)
             if finished:
                 self._table.delete(connection, name, finished)
-            if lost and (released := self._table.release(connection, name, lost)):
+            released = 0
+            if lost:
+                released = self._table.release(connection, name, lost)
+            if released:
                 _log.info(
                     "republishing %d long-delayed jobs that %s has lost",
                     released,

@@ -57,7 +57,10 @@ class StreamInspector:
             if clock.monotonic() >= until or self._context.stopping.is_set():
                 break
         if not self._pending:
-            self.timer.reset(0 if self._delayed.has_backlog else self._context.settings.trim_seconds)
+            if self._delayed.has_backlog:
+                self.timer.reset(0)
+            else:
+                self.timer.reset(self._context.settings.trim_seconds)
             self._streams.load_groups(connection)
 
     def _inspect(self, connection: Connection, name: str, counts: Counts) -> None:

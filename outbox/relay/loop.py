@@ -30,7 +30,7 @@ from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.recovery.lease import PublisherLease
 from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.registration import Registrar
-from outbox.relay.sealer import Sealer
+from outbox.relay.sealer import EncodedBatch, Sealer
 from outbox.relay.sleep import Activity, Pause, Sleeper
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
@@ -82,7 +82,15 @@ class Relay:
         self._publisher = Publisher(context, streams, epochs, backpressure, failures)
         self._catch_up = CatchUp(context, streams, epochs, backpressure, failures)
         delayed = DelayedJobs(context, streams, epochs, self._sealer)
-        self._inspector = StreamInspector(context, streams, epochs, backpressure, failures, self._catch_up, delayed)
+        self._inspector = StreamInspector(
+            context=context,
+            streams=streams,
+            epochs=epochs,
+            backpressure=backpressure,
+            failures=failures,
+            catch_up=self._catch_up,
+            delayed=delayed,
+        )
         self._backfills = BackfillServer(context, streams, epochs, delayed)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
         self._sleep_error: Exception | None = None
@@ -114,7 +122,8 @@ class Relay:
                 if counts is None:
                     break
                 self._update_heartbeat()
-                self._sleep(activity.pause_after(counts, clock.monotonic(), has_lock=self._sleeper.has_lock))
+                pause = activity.pause_after(counts, clock.monotonic(), has_lock=self._sleeper.has_lock)
+                self._sleep(pause)
             self._release_or_disconnect()
             self._lease.end_rest()
         finally:
@@ -164,9 +173,8 @@ class Relay:
         """Record a completed iteration, and any failing streams, in the heartbeat."""
         if self._failures.codes:
             self._context.heartbeat.record_progress()
-            self._context.heartbeat.record_failure(
-                "cannot publish to " + ", ".join(f"{name}: {code}" for name, code in self._failures.codes.items())
-            )
+            failing = ", ".join(f"{name}: {code}" for name, code in self._failures.codes.items())
+            self._context.heartbeat.record_failure(f"cannot publish to {failing}")
         else:
             self._context.heartbeat.record_success()
 
@@ -232,37 +240,46 @@ class Relay:
     def _refuse_recreated_database(self) -> None:
         """Stop at a predecessor's stream. Unlike a conflict with a running outbox, it affects every earlier topic."""
         context = self._context
-        if foreign := [name for name, code in self._failures.codes.items() if code == "OtherOutbox"]:
-            for stream, owner in classify_owners(context.store, context.connect(), context.transport, foreign).items():
-                if owner in PREDECESSORS:
-                    raise database_recreated(stream)
+        foreign = [name for name, code in self._failures.codes.items() if code == "OtherOutbox"]
+        if not foreign:
+            return
+        owners = classify_owners(context.store, context.connect(), context.transport, foreign)
+        for stream, owner in owners.items():
+            if owner in PREDECESSORS:
+                raise database_recreated(stream)
 
     def _drain(self, counts: Counts) -> None:
-        """Seal and publish until the outbox is drained or a stream check is due.
-
-        The next batches are read and sealed while the previous ones are being published.
-        """
+        """Seal and publish until the outbox is drained or a stream check is due."""
         deadline = self._context.slice_deadline()
-        if sealed := self._sealer.seal(1):
+        sealed = self._sealer.seal(1)
+        if sealed:
             self._context.pace.wake()
-        until = max(min(self._context.marker_check.due_at, self._inspector.timer.due_at), deadline)
+        next_check = min(self._context.marker_check.due_at, self._inspector.timer.due_at)
+        until = max(next_check, deadline)
         while sealed:
             counts.sealed += sum(encoded.batch.events for encoded in sealed)
             self._context.heartbeat.record_progress()
             # At the end of a window, publish immediately and leave newer events to the next poll.
             last = sealed[-1].batch.done or self._context.stopping.is_set() or clock.monotonic() >= until
-            ahead = None if last else self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
-            try:
+            if last:
                 self._publisher.publish(sealed, counts)
-            finally:
-                # The two threads share the connection, so always wait for the sealing thread before continuing.
-                if ahead:
-                    wait([ahead])
-            following = ahead.result() if ahead else []
+                following = []
+            else:
+                following = self._publish_and_seal_ahead(sealed, counts)
             grown = {part.stream for encoded in sealed for part, _ in encoded.parts}
             self._backpressure.check_published(self._context.connect(), grown)
             self._backpressure.write_pauses(self._context.connect())
             sealed = following
+
+    def _publish_and_seal_ahead(self, sealed: list[EncodedBatch], counts: Counts) -> list[EncodedBatch]:
+        """Publish `sealed` while another thread reads and seals the next batches, and return those."""
+        sealing = self._seal_thread.submit(self._sealer.seal, _SEAL_AHEAD)
+        try:
+            self._publisher.publish(sealed, counts)
+        finally:
+            # The two threads share the connection, so always wait for the sealing thread before continuing.
+            wait([sealing])
+        return sealing.result()
 
     def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
@@ -292,7 +309,9 @@ def _error_code(error: BaseException) -> str | None:
         return error.sqlstate or "unreachable"
     if isinstance(error, StaleRelay):
         return type(error).__name__
-    return error.code if isinstance(error, TransportError) else None
+    if isinstance(error, TransportError):
+        return error.code
+    return None
 
 
 def is_retryable(error: BaseException) -> bool:

@@ -71,7 +71,9 @@ class MemoryLimits:
         if self._usage:
             return self._usage.nodes()
         share = self._context.transport.memory_share()
-        return {} if share is None else {"": NodeMemory(share, sys.maxsize)}
+        if share is None:
+            return {}
+        return {"": NodeMemory(share, sys.maxsize)}
 
     def _full(self, nodes: Mapping[str, NodeMemory]) -> set[str]:
         nearly_full = {name for name, node in nodes.items() if node.share > self._limit - _RESUME_BELOW}
@@ -79,8 +81,10 @@ class MemoryLimits:
 
     def _on_full_nodes(self, nodes: Mapping[str, NodeMemory]) -> set[str]:
         """Return the streams of full nodes. Below the limit, omit those that another relay has resumed."""
+        if not self._full_nodes:
+            return set()
         names = set()
-        for name, stream in self._streams.items() if self._full_nodes else ():
+        for name, stream in self._streams.items():
             node = self._usage.node_of(name) if self._usage else ""
             if node in self._full_nodes and (stream.paused == "memory" or nodes[node].share > self._limit):
                 names.add(name)
@@ -93,7 +97,8 @@ class MemoryLimits:
         candidates = [name for name in self._streams if self._is_candidate(name, nodes.get(self._usage.node_of(name)))]
         topics: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
         for name, size in self._measure(self._usage, candidates).items():
-            if (node := self._usage.node_of(name)) in nodes:  # the slot may have moved
+            node = self._usage.node_of(name)
+            if node in nodes:  # the slot may have moved
                 topics[node, topic_of(name)][name] = size
         oversized = set()
         for (node, _), lanes in topics.items():

@@ -37,13 +37,17 @@ class PendingGaps:
         streams = set()
         for (stream, name), age in stored.items():
             pending = age is not None
+            report = reports.get(name)
             # An earlier report means that Redis has reverted to older data.
-            if (report := reports.get(name)) and (age is None or report.seconds <= age + _TOLERANCE_SECONDS):
+            if report and (age is None or report.seconds <= age + _TOLERANCE_SECONDS):
                 pending = namespace.qualify(stream) in report.streams
             if pending != (age is not None):
                 groups.set_backfill(connection, stream, name, pending)
             if pending:
                 streams.add(stream)
         # A new consumer's group is not stored until its stream has been inspected.
-        current = (name for each in reports.values() if each.seconds <= CURRENT_REPORT_SECONDS for name in each.streams)
+        current: list[str] = []
+        for report in reports.values():
+            if report.seconds <= CURRENT_REPORT_SECONDS:
+                current += report.streams
         return streams.union(filter(None, map(namespace.localize, current)))

@@ -49,20 +49,12 @@ class Publisher:
         Raises:
             TransportUnavailable: Redis is unavailable for every stream, so sealing should stop.
         """
-        parts: list[Part] = []
-        expected: dict[str, Marker] = {}
         started = clock.monotonic()
-        for encoded in sealed:
-            marker = self._epochs.marker(encoded.batch)
-            for share, runs in encoded.parts:
-                stream = self._streams.setdefault(share.stream, Stream(current=True))
-                if stream.current:
-                    parts.append(self._epochs.part(share, expected.get(share.stream, stream.marker), marker, runs))
-                    expected[share.stream] = marker
-                stream.seq = marker.seq
-                stream.token = marker.token
+        parts = self._advance_streams(sealed)
+        if not parts:
+            return
         try:
-            replies = self._context.transport.publish(parts) if parts else []
+            replies = self._context.transport.publish(parts)
         except TransportError:
             for part in parts:
                 self._streams[part.stream].current = False
@@ -75,17 +67,7 @@ class Publisher:
                 self._failures.clear(part.stream)
                 self._backpressure.count(part)
                 counts.published += part.events
-                if not self._has_published:  # log only the first success
-                    self._has_published = True
-                    _log.info(
-                        "published the first batch since startup to stream %s (events: %d)",
-                        part.stream,
-                        part.events,
-                        extra={"action": "first_published", "stream": part.stream, "events": part.events},
-                    )
-                self._context.observe(
-                    Published(part.stream, part.marker.seq, part.events, False, clock.monotonic() - started)
-                )
+                self._report_published(part, started)
                 continue
             stream.current = False
             self._context.marker_check.trigger()
@@ -93,5 +75,33 @@ class Publisher:
                 self._failures.record(part.stream, reply)
                 if isinstance(reply, TransportUnavailable):
                     unavailable[part.stream] = reply
-        if expected and unavailable.keys() == expected.keys():
+        if unavailable.keys() == {part.stream for part in parts}:
             raise next(iter(unavailable.values()))
+
+    def _advance_streams(self, sealed: Sequence[EncodedBatch]) -> list[Part]:
+        """Record each stream's newest batch, and return the parts to publish to the streams that are up to date."""
+        parts: list[Part] = []
+        preceding: dict[str, Marker] = {}
+        for encoded in sealed:
+            marker = self._epochs.marker(encoded.batch)
+            for share, runs in encoded.parts:
+                stream = self._streams.setdefault(share.stream, Stream(current=True))
+                if stream.current:
+                    expected = preceding.get(share.stream, stream.marker)
+                    parts.append(self._epochs.part(share, expected, marker, runs))
+                    preceding[share.stream] = marker
+                stream.seq = marker.seq
+                stream.token = marker.token
+        return parts
+
+    def _report_published(self, part: Part, started: float) -> None:
+        if not self._has_published:
+            self._has_published = True
+            _log.info(
+                "published the first batch since startup to stream %s (events: %d)",
+                part.stream,
+                part.events,
+                extra={"action": "first_published", "stream": part.stream, "events": part.events},
+            )
+        seconds = clock.monotonic() - started
+        self._context.observe(Published(part.stream, part.marker.seq, part.events, repair=False, seconds=seconds))

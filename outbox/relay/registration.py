@@ -62,7 +62,8 @@ class Registrar:
         Raises:
             SettingsError: Another database has the name.
         """
-        if (name := self._context.settings.name) and not self._context.namespace.outbox:
+        name = self._context.settings.name
+        if name and not self._context.namespace.outbox:
             self._assign(connection, name)
         self._verify_claim(connection)
         self._timer.trigger()
@@ -119,9 +120,11 @@ class Registrar:
     def _declare_consumers(self, connection: Connection, streams: list[str]) -> None:
         """Declare a group for each consumer that has reported a stream's topic. A queue keeps its jobs without one."""
         reports = capabilities_of(self._context.transport).reports
+        if not reports:
+            return
         missing = [
             Group(stream, consumer.name, 0)
-            for consumer in (reports.read().values() if reports else ())
+            for consumer in reports.read().values()
             for stream in streams
             if topic_of(stream) in consumer.topics
             and not is_queue(stream)
@@ -178,7 +181,8 @@ def name_taken(name: str) -> SettingsError:
 
 
 def _registry(transport: Transport) -> OutboxRegistry:
-    if (registry := capabilities_of(transport).outboxes) is None:
+    registry = capabilities_of(transport).outboxes
+    if registry is None:
         raise _unsupported(transport)
     return registry
 

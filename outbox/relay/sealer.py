@@ -12,7 +12,8 @@ from outbox.envelope import Run, wire
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sleep import Sleeper
-from outbox.store import BEGINNING, KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart, Window
+from outbox.store import KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart
+from outbox.store.windows import INITIAL_WINDOW, Page
 from outbox.telemetry import Sealed
 from outbox.transport import stream_of, topic_of
 
@@ -36,24 +37,31 @@ class Sealer:
         self._epochs = epochs
         self._sleeper = sleeper
         self.seq = 0
-        self.window = Window(BEGINNING, BEGINNING, 0, False)
+        self.window = INITIAL_WINDOW
         self._batch_rows = context.settings.batch_rows  # row limit of the next batch
 
     def load(self, connection: Connection) -> None:
         """Continue after the newest sealed batch."""
         newest = self._context.store.batches.newest(connection)
-        self.seq = newest.seq if newest else 0
-        self.window = newest.rest if newest else Window(BEGINNING, BEGINNING, 0, False)
+        if newest is None:
+            self.seq = 0
+            self.window = INITIAL_WINDOW
+        else:
+            self.seq = newest.seq
+            self.window = newest.rest
 
     def seal(self, limit: int) -> list[EncodedBatch]:
         """Seal up to `limit` batches of new events."""
         sealed: list[EncodedBatch] = []
-        while len(sealed) < limit and (following := self._seal_next()) is not None:
-            sealed.append(following)
+        while len(sealed) < limit:
+            encoded = self._seal_next()
+            if encoded is None:
+                break
+            sealed.append(encoded)
         return sealed
 
-    def _read_page(self, connection: Connection) -> tuple[list[Row], bool]:
-        """Return the next rows, and whether they are the last of their window.
+    def _read_page(self, connection: Connection) -> Page:
+        """Return the next rows of the open window, or else the first rows of a new one.
 
         A backlog releases the wake-up lock: producers need not notify a relay that is working, and the snapshot of an
         open window may be older than the lock.
@@ -63,16 +71,16 @@ class Sealer:
         max_bytes = self._context.batch_bytes
         if self.window.open:
             self._sleeper.release()
-            rows, done = windows.page(connection, self.window, max_rows, max_bytes)
-            if rows:
-                return rows, done
+            page = windows.page(connection, self.window, max_rows, max_bytes)
+            if page.rows:
+                return page
             # The previous batch ended exactly at the end of the window.
             self.window = replace(self.window, prev=self.window.snap, open=False)
         poll = windows.poll(connection, self.window, max_rows, max_bytes)
         self.window = poll.window
         if poll.has_synchronous_standby or not poll.done:
             self._sleeper.release()
-        return poll.rows, poll.done
+        return Page(poll.rows, poll.done)
 
     def _seal_next(self) -> EncodedBatch | None:
         """Read the next page of the outbox and seal it; None if nothing is new."""
@@ -83,12 +91,14 @@ class Sealer:
             return None
         window = self.window
         streams = group_by_stream(rows, settings.lanes)
-        parts = [StreamPart(name, settings.lanes.get(topic_of(name), 1), len(part)) for name, part in streams.items()]
+        parts = [
+            StreamPart(name, lanes=settings.lanes.get(topic_of(name), 1), events=len(stream_rows))
+            for name, stream_rows in streams.items()
+        ]
         # Each stream needs its own call, which costs far more than an event, so allow larger batches for many streams.
         largest_part = max(part.events for part in parts)
-        self._batch_rows = max(
-            settings.batch_rows, min(settings.batch_rows * len(rows) // largest_part, _MAX_BATCH_ROWS)
-        )
+        scaled_rows = settings.batch_rows * len(rows) // largest_part
+        self._batch_rows = max(settings.batch_rows, min(scaled_rows, _MAX_BATCH_ROWS))
         batch = Batch(
             seq=self.seq + 1,
             token="",
@@ -107,7 +117,8 @@ class Sealer:
         # Encode here, concurrently with publishing the previous batch.
         prepare = self._context.transport.prepare
         label = self._epochs.marker(batch).label
-        return EncodedBatch(batch, [(part, prepare(wire(streams[part.stream], label))) for part in parts])
+        encoded_parts = [(part, prepare(wire(streams[part.stream], label))) for part in parts]
+        return EncodedBatch(batch, encoded_parts)
 
 
 def group_by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list[Row]]:
@@ -117,5 +128,7 @@ def group_by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list
         return {rows[0][TOPIC]: rows}
     streams: dict[str, list[Row]] = {}
     for row in rows:
-        streams.setdefault(stream_of(row[TOPIC], row[KEY], lanes.get(row[TOPIC], 1)), []).append(row)
+        topic = row[TOPIC]
+        stream = stream_of(topic, row[KEY], lanes.get(topic, 1))
+        streams.setdefault(stream, []).append(row)
     return streams

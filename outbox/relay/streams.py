@@ -56,7 +56,9 @@ class Stream:
         """The batch up to which the stream is published and acknowledged by every known group."""
         if not self.current or not self.inspected or self.awaits_consumer:
             return 0
-        return self.needed if self.acked and self.needed < self.seq else float("inf")
+        if self.acked and self.needed < self.seq:
+            return self.needed
+        return float("inf")
 
 
 class Streams(dict[str, Stream]):
@@ -129,7 +131,7 @@ def check_marker_owners(
     Args:
         outbox: This outbox's `EpochQueries.identity`.
     """
-    owners = transport.owners([name for name, found in markers.items() if isinstance(found, Marker)])
+    owners = transport.owners([name for name, marker in markers.items() if isinstance(marker, Marker)])
     errors = {name: owner for name, owner in owners.items() if isinstance(owner, TransportError)}
     others = {name: OtherOutbox() for name, owner in owners.items() if is_other_outbox(owner, outbox)}
     return {**markers, **errors, **others}
@@ -137,8 +139,10 @@ def check_marker_owners(
 
 def stale_reason(markers: Mapping[str, Marker | TransportError | None], epoch: int) -> str | None:
     """Return the reason that a database in `epoch` cannot publish, or None if it can."""
-    later = [(name, found) for name, found in markers.items() if isinstance(found, Marker) and found.epoch > epoch]
-    return str(StaleRelay(later[0][0], later[0][1].epoch, epoch)) if later else None
+    for name, marker in markers.items():
+        if isinstance(marker, Marker) and marker.epoch > epoch:
+            return str(StaleRelay(name, marker.epoch, epoch))
+    return None
 
 
 def is_other_outbox(owner: str | TransportError | None, outbox: str) -> bool:

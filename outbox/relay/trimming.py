@@ -49,9 +49,10 @@ class Trimmer:
         keep = self._context.settings.retention_seconds
         stream_keep = math.ceil(self._context.settings.stream_keep_seconds)
         oldest = self._context.store.retention.oldest_event_time(connection) - stream_keep
-        for trimmed in (True, False):
-            names = [name for name in streams if self._trimmed.get(name, False) == trimmed]
-            self._context.transport.leave(names, keep, oldest if trimmed else None, stream_keep)
+        trimmed = [name for name in streams if self._trimmed.get(name)]
+        untrimmed = [name for name in streams if not self._trimmed.get(name)]
+        self._context.transport.leave(trimmed, keep, oldest, stream_keep)
+        self._context.transport.leave(untrimmed, keep, None, stream_keep)
         return streams
 
     def trim_idle(self, name: str) -> None:
@@ -96,7 +97,10 @@ class Trimmer:
         state = self._trim(name, list(stream.acked), keep)
         if state.missing:  # recount only entries still needed; a stream's batch numbers have gaps
             following = self._context.store.batches.of_stream(connection, name, stream.needed, 1)
-            needed = following[0][0].seq - 1 if following else stream.seq
+            if following:
+                needed = following[0].batch.seq - 1
+            else:
+                needed = stream.seq
             state = self._trim(name, list(stream.acked), keep, needed)
         if through is not None:
             state = replace(state, groups=[replace(group, acked=through) for group in state.groups])
@@ -106,11 +110,12 @@ class Trimmer:
         known: set[str] = set()
         if state.marker and state.marker.epoch == epoch and not state.missing:
             known = self._known_labels(connection, stream, {group.basis for group in state.groups})
-        seen = [
-            Group(name, group.name, min(group.acked or 0, stream.seq) if group.basis in known else 0)
-            for group in state.groups
-            if _is_declared(group)
-        ]
+        seen = []
+        for group in filter(_is_declared, state.groups):
+            acked = 0
+            if group.basis in known:
+                acked = min(group.acked or 0, stream.seq)
+            seen.append(Group(name, group.name, acked))
         if stream.refresh.is_due() or any(group.acked > stream.acked.get(group.name, -1) for group in seen):
             self._context.store.groups.save(connection, seen)
             stream.refresh.reset(_REFRESH_SECONDS)
@@ -138,7 +143,9 @@ def _is_covered(group: GroupState, stream: Stream, oldest: int) -> bool:
     """
     acked = group.acked or 0
     retains_rows = _is_declared(group) and stream.acked.get(group.name, 0) <= acked
-    return acked + 1 >= oldest if retains_rows else acked >= oldest
+    if retains_rows:
+        return acked + 1 >= oldest
+    return acked >= oldest
 
 
 def _lagging(state: StreamState) -> list[GroupState]:

@@ -10,7 +10,7 @@ import logging
 import secrets
 
 from outbox import clock
-from outbox.envelope import ROW, RUN_AT, wire
+from outbox.envelope import RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
 from outbox.relay.context import RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
@@ -19,6 +19,7 @@ from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row
+from outbox.store.statements import DATA, EVENT_ID, HEADERS, TYPE
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
 from outbox.transport.capabilities import capabilities_of, memory_share_of
@@ -38,7 +39,6 @@ _REPLY_BYTES = 1 << 17
 _POLL_SECONDS = 0.05
 _ACTIVE_SECONDS = 3.0
 _REMIND_SECONDS = 60.0
-_HEADERS = ROW.index("headers")
 
 
 class BackfillServer:
@@ -57,7 +57,10 @@ class BackfillServer:
 
     def run_due(self) -> None:
         """Serve requests for one time slice, the least recently served first."""
-        if self._channel is None or not (streams := self._streams_due()):
+        if self._channel is None:
+            return
+        streams = self._streams_due()
+        if not streams:
             return
         requests = self._channel.requests(streams)
         until = self._context.slice_deadline()
@@ -96,8 +99,10 @@ class BackfillServer:
             reply: BackfillReply | None = span.count()
         elif request.mode == "list":
             reply = self._list(channel, span)
+        elif is_queue(stream):
+            reply = None
         else:
-            reply = None if is_queue(stream) else self._publish(span)
+            reply = self._publish(span)
         if reply is not None:
             channel.reply(consumer, stream, reply)
 
@@ -108,16 +113,19 @@ class BackfillServer:
         size = 0
         wanted = set(map(str, span.request.wanted))
         for rows in span.page(span.listable, _PAGE_EVENTS, None):
-            queued = self._unfinished_jobs(channel, span, rows) if is_queue(span.stream) else set()
+            queued: set[str] | None = set()
+            if is_queue(span.stream):
+                queued = self._unfinished_jobs(channel, span, rows)
             if queued is None:
                 return None
             for row in rows:
-                data, event_id, event_type = row[:3]
-                if event_id not in queued:
-                    listed.append((event_id, event_type))
-                    if event_id in wanted and (not entries or size + len(data) <= _REPLY_BYTES):
-                        entries += wire([row])[0].entries()
-                        size += len(data)
+                event_id = row[EVENT_ID]
+                if event_id in queued:
+                    continue
+                listed.append((event_id, row[TYPE]))
+                if event_id in wanted and (not entries or size + len(row[DATA]) <= _REPLY_BYTES):
+                    entries += wire([row])[0].entries()
+                    size += len(row[DATA])
         if is_queue(span.stream) and not span.is_unchanged():  # lost jobs would appear finished
             return None
         return span.reply(listed=listed, entries=entries)
@@ -128,10 +136,14 @@ class BackfillServer:
         A long-delayed job counts as acknowledged. After Redis has lost it, it passes from its copy through the outbox
         to the queue, so those are checked in that order.
         """
-        scheduled = [row[1] for row in rows if f'"{RUN_AT}"' in (row[_HEADERS] or "")]
-        found = self._delayed.pending(self._context.connect(), span.stream, scheduled) if scheduled else set()
-        found |= channel.outstanding(span.stream, [row[1] for row in rows])
-        return found if span.is_published or found.issuperset(scheduled) else None
+        scheduled = [row[EVENT_ID] for row in rows if f'"{RUN_AT}"' in (row[HEADERS] or "")]
+        unfinished: set[str] = set()
+        if scheduled:
+            unfinished = self._delayed.pending(self._context.connect(), span.stream, scheduled)
+        unfinished |= channel.outstanding(span.stream, [row[EVENT_ID] for row in rows])
+        if span.is_published or unfinished.issuperset(scheduled):
+            return unfinished
+        return None
 
     def _publish(self, span: BackfillRange) -> BackfillReply | None:
         """Publish a page to the consumer's replay stream, unless a backpressure limit is reached."""
@@ -152,19 +164,20 @@ class BackfillServer:
                 published = True
         return span.reply(marker=str(marker) if published else None)
 
-    def _append(self, target: str, found: Marker | None, rows: list[Row], restart: bool) -> Marker:
+    def _append(self, target: str, expected: Marker | None, rows: list[Row], restart: bool) -> Marker:
         """Append rows and return the marker, which counts steps as in `outbox.operations.replay`.
 
         Args:
             restart: Begin a new count, which also resets the stream's count of deleted entries.
         """
-        if found is None or restart:
+        if expected is None or restart:
             marker = Marker(0, 1, f"{secrets.token_hex(8)}-{secrets.token_hex(8)}")
         else:
-            marker = Marker(0, found.seq + 1, f"{found.token.partition('-')[0]}-{secrets.token_hex(8)}")
+            marker = Marker(0, expected.seq + 1, f"{expected.token.partition('-')[0]}-{secrets.token_hex(8)}")
         settings = self._context.settings
         lanes = settings.lanes.get(topic_of(target), 1)
-        part = Part(target, found, marker, wire(rows, marker.label), lanes, settings.retention_seconds)
+        runs = wire(rows, marker.label)
+        part = Part(target, expected, marker, runs, lanes=lanes, keep_seconds=settings.retention_seconds)
         (reply,) = self._context.transport.publish([part])
         if or_raise(reply) != marker:
             raise StreamUnusable(f"stream {target} lost data or has another writer", "BUSY")

@@ -13,6 +13,7 @@ from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Batch, Row, StreamPart
+from outbox.store.statements import DATA, EVENT_ID, TYPE
 from outbox.transport import Marker, StreamState, batch_number, is_queue, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
@@ -83,14 +84,18 @@ class BackfillRange:
         # The relay never republishes these batches, even if Redis loses data.
         finished = stream.acked.get(self.consumer, stream.needed)
         newest = max(stream.seq, finished)
-        self.is_published = stream.seq <= max(finished, self._state.marker.seq if self._state.marker else 0)
+        published = self._state.marker.seq if self._state.marker else 0
+        self.is_published = stream.seq <= max(finished, published)
         acked, started = self._group_progress() or (0, newest)
         self.through = max(finished, min(started, newest))
         self._position = self._starting_position()
         self.after = _number(self._position) if self._position else 0
         if request.mode == "count":
-            others = min((seq for name, seq in stream.acked.items() if name != self.consumer), default=0)
-            self.through = others if request.through is None else request.through
+            if request.through is None:
+                others = [seq for name, seq in stream.acked.items() if name != self.consumer]
+                self.through = min(others, default=0)
+            else:
+                self.through = request.through
         elif request.through is not None and self._position and self._position == request.after:
             self.through = min(request.through, newest)
         self._skip_before_start()
@@ -99,10 +104,15 @@ class BackfillRange:
             self.through = self.listable  # later batches are still to be published
         self._events = self._batches.events_between(self._connection, self.stream, self.after, self.through)
         oldest = self._batches.oldest_seq(self._connection) or 0
-        if self.after < self.listable and (basis := self._batches.up_to(self._connection, max(self.listable, oldest))):
-            self._acknowledged = _position(self.listable, basis)
+        if self.after < self.listable:
+            basis = self._batches.up_to(self._connection, max(self.listable, oldest))
+            if basis:
+                self._acknowledged = _position(self.listable, basis)
         # Retention deletes only batches that the group has finished, or that it was absent for.
-        passed = finished if is_queue(self.stream) else max(finished, acked)
+        if is_queue(self.stream):
+            passed = finished
+        else:
+            passed = max(finished, acked)
         if self.after < passed and self.after + 1 < oldest:
             self._record_expiry(finished if finished < oldest else 0)
         if self._was_dropped_beyond_retention():
@@ -127,7 +137,9 @@ class BackfillRange:
             return
         self._honors_start = True
         last = self._batches.last_sealed_before(self._connection, self.after, now - elapsed_seconds)
-        if last > self.after and (basis := self._batches.up_to(self._connection, last)):
+        if last <= self.after:
+            return
+        if basis := self._batches.up_to(self._connection, last):
             self._advance(last, basis)
 
     def _starting_position(self) -> str | None:
@@ -136,7 +148,9 @@ class BackfillRange:
         start = self.request.start
         if not after or self._is_known_position(after):
             return after or None
-        known = [start] if start and self._is_known_position(start) else []
+        known = []
+        if start and self._is_known_position(start):
+            known.append(start)
         # A consumer that reached a lost batch has finished the batches that both histories share.
         shared = _POSITION.fullmatch(after) and self._batches.end_of_first_epoch(self._connection, _number(after))
         if shared:
@@ -159,17 +173,23 @@ class BackfillRange:
         """Return the last batch that the group has finished and the last that it may have started, if Redis knows."""
         marker = self._state.marker
         group = next((group for group in self._state.groups if group.name == self.consumer), None)
-        if marker is None:
-            return (0, 0) if is_queue(self.stream) else None
         if is_queue(self.stream):
-            return marker.seq, marker.seq
+            published = marker.seq if marker else 0
+            return published, published
+        if marker is None:
+            return None
         if group is None or group.acked is None or group.delivered is None or self._state.missing:
             return None
-        return (group.acked, group.delivered + bool(group.undelivered)) if self._is_known(group.basis) else None
+        if not self._is_known(group.basis):
+            return None
+        started = group.delivered
+        if group.undelivered:
+            started += 1
+        return group.acked, started
 
     def _is_known_position(self, position: str | None) -> bool:
-        found = _POSITION.fullmatch(position or "")
-        return found is not None and self._is_known(found[1])
+        match = _POSITION.fullmatch(position or "")
+        return match is not None and self._is_known(match[1])
 
     def _is_known(self, label: str) -> bool:
         return batch_number(label) is not None and bool(self._batches.known_labels(self._connection, [label]))
@@ -197,7 +217,7 @@ class BackfillRange:
                 self._advance(batch.seq, batch)
                 events -= len(rows)
                 if size_bytes is not None:
-                    size_bytes -= sum(len(row[0]) for row in rows)
+                    size_bytes -= sum(len(row[DATA]) for row in rows)
                 full = events <= 0 or (size_bytes is not None and size_bytes <= 0) or clock.monotonic() >= until
         self.after = max(self.after, self.through)
 
@@ -217,15 +237,18 @@ class BackfillRange:
         remainder = self.request.remainder if last == self.through else 0
         # If retention is deleting batches, the oldest would expire before an operator could replay it.
         steps = range(oldest > 1, _SAMPLED_BATCHES + 1)
-        starts = {oldest + (last - oldest) * step // _SAMPLED_BATCHES for step in steps} if last else set()
+        starts: set[int] = set()
+        if last:
+            starts = {oldest + (last - oldest) * step // _SAMPLED_BATCHES for step in steps}
         if remainder:
             starts.add(self._batches.last_of_stream(self._connection, self.stream, last - 1) or last)
         sample: dict[uuid.UUID, str] = {}
         for start in sorted(starts):
             for batch, share in self._batches.of_stream(self._connection, self.stream, start - 1, 1):
                 rows = self._rows(batch, share)
-                rows = rows[: max(0, len(rows) - remainder)] if batch.seq == last else rows
-                sample |= {uuid.UUID(row[1]): row[2] for row in rows[:1] + rows[-1:]}
+                if batch.seq == last:
+                    rows = rows[: max(0, len(rows) - remainder)]
+                sample |= {uuid.UUID(row[EVENT_ID]): row[TYPE] for row in rows[:1] + rows[-1:]}
         events = max(0, self._events - remainder)
         return BackfillReply(
             self.request.id,
@@ -244,10 +267,10 @@ class BackfillRange:
             since = retention.oldest_event_time(self._connection, expired)
         return BackfillReply(
             self.request.id,
-            self._position,
-            self.through,
-            self._events,
-            self.after >= self.through,
+            after=self._position,
+            through=self.through,
+            events=self._events,
+            done=self.after >= self.through,
             expired=self._expired,
             retained_since=since,
             acknowledged=self._acknowledged,

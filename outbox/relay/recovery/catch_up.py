@@ -57,45 +57,49 @@ class CatchUp:
         if not self._streams:
             return
         markers = self._epochs.check_owners(self._context.transport.markers(list(self._streams)))
-        self._epochs.verify({name: found for name, found in markers.items() if isinstance(found, Marker)})
+        self._epochs.verify({name: marker for name, marker in markers.items() if isinstance(marker, Marker)})
         until = self._context.slice_deadline()
-        for name, found in markers.items():
+        for name, marker in markers.items():
             stream = self._streams[name]
-            if isinstance(found, TransportError):
+            if isinstance(marker, TransportError):
                 stream.current = False
-                self._failures.record(name, found)
-                if isinstance(found, TransportUnavailable):
-                    raise found
+                self._failures.record(name, marker)
+                if isinstance(marker, TransportUnavailable):
+                    raise marker
                 continue
-            current = found is not None and (found.seq, found.token) == (stream.seq, stream.token)
-            behind = not current or (found is not None and found.epoch != self._epochs.current)
+            has_newest_batch = marker is not None and (marker.seq, marker.token) == (stream.seq, stream.token)
+            has_current_epoch = marker is not None and marker.epoch == self._epochs.current
+            behind = not (has_newest_batch and has_current_epoch)
             stream.current = not behind and not stream.paused
-            stream.marker = found if current or stream.paused else stream.marker
+            if has_newest_batch or stream.paused:
+                stream.marker = marker
             failed_marker, retry_at = stream.backoff
-            if stream.paused or not behind or (found == failed_marker and clock.monotonic() < retry_at):
+            if stream.paused or not behind or (marker == failed_marker and clock.monotonic() < retry_at):
                 continue
             if clock.monotonic() >= until or self._context.stopping.is_set():
                 stream.current = False
                 self._context.marker_check.trigger()
                 continue
             self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
-            self.republish(name, stream, found, counts)
+            self.republish(name, stream, marker, counts)
 
     def _check_idle_streams(self) -> None:
         """Find lost events in the streams without retained batches, of which only the groups are known."""
         transport = self._context.transport
         connection = self._context.connect()
         idle = [name for name in self._streams.declared if name not in self._streams and not is_queue(name)]
-        markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle)) if idle else {}
-        for name, found in markers.items():
-            if not isinstance(found, Marker) or found.epoch >= self._epochs.current:
+        markers = {}
+        if idle:
+            markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle))
+        for name, marker in markers.items():
+            if not isinstance(marker, Marker) or marker.epoch >= self._epochs.current:
                 continue
-            if not self._epochs.is_known(connection, name, found):
-                self._lost_events.report(connection, name, found)
+            if not self._epochs.is_known(connection, name, marker):
+                self._lost_events.report(connection, name, marker)
         self._idle_checked_in = self._epochs.current
 
     def republish(
-        self, name: str, stream: Stream, found: Marker | None, counts: Counts, after: int | None = None
+        self, name: str, stream: Stream, expected: Marker | None, counts: Counts, after: int | None = None
     ) -> None:
         """Publish a stream's batches from its marker, or from `after`, up to the newest.
 
@@ -108,7 +112,7 @@ class CatchUp:
         until = self._context.slice_deadline()
         stream.current = False  # prevents new batches from being published after a gap
         if after is None:
-            after = self._resume_after(connection, name, found)
+            after = self._resume_after(connection, name, expected)
         if after < stream.seq:
             self._context.observe(StreamBehind(name, after))
         while True:
@@ -121,7 +125,7 @@ class CatchUp:
                 rows = self._context.store.windows.read_batch(connection, batch, topic_of(name))
                 rows = group_by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
                 marker = self._epochs.marker(batch)
-                part = self._epochs.part(share, found, marker, wire(rows, marker.label))
+                part = self._epochs.part(share, expected, marker, wire(rows, marker.label))
                 delay_seconds = max(0.0, share.age_seconds) + clock.monotonic() - listed_at
                 (reply,) = self._context.transport.publish([replace(part, delay_ms=int(delay_seconds * 1000))])
                 self._context.heartbeat.record_progress()
@@ -134,20 +138,22 @@ class CatchUp:
                         raise reply
                     if isinstance(reply, TooLarge):
                         now = clock.monotonic()
-                        stream.backoff = found, now + min(_BACKOFF_FACTOR * (now - began), _MAX_BACKOFF_SECONDS)
+                        backoff_seconds = min(_BACKOFF_FACTOR * (now - began), _MAX_BACKOFF_SECONDS)
+                        stream.backoff = (expected, now + backoff_seconds)
                     return
                 if reply != marker:
-                    found = reply
-                    after = self._resume_after(connection, name, found)
+                    expected = reply
+                    after = self._resume_after(connection, name, expected)
                     break
-                found = marker
+                expected = marker
                 after = batch.seq
                 stream.marker = marker
                 repaired += len(rows)
                 self._backpressure.count(part)
                 if len(rows) != share.events:
                     self._log_missing_rows(connection, name, batch.seq, share.events - len(rows))
-                self._context.observe(Published(name, batch.seq, len(rows), True, clock.monotonic() - started))
+                seconds = clock.monotonic() - started
+                self._context.observe(Published(name, batch.seq, len(rows), repair=True, seconds=seconds))
                 self._backpressure.check_published(connection, [name])
                 if clock.monotonic() >= until or stream.paused or self._context.stopping.is_set():
                     # Yield to the other streams and continue in the next iteration.
@@ -156,17 +162,17 @@ class CatchUp:
                     return
         counts.repaired += repaired
         # Another relay may have sealed and published meanwhile. An unknown batch was lost, and its marker is replaced.
-        if found is not None and found.seq > stream.seq and self._epochs.is_known(connection, name, found):
-            stream.seq = found.seq
-            stream.token = found.token
+        if expected is not None and expected.seq > stream.seq and self._epochs.is_known(connection, name, expected):
+            stream.seq = expected.seq
+            stream.token = expected.token
         newest = Marker(self._epochs.current, stream.seq, stream.token)
         # Nothing is left to publish, but the marker is outdated or lost. A new group takes its position from it.
-        if stream.seq and found != newest:
-            (reply,) = self._context.transport.publish([Part(name, found, newest, [], outbox=self._epochs.identity)])
+        if stream.seq and expected != newest:
+            (reply,) = self._context.transport.publish([Part(name, expected, newest, [], outbox=self._epochs.identity)])
             if reply != newest:
                 return
-            found = newest
-        stream.marker = found
+            expected = newest
+        stream.marker = expected
         stream.current = True
         self._failures.clear(name)
         if repaired:
@@ -178,8 +184,8 @@ class CatchUp:
                 extra={"action": "stream_repaired", "stream": name, "events": repaired},
             )
 
-    def _resume_after(self, connection: Connection, name: str, found: Marker | None) -> int:
-        """Return the batch after which to republish a stream whose marker is `found`.
+    def _resume_after(self, connection: Connection, name: str, marker: Marker | None) -> int:
+        """Return the batch after which to republish a stream that has this marker.
 
         A stream without a marker has lost everything. A stream from an earlier epoch may contain events that PostgreSQL
         lost, or acknowledged events whose ledger rows were reverted with the outbox. In both cases, skip the batches
@@ -189,15 +195,15 @@ class CatchUp:
         Raises:
             StaleRelay: See `EpochTracker.verify`.
         """
-        if found is None:
+        if marker is None:
             self._streams.load_groups(connection)
             return self._streams[name].needed
-        self._epochs.verify({name: found})
+        self._epochs.verify({name: marker})
         stream = self._streams[name]
-        if not self._epochs.is_known(connection, name, found):
-            self._lost_events.report(connection, name, found)
-        elif found.epoch == self._epochs.current or not stream.acked:
-            return max(found.seq, stream.needed)
+        if not self._epochs.is_known(connection, name, marker):
+            self._lost_events.report(connection, name, marker)
+        elif marker.epoch == self._epochs.current or not stream.acked:
+            return max(marker.seq, stream.needed)
         return stream.needed
 
     def replace_missing(self, name: str, stream: Stream, missing: int, counts: Counts) -> None:
@@ -210,14 +216,15 @@ class CatchUp:
             extra={"action": "entries_missing", "stream": name, "missing": missing},
         )
         # Read the marker again: another relay or data loss may have changed it.
-        found = self._epochs.check_owners(self._context.transport.markers([name]))[name]
-        if not isinstance(found, Marker):
+        marker = self._epochs.check_owners(self._context.transport.markers([name]))[name]
+        if not isinstance(marker, Marker):
             return
         self._streams.load_groups(self._context.connect())  # include the groups just discovered
-        if stream.needed < found.seq:
-            self.republish(name, stream, found, counts, after=stream.needed)  # the first batch resets the missing count
+        if stream.needed < marker.seq:
+            # The first batch resets the missing count.
+            self.republish(name, stream, marker, counts, after=stream.needed)
         else:
-            self._context.transport.publish([Part(name, found, found, [])])  # all acknowledged: only reset the count
+            self._context.transport.publish([Part(name, marker, marker, [])])  # all acknowledged: only reset the count
 
     def _log_missing_rows(self, connection: Connection, name: str, seq: int, rows: int) -> None:
         [(_, age)] = self._context.store.batches.range_totals(connection, [(name, seq - 1, seq)]).values()

@@ -64,10 +64,10 @@ class EpochTracker:
     def part(self, share: StreamPart, expected: Marker | None, marker: Marker, runs: Sequence[Run]) -> Part:
         """Build the publish request for a stream's share of a batch, with this outbox as its owner."""
         keep = self._context.settings.retention_seconds
-        return Part(share.stream, expected, marker, runs, share.lanes, keep, outbox=self.identity)
+        return Part(share.stream, expected, marker, runs, lanes=share.lanes, keep_seconds=keep, outbox=self.identity)
 
     def check_owners(
-        self, found: Mapping[str, Marker | TransportError | None]
+        self, markers: Mapping[str, Marker | TransportError | None]
     ) -> dict[str, Marker | TransportError | None]:
         """Replace the markers of streams owned by another outbox with errors.
 
@@ -75,13 +75,16 @@ class EpochTracker:
         """
         behind = {
             name: marker
-            for name, marker in found.items()
+            for name, marker in markers.items()
             if isinstance(marker, Marker)
             and (marker.seq, marker.token) != (self._streams[name].seq, self._streams[name].token)
         }
-        return {**found, **(check_marker_owners(self._context.transport, self.identity, behind) if behind else {})}
+        checked = dict(markers)
+        if behind:
+            checked |= check_marker_owners(self._context.transport, self.identity, behind)
+        return checked
 
-    def verify(self, found: Mapping[str, Marker]) -> None:
+    def verify(self, markers: Mapping[str, Marker]) -> None:
         """Verify that this database has the newest epoch and is therefore the active publisher.
 
         Opens a new epoch if a stream has an unknown batch from the current one, which means that PostgreSQL reverted to
@@ -91,12 +94,12 @@ class EpochTracker:
             StaleRelay: A stream is in a later epoch than this database.
         """
         connection = self._context.connect()
-        for name, marker in found.items():
+        for name, marker in markers.items():
             if marker.epoch > self.current:
                 self.current = self._context.store.epochs.current(connection)
             if marker.epoch > self.current:
                 raise StaleRelay(name, marker.epoch, self.current)
-        for name, marker in found.items():
+        for name, marker in markers.items():
             if marker.epoch == self.current and not self.is_known(connection, name, marker):
                 self._context.store.epochs.open(connection, self.current + 1)
                 self.current = self._context.store.epochs.current(connection)

@@ -43,6 +43,14 @@ _DENIED_RETRY_SECONDS = 60.0
 _REMIND_SECONDS = 30.0
 
 
+@dataclass(frozen=True, slots=True)
+class _Watch:
+    """Whether Redis has a lease, and since when a refused relay has seen that without interruption."""
+
+    has_lease: bool
+    since: int
+
+
 class PublisherLease:
     """Acquires and renews the lease for a relay's database."""
 
@@ -53,7 +61,7 @@ class PublisherLease:
         self._target = _target(context.settings)
         self._timer = context.pace.timer(_RESTING_FACTOR)
         self._held = ""  # the instance for which this relay last renewed
-        self._watch: tuple[bool, int] | None = None  # while refused: whether Redis has a lease, and since when
+        self._watch: _Watch | None = None
         self._refusal_log = Throttle(_REMIND_SECONDS)
         self._warned = False
 
@@ -102,8 +110,10 @@ class PublisherLease:
         elif lease.instance == self._held:  # this relay is the holder, so it has no other to wait for
             lease = replace(lease, is_resting=False)
         record = self._record(connection)
-        watch = watch if watch and watch[0] == (lease is None) else (lease is None, now)
-        if refusal := succession.classify(here, record, lease, now, watch[1]):
+        has_lease = lease is not None
+        if watch is None or watch.has_lease != has_lease:
+            watch = _Watch(has_lease, since=now)
+        if refusal := succession.classify(here, record, lease, now, watch.since):
             conflict = succession.with_conflict(record, lease, now)
             refused = replace(conflict, refused_by=self._target, permanent=refusal.permanent)
             # After a restart, a record would also refuse the resting holder. A snapshot lacks its next stamp.
@@ -114,7 +124,7 @@ class PublisherLease:
             self._log_refusal(refusal)
             raise RelayRefused(str(refusal))
         if lease is None or lease.instance != here.instance:
-            lease = self._acquire(connection, leases, outbox, here, record, lease, now)
+            lease = self._acquire(connection, leases, outbox=outbox, here=here, record=record, previous=lease, now=now)
         stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))
         renewal = replace(_lease(here, lease.since, stamp), is_resting=self._context.pace.is_resting)
         if not leases.write(outbox, lease, renewal):
@@ -131,33 +141,37 @@ class PublisherLease:
     def _record(self, connection: Connection) -> LeaseRecord:
         """Read the record. A refusal no longer applies once the relay is pointed at another Redis."""
         record = self._store.leases.record(connection)
-        return record if record.refused_by == self._target else succession.without_refusal(record)
+        if record.refused_by == self._target:
+            return record
+        return succession.without_refusal(record)
 
     def _acquire(
         self,
         connection: Connection,
         leases: Leases,
+        *,
         outbox: str,
         here: Database,
         record: LeaseRecord,
-        found: Lease | None,
+        previous: Lease | None,
         now: int,
     ) -> Lease:
         """Take the lease in Redis first: a stamp in the database would claim a lease that it might never get."""
         if record.instance != here.instance:
             self._require_newest_epoch(connection, outbox, here)
-        if found is None:
-            lease = _lease(here, 0, 0)
-        elif restarted := succession.has_last_stamp(here, record, found):
-            lease = _lease(here, found.since, found.stamp)
+        restarted = previous is not None and succession.has_last_stamp(here, record, previous)
+        if previous is None:
+            lease = _lease(here, since=0, stamp=0)
+        elif restarted:
+            lease = _lease(here, previous.since, previous.stamp)
         else:
-            lease = _successor(here, found, now)
-        if not leases.write(outbox, found, lease):
+            lease = _successor(here, previous, now)
+        if not leases.write(outbox, previous, lease):
             raise AlreadySealed("another database took the lease first")
-        if found is not None and not restarted:
+        if previous is not None and not restarted:
             _log.warning(
                 "this database has taken over publishing from database %r, whose relays are now refused",
-                found.name,
+                previous.name,
                 extra={"action": "lease_acquired"},
             )
         return lease
@@ -170,9 +184,9 @@ class PublisherLease:
         if moves.locate(connection, store.schema).moved or here.timeline not in (0, store.epochs.began_on(connection)):
             epoch += 1  # `EpochTracker.load` is about to open it
         markers = transport.markers([head.stream for head in store.batches.heads(connection)])
-        for name, found in check_marker_owners(transport, outbox, markers).items():
-            if isinstance(found, Marker) and found.epoch > epoch:
-                raise StaleRelay(name, found.epoch, epoch)
+        for name, marker in check_marker_owners(transport, outbox, markers).items():
+            if isinstance(marker, Marker) and marker.epoch > epoch:
+                raise StaleRelay(name, marker.epoch, epoch)
 
     def _log_refusal(self, refusal: Refusal) -> None:
         self._refusal_log.retain([refusal])
@@ -214,7 +228,8 @@ class Candidate:
 
     def refusal(self, transport: Transport) -> str | None:
         """Return why a relay on this database is or would be refused. None also if Redis cannot be queried."""
-        if (leases := capabilities_of(transport).leases) is None:
+        leases = capabilities_of(transport).leases
+        if leases is None:
             return None
         try:
             now, lease = leases.read(self.outbox)
@@ -227,7 +242,9 @@ class Candidate:
 def refusal_reason(store: Store, connection: Connection, transport: Transport) -> str | None:
     """Return `Candidate.refusal` for the database behind the connection."""
     candidate = Candidate.read(store, connection)
-    return candidate.refusal(transport) if candidate else None
+    if candidate is None:
+        return None
+    return candidate.refusal(transport)
 
 
 def force_acquire(store: Store, connection: Connection, transport: Transport) -> None:
@@ -236,14 +253,15 @@ def force_acquire(store: Store, connection: Connection, transport: Transport) ->
     Raises:
         TransportError: Redis failed.
     """
-    if (leases := capabilities_of(transport).leases) is None:
+    leases = capabilities_of(transport).leases
+    if leases is None:
         return
     here = store.leases.database(connection)
     outbox = store.epochs.identity(connection)
     try:
         while True:
-            now, found = leases.read(outbox)
-            if leases.write(outbox, found, _successor(here, found, now)):
+            now, previous = leases.read(outbox)
+            if leases.write(outbox, previous, _successor(here, previous, now)):
                 return
     except StreamUnusable as error:
         if error.code != "NOPERM":  # relays without the permission publish without a lease
@@ -251,12 +269,15 @@ def force_acquire(store: Store, connection: Connection, transport: Transport) ->
 
 
 def _lease(here: Database, since: int, stamp: int) -> Lease:
-    return Lease(here.instance, here.origin, here.name, here.timeline, since, stamp)
+    return Lease(
+        instance=here.instance, origin=here.origin, name=here.name, timeline=here.timeline, since=since, stamp=stamp
+    )
 
 
-def _successor(here: Database, found: Lease | None, now: int) -> Lease:
+def _successor(here: Database, previous: Lease | None, now: int) -> Lease:
     """Return a lease that starts after every stamp of the previous holder, including one not yet sent to Redis."""
-    stamp = max(now, found.stamp if found else 0) + 2
+    previous_stamp = previous.stamp if previous else 0
+    stamp = max(now, previous_stamp) + 2
     return _lease(here, stamp, stamp)
 
 

@@ -13,7 +13,7 @@ from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.context import RelayContext
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
-from outbox.store import Connection, read_only_transaction
+from outbox.store import Batch, Connection, read_only_transaction
 from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost
 from outbox.transport import Marker, batch_number, is_queue
@@ -59,19 +59,22 @@ class LostEventFinder:
         self._reported: dict[str, Marker] = {}
         self._scan_timed_out = False  # the outbox is too large to scan
 
-    def report(self, connection: Connection, name: str, found: Marker) -> None:
+    def report(self, connection: Connection, name: str, marker: Marker) -> None:
         """List and log a stream's events that PostgreSQL lost in a failover or restore.
 
         If the outbox is too large to search, or the stream no longer has the entries to compare, only a possible loss
         is reported.
         """
-        if self._reported.get(name) == found:
+        if self._reported.get(name) == marker:
             return
         lost: list[str] | None = None
         try:
             tail = self._read_tail(connection, name)
             published = tail.ids
-            if published and (known := self._existing(connection, name, tail)) is not None:
+            known = None
+            if published:
+                known = self._existing(connection, name, tail)
+            if known is not None:
                 lost = [str(event_id) for event_id in dict.fromkeys(published) if event_id not in known]
                 self._list(connection, name, tail, known)
         except TransportUnavailable:
@@ -79,13 +82,19 @@ class LostEventFinder:
         except TransportError as error:
             self._failures.record(name, error)
             return
-        self._reported[name] = found
+        self._reported[name] = marker
         if lost == []:
             return
-        number, shown = (None, []) if lost is None else (len(lost), lost[:_MAX_LOGGED])
-        amount = (
-            "unknown" if number is None else f"{number}" if len(published) < _MAX_COMPARED else f"at least {number}"
-        )
+        if lost is None:
+            number = None
+            shown = []
+            amount = "unknown"
+        else:
+            number = len(lost)
+            shown = lost[:_MAX_LOGGED]
+            amount = str(number)
+            if len(published) >= _MAX_COMPARED:
+                amount = f"at least {number}"
         _log.error(
             "stream %s %s events that PostgreSQL lost in a failover or restore (count: %s). Run "
             "`outbox status`, and `consumer reconcile --repair` for each consumer. Newest IDs: %s",
@@ -110,7 +119,8 @@ class LostEventFinder:
             valid = [label for label in map(label_of, page) if batch_number(label) is not None]
             known = self._context.store.batches.known_labels(connection, valid)
             for entry in page:
-                if (label := label_of(entry)) in known:
+                label = label_of(entry)
+                if label in known:
                     tail.after = batch_number(label) or 0
                     return tail
                 if len(tail.ids) >= _MAX_COMPARED:
@@ -130,12 +140,17 @@ class LostEventFinder:
         where any other event of a lost batch must be.
         """
         if not self._scan_timed_out:
-            if (found := self._search(connection, tail.ids, BEGINNING)) is not None:
-                return found
+            existing = self._search(connection, tail.ids, BEGINNING)
+            if existing is not None:
+                return existing
             self._scan_timed_out = True
         batches = self._context.store.batches
         following = batches.of_stream(connection, name, tail.after, 1)
-        first = following[0][0] if following else batches.newest(connection)
+        first: Batch | None
+        if following:
+            first = following[0].batch
+        else:
+            first = batches.newest(connection)
         if first is None or first.prev == BEGINNING or tail.has_replay:
             return None
         return self._search(connection, tail.ids, first.prev)

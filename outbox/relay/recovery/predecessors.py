@@ -54,7 +54,9 @@ def _classify(store: Store, connection: Connection, transport: Transport, owner:
         return "dropped"
     if lease.renewed * 1000 > store.epochs.created_microseconds(connection):
         return "other"
-    return "silent" if now - lease.renewed >= EXPIRY_SECONDS * 1000 else "undecided"
+    if now - lease.renewed >= EXPIRY_SECONDS * 1000:
+        return "silent"
+    return "undecided"
 
 
 def database_recreated(stream: str) -> SettingsError:

@@ -36,7 +36,9 @@ class Refusal:
     permanent: bool = False
 
     def __str__(self) -> str:
-        other = "another database" if self.holder is None else f"another database ({self.holder[:63]!r})"
+        other = "another database"
+        if self.holder is not None:
+            other += f" ({self.holder[:63]!r})"
         if self.reason == "displaced":
             return (
                 f"{other} has taken over publishing from this one, so this one's events are not published. After a "
@@ -88,34 +90,44 @@ def classify(here: Database, record: LeaseRecord, lease: Lease | None, now: int,
     if lease is not None and lease.instance == here.instance:
         return None
     if record.refused_at is not None:
-        return _judge_after_refusal(here, record, lease, now, watched_since)
+        return _classify_after_refusal(here, record, lease, now, watched_since)
     if lease is None:
         return None
+    expired = now - lease.renewed >= EXPIRY_SECONDS * 1000
     if has_last_stamp(here, record, lease):  # a restart, or Redis reverted to an older lease
         # A resting holder may also be alive, and this database a snapshot of its own.
-        is_unsure = lease.is_resting and now - lease.renewed < EXPIRY_SECONDS * 1000
-        return Refusal("waiting", lease.name) if is_unsure else None
+        if lease.is_resting and not expired:
+            return Refusal("waiting", lease.name)
+        return None
     if _is_displaced(here, record, lease):
         return Refusal("displaced", lease.name, permanent=True)
     promoted = here.origin == lease.origin and here.timeline > lease.timeline > 0
     if promoted and lease.stamp - record.stamp <= EXPIRY_SECONDS * 1000:
         return None
-    return None if now - lease.renewed >= EXPIRY_SECONDS * 1000 else Refusal("waiting", lease.name)
+    if expired:
+        return None
+    return Refusal("waiting", lease.name)
 
 
-def _judge_after_refusal(
+def _classify_after_refusal(
     here: Database, record: LeaseRecord, lease: Lease | None, now: int, watched_since: int
 ) -> Refusal | None:
     if lease is None:
         expired = now - watched_since >= MAX_EXPIRY_SECONDS * 1000
-        return None if expired and not record.permanent else Refusal("copy", None, record.permanent)
+        if expired and not record.permanent:
+            return None
+        return Refusal("copy", None, record.permanent)
     conflict = with_conflict(record, lease, now).conflict_ms
     if record.permanent or conflict >= PERMANENT_SECONDS * 1000:
-        return Refusal("displaced" if _is_displaced(here, record, lease) else "copy", lease.name, permanent=True)
+        if _is_displaced(here, record, lease):
+            return Refusal("displaced", lease.name, permanent=True)
+        return Refusal("copy", lease.name, permanent=True)
     expiry = min(max(conflict, EXPIRY_SECONDS * 1000), MAX_EXPIRY_SECONDS * 1000)
     if now - max(lease.renewed, watched_since) >= expiry:
         return None
-    return Refusal("copy" if conflict > 0 else "waiting", lease.name)
+    if conflict > 0:
+        return Refusal("copy", lease.name)
+    return Refusal("waiting", lease.name)
 
 
 def _is_displaced(here: Database, record: LeaseRecord, lease: Lease) -> bool:
