@@ -43,7 +43,7 @@ from outbox.settings import RelaySettings
 from outbox.store import BEGINNING, Window
 from outbox.store.batches import BatchQueries
 from outbox.store.epochs import EpochQueries
-from outbox.store.windows import WindowQueries
+from outbox.store.windows import Poll, WindowQueries
 from outbox.transport import StreamTransport
 from outbox.transport.redis.scripts import Script
 from tests.faults.soak import handlers
@@ -264,9 +264,12 @@ def polls_by_last_position() -> None:
         row = connection.execute("SELECT pg_current_snapshot()::text, max(position) FROM public.outbox").fetchone()
         return Window(BEGINNING, row[0], window.after, open=(row[1] or 0) > window.after)
 
-    def poll(self: WindowQueries, connection: Any, window: Window, *limits: int) -> tuple[Window, Any, bool]:
+    def poll(self: WindowQueries, connection: Any, window: Window, *limits: int) -> Poll:
         window = advance(self, connection, window)
-        return window, *(self.page(connection, window, *limits) if window.open else ([], True))
+        if not window.open:
+            return Poll(window, rows=[], done=True, has_synchronous_standby=False)
+        page = self.page(connection, window, *limits)
+        return Poll(window, rows=page.rows, done=page.done, has_synchronous_standby=False)
 
     _patch(WindowQueries, "advance", advance)
     _patch(WindowQueries, "poll", poll)
