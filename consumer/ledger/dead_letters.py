@@ -67,19 +67,26 @@ class DeadLetter:
     @property
     def cut(self) -> bool:
         """Whether the fields are stored truncated."""
-        return self.payload_dropped or size(self.delivery) > (MAX_EVENT_BYTES if self.event else TRUNCATED_BYTES)
+        max_bytes = MAX_EVENT_BYTES if self.event else TRUNCATED_BYTES
+        return self.payload_dropped or size(self.delivery) > max_bytes
 
 
 def pending_retry(letter: DeadLetter) -> ScheduledRetry:
     """Return the ``message_failures`` row that holds a dead letter until its `on_dead` callback has run."""
-    delivery, event = letter.delivery, letter.event
+    delivery = letter.delivery
     if letter.cut:  # too large for the row, and a truncated payload could not be decoded
         delivery = replace(delivery, fields={**delivery.fields, b"data": b"null"})
         letter = replace(letter, payload_dropped=True)
     return ScheduledRetry(
-        delivery, event, "failed", 0.0, letter.attempts, error_class=letter.error_class, error=letter.error,
+        delivery=delivery,
+        event=letter.event,
+        reason="failed",
+        seconds=0.0,
+        attempts=letter.attempts,
+        error_class=letter.error_class,
+        error=letter.error,
         dead_letter=json.dumps({key: getattr(letter, key) for key in _PENDING_KEYS}),
-    )  # fmt: skip
+    )
 
 
 def stored_dead_letter(row: LeasedRetry, event: Envelope | None) -> DeadLetter | None:
@@ -100,37 +107,40 @@ class DeadLetters(ConsumerQueries):
         statement = with_lock_timeout("""
             INSERT INTO {dead_letters} (consumer, stream, stream_id, event_id, topic, type, key, version, reason,
                                         error_class, error, fields, attempts, first_failed_at, cut, causes, traceback)
-            SELECT %s, %s, %s, %s::uuid, %s, %s, %s, %s::bigint, %s, %s, %s, %s::bytea[], %s::integer,
-                   coalesce(%s::timestamptz, now()), %s, %s::text[], %s
+            SELECT %(consumer)s, %(stream)s, %(stream_id)s, %(event_id)s::uuid, %(topic)s, %(type)s, %(key)s,
+                   %(version)s::bigint, %(reason)s, %(error_class)s, %(error)s, %(fields)s::bytea[],
+                   %(attempts)s::integer, coalesce(%(first_failed_at)s::timestamptz, now()), %(cut)s,
+                   %(causes)s::text[], %(traceback)s
             FROM before
             ON CONFLICT (consumer, stream, stream_id) WHERE event_id IS NULL DO NOTHING RETURNING id
         """)
         for letter in letters:
-            delivery, event = letter.delivery, letter.event
-            self._run(
-                connection,
-                statement,
-                (
-                    milliseconds(lock_timeout_seconds),
-                    self.consumer,
-                    delivery.stream,
-                    entry_id(delivery),
-                    event and event.id,
-                    topic_of(delivery.stream),
-                    event and event.type,
-                    event and event.key,
-                    event and event.version,
-                    letter.reason,
-                    letter.error_class,
-                    letter.error,
-                    letter.parts(),
-                    letter.attempts,
-                    delivery.first_failed_at if isinstance(delivery, LeasedRetry) else None,
-                    letter.cut,
-                    letter.causes,
-                    letter.traceback,
-                ),
-            )
+            delivery = letter.delivery
+            event = letter.event
+            first_failed_at = None
+            if isinstance(delivery, LeasedRetry):
+                first_failed_at = delivery.first_failed_at
+            parameters = {
+                "lock_timeout": milliseconds(lock_timeout_seconds),
+                "consumer": self.consumer,
+                "stream": delivery.stream,
+                "stream_id": entry_id(delivery),
+                "event_id": event and event.id,
+                "topic": topic_of(delivery.stream),
+                "type": event and event.type,
+                "key": event and event.key,
+                "version": event and event.version,
+                "reason": letter.reason,
+                "error_class": letter.error_class,
+                "error": letter.error,
+                "fields": letter.parts(),
+                "attempts": letter.attempts,
+                "first_failed_at": first_failed_at,
+                "cut": letter.cut,
+                "causes": letter.causes,
+                "traceback": letter.traceback,
+            }
+            self._run(connection, statement, parameters)
 
     def count_recent(self, connection: Connection, seconds: float, limit: int) -> Counter[str | None]:
         """Count the failures of the last `seconds` by type, up to `limit` in total. Scans dead_letters_time."""

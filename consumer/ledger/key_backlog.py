@@ -21,7 +21,7 @@ from dataclasses import replace
 from typing import Final
 
 from consumer.ledger.retries import LEASED_BYTES, LeasedRetry, leased_from_row
-from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, with_lock_timeout
+from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, unsorted_uuid_array, with_lock_timeout
 
 #: A topic and a key.
 OrderingKey = tuple[str, str]
@@ -46,16 +46,19 @@ class KeyBacklog(ConsumerQueries):
     ) -> bool:
         """Return whether no unfinished event precedes this one, and if so lock its key. Uses the primary key."""
         statement = with_lock_timeout("""
-            SELECT CASE WHEN %s::uuid <> (
-                SELECT event_id FROM {consumer_key_backlog} WHERE consumer = %s AND topic = %s AND key = %s
+            SELECT CASE WHEN %(id)s::uuid <> (
+                SELECT event_id FROM {consumer_key_backlog}
+                WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s
                 ORDER BY position LIMIT 1
-            ) THEN false ELSE pg_advisory_xact_lock(%s::bigint)::text = '' END
+            ) THEN false ELSE pg_advisory_xact_lock(%(key_lock)s::bigint)::text = '' END
             FROM before
         """)
-        lock = lock_id(self.schema, self.consumer, key)
-        [(is_first,)] = self._run(
-            connection, statement, (milliseconds(lock_timeout_seconds), event_id, self.consumer, *key, lock)
-        )
+        parameters = self._parameters(key) | {
+            "id": event_id,
+            "key_lock": lock_id(self.schema, self.consumer, key),
+            "lock_timeout": milliseconds(lock_timeout_seconds),
+        }
+        [(is_first,)] = self._run(connection, statement, parameters)
         return bool(is_first)
 
     def append(self, connection: Connection, key: OrderingKey, ids: Sequence[uuid.UUID], *, is_retry: bool) -> None:
@@ -66,11 +69,12 @@ class KeyBacklog(ConsumerQueries):
         """
         statement = """
             INSERT INTO {consumer_key_backlog} (consumer, topic, key, event_id)
-            SELECT %s, %s, %s, event_id FROM unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n) ORDER BY n
-            ON CONFLICT (event_id, consumer) DO UPDATE SET position = DEFAULT WHERE NOT %s
+            SELECT %(consumer)s, %(topic)s, %(key)s, event_id
+            FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (event_id, n) ORDER BY n
+            ON CONFLICT (event_id, consumer) DO UPDATE SET position = DEFAULT WHERE NOT %(is_retry)s
         """
-        array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
-        self._run(connection, statement, (self.consumer, *key, array, is_retry))
+        parameters = self._parameters(key) | {"ids": unsorted_uuid_array(ids), "is_retry": is_retry}
+        self._run(connection, statement, parameters)
 
     def finish(self, connection: Connection, key: OrderingKey, event_id: uuid.UUID, leased: LeasedRetry | None) -> None:
         """Remove an event and make the key's next one due. Skips a locked row, which `sweep` then finds.
@@ -94,9 +98,11 @@ class KeyBacklog(ConsumerQueries):
                     ORDER BY position LIMIT 1)
                 FOR UPDATE SKIP LOCKED)
         """
-        parameters = {"consumer": self.consumer, "topic": key[0], "key": key[1], "id": event_id}
-        lease = {"lease": leased and leased.lease, "seconds": leased.lease_seconds if leased else 0.0}
-        self._run(connection, statement, parameters | lease)
+        parameters = self._parameters(key) | {"id": event_id, "lease": None, "seconds": 0.0}
+        if leased:
+            parameters["lease"] = leased.lease
+            parameters["seconds"] = leased.lease_seconds
+        self._run(connection, statement, parameters)
 
     def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
         """Return the events parked behind those of one lease, each key in order, up to about `LEASED_BYTES`.
@@ -130,7 +136,8 @@ class KeyBacklog(ConsumerQueries):
                    dead_letter, topic, key
             FROM marked JOIN successors USING (id) ORDER BY position
         """
-        token, seconds = leased[0].lease, leased[0].lease_seconds
+        token = leased[0].lease
+        seconds = leased[0].lease_seconds
         parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
         rows = self._run(connection, statement, parameters, binary=True)
         return [replace(leased_from_row(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
@@ -187,3 +194,7 @@ class KeyBacklog(ConsumerQueries):
             [(any_blocked, any_removed)] = self._run(connection, statement, {"consumer": self.consumer})
             if not any_removed:
                 return bool(any_blocked)
+
+    def _parameters(self, ordering_key: OrderingKey) -> dict[str, object]:
+        topic, key = ordering_key
+        return {"consumer": self.consumer, "topic": topic, "key": key}

@@ -35,6 +35,7 @@ from consumer.ledger.statements import (
     milliseconds,
     qualify,
     text_array,
+    unsorted_uuid_array,
     uuid_array,
     with_lock_timeout,
 )
@@ -174,6 +175,35 @@ _INSERT_FROM_BACKLOG = with_settings(
     """,
 )
 
+#: The start of an insert of several events, in the order of ``ids``.
+_BATCH_ROWS = """
+    INSERT INTO {processed_messages} AS p (consumer, outcome, event_id)
+    SELECT %(consumer)s, %(outcome)s, event_id
+    FROM before, (SELECT set_config('application_name', %(tag)s, true)) AS tagged,
+        unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
+    ORDER BY n"""
+#: The IDs are returned only if some were duplicates: transferring them all costs as much as inserting them.
+_COUNT_AND_IDS = "count(event_id), CASE WHEN count(event_id) < %(batch_size)s THEN array_agg(event_id)::text[] END"
+
+#: New deliveries: an event that has a row is a duplicate.
+_INSERT_BATCH = with_lock_timeout(
+    f"""{_BATCH_ROWS}
+    ON CONFLICT (consumer, event_id) DO NOTHING
+    RETURNING event_id
+    """,
+    columns=_COUNT_AND_IDS,
+)
+
+#: Leased events: an event is a duplicate only if its row has a final outcome.
+_INSERT_WAITING_BATCH = with_lock_timeout(
+    f"""{_BATCH_ROWS}
+    ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = 'applied', processed_at = now()
+    WHERE p.outcome = 'waiting'
+    RETURNING event_id
+    """,
+    columns=_COUNT_AND_IDS,
+)
+
 
 def cancellation_lock(schema: str, consumer: str) -> int:
     """Return the advisory lock that orders a consumer's cancellations and the starts of jobs without a transaction."""
@@ -199,32 +229,30 @@ class ProcessedMessages(ConsumerQueries):
         Waits up to `lock_timeout_seconds` for each concurrent insert of the same row. Locks nothing else.
         Uses the primary key. Sets application_name for the transaction (see `session.transaction_tag`).
         """
-        return self._insert_many(connection, "DO NOTHING", ids, lock_timeout_seconds, outcome)
+        return self._insert_many(connection, _INSERT_BATCH, ids, lock_timeout_seconds, outcome=outcome)
 
     def insert_waiting(
         self, connection: Connection, ids: Iterable[uuid.UUID], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
     ) -> set[uuid.UUID]:
         """Like `insert`, for events locked by `Retries.lock`. Return those whose row was waiting or missing."""
-        on_conflict = "DO UPDATE SET outcome = 'applied', processed_at = now() WHERE p.outcome = 'waiting'"
-        return self._insert_many(connection, on_conflict, ids, lock_timeout_seconds, "applied")
+        return self._insert_many(connection, _INSERT_WAITING_BATCH, ids, lock_timeout_seconds, outcome="applied")
 
     def _insert_many(
-        self, connection: Connection, on_conflict: str, ids: Iterable[uuid.UUID], lock_seconds: float, outcome: str
+        self, connection: Connection, statement: str, ids: Iterable[uuid.UUID], lock_seconds: float, *, outcome: str
     ) -> set[uuid.UUID]:
-        statement = f"""
-            INSERT INTO {{processed_messages}} AS p (consumer, outcome, event_id)
-            SELECT %s, %s, event_id
-            FROM before, (SELECT set_config('application_name', %s, true)) AS tagged,
-                unnest(%s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
-            ORDER BY n
-            ON CONFLICT (consumer, event_id) {on_conflict} RETURNING event_id
-        """
-        # Return the IDs only if some were duplicates: transferring them all costs as much as inserting them.
-        columns = "count(event_id), CASE WHEN count(event_id) < %s THEN array_agg(event_id)::text[] END"
-        wanted = set(ids)
-        parameters = milliseconds(lock_seconds), self.consumer, outcome, self._tag, uuid_array(wanted), len(wanted)
-        [(count, inserted)] = self._run(connection, with_lock_timeout(statement, columns), parameters).fetchall()
-        return wanted if count == len(wanted) else set(map(uuid.UUID, filter(None, inserted)))
+        batch = set(ids)
+        parameters = {
+            "consumer": self.consumer,
+            "outcome": outcome,
+            "ids": uuid_array(batch),
+            "batch_size": len(batch),
+            "lock_timeout": milliseconds(lock_seconds),
+            "tag": self._tag,
+        }
+        [(inserted_count, inserted_ids)] = self._run(connection, statement, parameters).fetchall()
+        if inserted_count == len(batch):
+            return batch
+        return {uuid.UUID(event_id) for event_id in inserted_ids if event_id}  # an empty result is one NULL
 
     def insert_one(self, event_id: uuid.UUID, lock_timeout_seconds: float) -> Insert:
         """Return the statement that does `insert` for one event, and yields an `InsertResult`."""
@@ -292,8 +320,11 @@ class ProcessedMessages(ConsumerQueries):
                      FOR KEY SHARE
                  ) AS stored
         """
-        array = "{" + ",".join([event_id.hex for event_id in ids]) + "}"
-        values = {"consumer": self.consumer, "ids": array, "lock_timeout": milliseconds(lock_timeout_seconds)}
+        values = {
+            "consumer": self.consumer,
+            "ids": unsorted_uuid_array(ids),
+            "lock_timeout": milliseconds(lock_timeout_seconds),
+        }
         return qualify(self.schema, statement), values
 
     def pass_barrier(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
@@ -318,27 +349,31 @@ class ProcessedMessages(ConsumerQueries):
         """
         statement = """
             SELECT 1 FROM {processed_messages}
-            WHERE consumer = %s AND event_id = %s::uuid AND outcome = 'applied'
-                AND to_timestamp(%s) > now() - interval '24 hours'
+            WHERE consumer = %(consumer)s AND event_id = %(applied_id)s::uuid AND outcome = 'applied'
+                AND to_timestamp(%(recorded_seconds)s) > now() - interval '24 hours'
         """
-        parameters = (self.consumer, applied.event_id, event.microseconds / 1e6)
+        parameters = {
+            "consumer": self.consumer,
+            "applied_id": applied.event_id,
+            "recorded_seconds": event.microseconds / 1e6,
+        }
         return bool(self._run(connection, statement, parameters).fetchall())
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
         """Set an outcome other than ``applied`` on ledger rows that this transaction inserted."""
         statement = """
-            UPDATE {processed_messages} SET outcome = %s, processed_at = now()
-            WHERE consumer = %s AND event_id = ANY (%s::uuid[])
+            UPDATE {processed_messages} SET outcome = %(outcome)s, processed_at = now()
+            WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
         """
-        self._run(connection, statement, (outcome, self.consumer, uuid_array(ids)))
+        self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(ids), "outcome": outcome})
 
     def since(self, connection: Connection, since: datetime) -> Iterator[tuple[uuid.UUID, str, datetime]]:
         """Stream (ID, outcome, time) of events processed since `since`, by primary key. Requires a transaction."""
         statement = """
             SELECT event_id, outcome, processed_at FROM {processed_messages}
-            WHERE consumer = %s AND processed_at >= %s ORDER BY event_id
+            WHERE consumer = %(consumer)s AND processed_at >= %(since)s ORDER BY event_id
         """
-        yield from self._iterate(connection, "processed", statement, (self.consumer, since))
+        yield from self._iterate(connection, "processed", statement, {"consumer": self.consumer, "since": since})
 
 
 def insert_key(schema: str) -> str:

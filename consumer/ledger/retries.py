@@ -169,9 +169,12 @@ class Retries(ConsumerQueries):
             "token": token,
             "seconds": seconds,
         }
-        for suspect, number in ((True, 1), (False, limit))[not suspects :]:
-            parameters = values | {"suspect": int(suspect), "limit": number}
-            if rows := self._run(connection, statement, parameters, binary=True).fetchall():
+        searches = [{"suspect": 0, "limit": limit}]
+        if suspects:
+            searches.insert(0, {"suspect": 1, "limit": 1})
+        for search in searches:
+            rows = self._run(connection, statement, values | search, binary=True).fetchall()
+            if rows:
                 self._rotation.rotate(-len(rows))
                 return [leased_from_row(row, token, seconds) for row in rows], 0.0
         next_due = """
@@ -187,19 +190,22 @@ class Retries(ConsumerQueries):
                    coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM {message_failures} WHERE consumer = %s AND next_attempt_at > now() AND lease = %s ORDER BY id
         """
-        return [
-            leased_from_row(row, token) for row in self._run(connection, statement, (self.consumer, token), binary=True)
-        ]
+        rows = self._run(connection, statement, (self.consumer, token), binary=True)
+        return [leased_from_row(row, token) for row in rows]
 
     def lock(
         self, connection: Connection, leased: Sequence[LeasedRetry], lock_timeout_seconds: float = LOCK_TIMEOUT_SECONDS
     ) -> set[int]:
         """Lock the rows that still belong to this lease and return their IDs. Uses the primary key."""
         statement = with_lock_timeout("""
-            SELECT f.id FROM before, {message_failures} f WHERE f.id = ANY (%s::bigint[]) AND lease = %s
+            SELECT f.id FROM before, {message_failures} f WHERE f.id = ANY (%(ids)s::bigint[]) AND lease = %(lease)s
             ORDER BY f.id FOR UPDATE OF f
         """)
-        parameters = (milliseconds(lock_timeout_seconds), [row.id for row in leased], leased[0].lease)
+        parameters = {
+            "ids": [row.id for row in leased],
+            "lease": leased[0].lease,
+            "lock_timeout": milliseconds(lock_timeout_seconds),
+        }
         return {row_id for (row_id,) in self._run(connection, statement, parameters) if row_id}
 
     def schedule(self, connection: Connection, retries: Sequence[ScheduledRetry]) -> None:
@@ -240,7 +246,8 @@ class Retries(ConsumerQueries):
             WHERE id = %(id)s
         """
         for retry in retries:
-            delivery, event = retry.delivery, retry.event
+            delivery = retry.delivery
+            event = retry.event
             values = {
                 "consumer": self.consumer,
                 "stream": delivery.stream,
@@ -272,19 +279,32 @@ class Retries(ConsumerQueries):
         statement = """
             INSERT INTO {message_failures} (
                 consumer, topic, key, reason, next_attempt_at, stream, stream_id, event_id, type, version, fields)
-            SELECT %s, %s, %s, 'key_blocked', NULL, stream, receipt, id, type, version, fields
-            FROM json_to_recordset(%s::json)
+            SELECT %(consumer)s, %(topic)s, %(key)s, 'key_blocked', NULL, stream, receipt, id, type, version, fields
+            FROM json_to_recordset(%(rows)s::json)
                 AS parked (stream text, receipt text, id uuid, type text, version bigint, fields bytea[])
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
         rows = []
         for delivery in deliveries:
-            event, fields = delivery.event(), [rf"\x{part.hex()}" for part in flatten_fields(delivery)]
-            rows.append({
-                "stream": delivery.stream, "receipt": entry_id(delivery),
-                "id": event.id, "type": event.type, "version": event.version, "fields": fields,
-            })  # fmt: skip
-        self._run(connection, statement, (self.consumer, event.topic, event.key, msgspec.json.encode(rows).decode()))
+            event = delivery.event()
+            fields = [rf"\x{part.hex()}" for part in flatten_fields(delivery)]
+            rows.append(
+                {
+                    "stream": delivery.stream,
+                    "receipt": entry_id(delivery),
+                    "id": event.id,
+                    "type": event.type,
+                    "version": event.version,
+                    "fields": fields,
+                }
+            )
+        parameters = {
+            "consumer": self.consumer,
+            "topic": event.topic,
+            "key": event.key,
+            "rows": msgspec.json.encode(rows).decode(),
+        }
+        self._run(connection, statement, parameters)
 
     def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
         """Delete the locked message_failures rows of finished or dead-lettered events."""
@@ -357,22 +377,22 @@ class Retries(ConsumerQueries):
 
 def leased_from_row(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:
     """Convert the columns that `Retries.lease` selects."""
-    stream, receipt, parts, number, reason, attempts, tries, starts, expired, past_gap, first, dead_letter = row
+    stream, receipt, parts, row_id, reason, attempts, tries, starts, expired, past_gap, failed_at, dead_letter = row
     fields = dict(zip(parts[::2], parts[1::2], strict=False))  # tolerate a manually edited, odd-length array
     return LeasedRetry(
-        stream,
-        receipt,
-        fields,
-        tries + starts,
-        number,
-        token,
-        reason,
-        attempts,
-        tries,
-        starts,
-        expired,
-        past_gap,
-        first,
-        dead_letter,
-        seconds,
+        stream=stream,
+        receipt=receipt,
+        fields=fields,
+        count=tries + starts,
+        id=row_id,
+        lease=token,
+        reason=reason,
+        attempts=attempts,
+        tries=tries,
+        starts=starts,
+        expired=expired,
+        past_gap=past_gap,
+        first_failed_at=failed_at,
+        dead_letter=dead_letter,
+        lease_seconds=seconds,
     )

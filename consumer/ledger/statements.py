@@ -59,7 +59,9 @@ class ApplicationConnection:
         self._query = query
 
     def execute(self, query: str, parameters: Any = None) -> Any:
-        return _Rows(self._query(query if parameters is None else with_literals(query, parameters)))
+        if parameters is not None:
+            query = with_literals(query, parameters)
+        return _Rows(self._query(query))
 
 
 class _Rows(list[tuple[Any, ...]]):
@@ -96,7 +98,9 @@ class ConsumerQueries:
         cursor.execute(settings + qualify(self.schema, statement), {"consumer": self.consumer, **values})
         while cursor.nextset():
             pass
-        return cursor.fetchall() if cursor.description else []
+        if not cursor.description:
+            return []
+        return cursor.fetchall()
 
     def _iterate(
         self, connection: Connection, cursor_name: str, statement: str, parameters: Any, fetch_rows: int = 5000
@@ -117,12 +121,12 @@ def qualify(schema: str, statement: str) -> str:
 def with_lock_timeout(statement: str, columns: str = "work.*") -> str:
     """Wrap a statement to set and restore lock_timeout without an extra round trip.
 
-    The timeout becomes the first parameter. The statement must select from `before`. An empty result becomes one row
-    of NULLs: an inner join could short-circuit and never restore the setting.
+    The timeout is the parameter ``lock_timeout``. The statement must select from `before`. An empty result becomes one
+    row of NULLs: an inner join could short-circuit and never restore the setting.
     """
     return f"""
         WITH before AS MATERIALIZED (
-            SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', %s, true)
+            SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', %(lock_timeout)s, true)
         ), work AS ({statement}), after AS MATERIALIZED (
             SELECT set_config('lock_timeout', lock_timeout, true) FROM before, (SELECT count(*) FROM work) AS finished
         )
@@ -190,6 +194,11 @@ def uuid_array(ids: Iterable[uuid.UUID]) -> str:
     psycopg sends a literal faster than a list, and UUIDs are faster to format without hyphens.
     """
     return "{" + ",".join(sorted([f"{event_id.int:032x}" for event_id in ids])) + "}"
+
+
+def unsorted_uuid_array(ids: Iterable[uuid.UUID]) -> str:
+    """Like `uuid_array`, for statements that depend on the given order."""
+    return "{" + ",".join([event_id.hex for event_id in ids]) + "}"
 
 
 def text_array(values: Iterable[str]) -> str:

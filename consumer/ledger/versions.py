@@ -52,6 +52,36 @@ STORED_COLUMNS: Final = """
     CASE WHEN event_version = version THEN event_id::text END,
     (date_part('epoch', CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
 
+#: Creates a row without a version for each new entity, so that `_LOCK` has a row to lock.
+_INSERT_MISSING = with_lock_timeout("""
+    INSERT INTO {entity_versions} (consumer, topic, type, key)
+    SELECT %(consumer)s, topic, type, key
+    FROM before,
+        unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) WITH ORDINALITY AS batch (topic, type, key, n)
+    ORDER BY n
+    ON CONFLICT (consumer, topic, type, key) DO NOTHING RETURNING key
+""")
+
+#: The "C" collation locks the rows in the order in which Python sorts them for `_INSERT_MISSING`.
+_LOCK = with_lock_timeout(f"""
+    SELECT {STORED_COLUMNS} FROM before, {{entity_versions}} v
+    WHERE consumer = %(consumer)s
+        AND (topic, type, key) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]))
+    ORDER BY topic COLLATE "C", type COLLATE "C", key COLLATE "C" FOR UPDATE OF v
+""")
+
+#: The update is unconditional, because `VersionRules` has compared the versions while holding the lock.
+_ADVANCE = f"""
+    INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
+    SELECT %(consumer)s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
+           type, version, first_version
+    FROM json_to_recordset(%(rows)s::json) AS batch (
+        topic text, type text, key text, version bigint, first_version bigint,
+        event_id uuid, microseconds bigint, stream_id text)
+    ON CONFLICT (consumer, topic, type, key) DO UPDATE
+    SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
+"""
+
 
 class Entity(NamedTuple):
     """The scope of a version. `type` is an event type, `SEQUENCE` or `SHARED`."""
@@ -98,25 +128,13 @@ class Versions(ConsumerQueries):
         Missing rows are inserted so that they can be locked, including any that retention deletes concurrently.
         Waits up to `lock_timeout_seconds` per lock. Uses the primary key.
         """
-        insert = with_lock_timeout("""
-            INSERT INTO {entity_versions} (consumer, topic, type, key)
-            SELECT %s, topic, type, key
-            FROM before, unnest(%s::text[], %s::text[], %s::text[]) WITH ORDINALITY AS batch (topic, type, key, n)
-            ORDER BY n
-            ON CONFLICT (consumer, topic, type, key) DO NOTHING RETURNING key
-        """)
-        select = with_lock_timeout(f"""
-            SELECT {STORED_COLUMNS} FROM before, {{entity_versions}} v
-            WHERE consumer = %s
-              AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
-            ORDER BY topic COLLATE "C", type COLLATE "C", key COLLATE "C" FOR UPDATE OF v
-        """)
         ordered = sorted(set(entities))
-        parameters = (milliseconds(lock_timeout_seconds), self.consumer, *_columns(ordered))
+        parameters = self._batch_parameters(ordered)
+        parameters["lock_timeout"] = milliseconds(lock_timeout_seconds)
         locked: dict[Entity, StoredVersion | None] = {}
         for _ in range(2):  # a reinserted row is too recent to be deleted again
-            self._run(connection, insert, parameters)
-            locked = stored_versions(self._run(connection, select, parameters).fetchall())
+            self._run(connection, _INSERT_MISSING, parameters)
+            locked = stored_versions(self._run(connection, _LOCK, parameters).fetchall())
             if len(locked) == len(ordered):
                 break
         return locked
@@ -127,9 +145,10 @@ class Versions(ConsumerQueries):
             return {}
         statement = f"""
             SELECT {STORED_COLUMNS} FROM {{entity_versions}}
-            WHERE consumer = %s AND (topic, type, key) IN (SELECT * FROM unnest(%s::text[], %s::text[], %s::text[]))
+            WHERE consumer = %(consumer)s AND (topic, type, key) IN (
+                SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]))
         """
-        return stored_versions(self._run(connection, statement, (self.consumer, *_columns(list(entities)))).fetchall())
+        return stored_versions(self._run(connection, statement, self._batch_parameters(entities)).fetchall())
 
     def of_each_type(
         self, connection: Connection, topic: str, keys: Sequence[str]
@@ -153,16 +172,6 @@ class Versions(ConsumerQueries):
 
     def advance(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
         """Store the versions of entities that this transaction has locked. Uses the primary key."""
-        statement = f"""
-            INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version, first_version)
-            SELECT %s, topic, key, event_id, version, to_timestamp(microseconds / 1e6::float8), stream_id,
-                   type, version, first_version
-            FROM json_to_recordset(%s::json) AS batch (
-                topic text, type text, key text, version bigint, first_version bigint,
-                event_id uuid, microseconds bigint, stream_id text)
-            ON CONFLICT (consumer, topic, type, key) DO UPDATE
-            SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
-        """
         rows = [
             {
                 "topic": entity.topic,
@@ -176,34 +185,49 @@ class Versions(ConsumerQueries):
             }
             for entity, stored in versions.items()
         ]
-        self._run(connection, statement, (self.consumer, msgspec.json.encode(rows).decode()))
+        self._run(connection, _ADVANCE, {"consumer": self.consumer, "rows": msgspec.json.encode(rows).decode()})
 
     def mark_skipped(self, connection: Connection, entity: Entity, versions: range) -> None:
         """Record that an operator has skipped versions of a locked sequence. Uses the primary key."""
         statement = """
             UPDATE {entity_versions}
-            SET skipped = coalesce(skipped, int8multirange()) + int8multirange(int8range(%s, %s))
-            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s
+            SET skipped = coalesce(skipped, int8multirange()) + int8multirange(int8range(%(start)s, %(stop)s))
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
         """
-        self._run(connection, statement, (versions.start, versions.stop, self.consumer, *entity))
+        parameters = {"consumer": self.consumer, **entity._asdict(), "start": versions.start, "stop": versions.stop}
+        self._run(connection, statement, parameters)
 
     def was_skipped(self, connection: Connection, entity: Entity, version: int) -> bool:
         """Whether `mark_skipped` has covered a version. Uses the primary key."""
         statement = """
             SELECT 1 FROM {entity_versions}
-            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s AND skipped @> %s::bigint
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
+                AND skipped @> %(version)s::bigint
         """
-        return bool(self._run(connection, statement, (self.consumer, *entity, version)).fetchall())
+        parameters = {"consumer": self.consumer, **entity._asdict(), "version": version}
+        return bool(self._run(connection, statement, parameters).fetchall())
 
     def mark_reused(self, connection: Connection, latest: Mapping[Entity, Origin]) -> None:
         """Make the status report locked entities, until an event after their `latest` one is applied."""
         statement = """
             UPDATE {entity_versions} v SET reused_at = greatest(reused_at, to_timestamp(microseconds / 1e6::float8))
-            FROM unnest(%s::text[], %s::text[], %s::text[], %s::bigint[]) AS batch (topic, type, key, microseconds)
-            WHERE v.consumer = %s AND v.topic = batch.topic AND v.type = batch.type AND v.key = batch.key
+            FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[], %(microseconds)s::bigint[])
+                AS batch (topic, type, key, microseconds)
+            WHERE v.consumer = %(consumer)s AND v.topic = batch.topic AND v.type = batch.type AND v.key = batch.key
         """
-        times = [origin.microseconds for origin in latest.values()]
-        self._run(connection, statement, (*_columns(list(latest)), times, self.consumer))
+        parameters = self._batch_parameters(latest)
+        parameters["microseconds"] = [origin.microseconds for origin in latest.values()]
+        self._run(connection, statement, parameters)
+
+    def _batch_parameters(self, entities: Iterable[Entity]) -> dict[str, object]:
+        """Return the consumer, and the parallel arrays that identify one or more entities."""
+        topics, types, keys = zip(*entities, strict=True)
+        return {
+            "consumer": self.consumer,
+            "topics": text_array(topics),
+            "types": text_array(types),
+            "keys": text_array(keys),
+        }
 
 
 def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersion | None]:
@@ -221,8 +245,3 @@ def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersi
             stored = StoredVersion(version, origin, first_version)
         versions[Entity(topic, type, key)] = stored
     return versions
-
-
-def _columns(entities: Sequence[Entity]) -> list[str]:
-    """Return the arrays of topics, types and keys."""
-    return [text_array(column) for column in zip(*entities, strict=True)]
