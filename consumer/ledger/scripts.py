@@ -23,11 +23,14 @@ _first_uses: WeakKeyDictionary[object, Counter[str] | None] = WeakKeyDictionary(
 class InsertScripts:
     """The inserts of a chain of transactions (``COMMIT AND CHAIN``).
 
-    A chain keeps its server connection, even behind a pooler, so it can rely on the statements that it has prepared.
-    They stay on that connection for later chains, under a name that is derived from their text.
+    A prepared statement stays on its server connection, under a name that is derived from its text. Whether a script
+    can rely on it depends on the script's place in the chain:
 
-    The first insert of a chain, such as that of a lone event, is prepared only on a direct connection. The application
-    may still deallocate it, but nothing precedes that insert, so the caller can then start again.
+    * `first_script` begins a chain, which a pooler may assign to any server connection. It counts uses per driver
+      connection, and prepares only on a direct one. The application may still deallocate the statement, but nothing
+      precedes this insert, so the caller can then start again.
+    * `script` and `statement` rely only on what the current chain has prepared. A chain keeps its server connection,
+      even behind a pooler.
 
     Attributes:
         may_prepare: Whether statements are prepared.
@@ -38,55 +41,64 @@ class InsertScripts:
         self.end_chain()
 
     def end_chain(self) -> None:
-        self._length = 0
-        self._prepared = set[str]()
+        self._chain_length = 0
+        self._prepared_in_chain = set[str]()
 
-    def first_script(self, first: Insert, between: str, connection: object, is_pooled: Callable[[], bool]) -> list[str]:
+    def first_script(
+        self, insert: Insert, between: str, connection: object, is_pooled: Callable[[], bool]
+    ) -> list[str]:
         """Like `script`, for the first statements of a transaction. If they fail, call `forget_prepared`."""
         uses = _first_uses.setdefault(connection, Counter())
         if uses is None or not self.may_prepare:
-            return self.script(first, between)
-        if uses[_STORED_RESULT] == _PREPARE_AFTER and is_pooled():  # asked this late to spare short-lived connections
+            return self.script(insert, between)
+        chains_begun = uses[_STORED_RESULT]  # every script ends with that statement
+        if chains_begun == _PREPARE_AFTER and is_pooled():  # asked this late to spare short-lived connections
             forget_prepared(connection, permanently=True)
-            return self.script(first, between)
-        self._length += 1
-        return [*_counted(uses, first), between, *_counted(uses, (_STORED_RESULT, {}))]
+            return self.script(insert, between)
+        self._chain_length += 1
+        return [*_first_statement(uses, insert), between, *_first_statement(uses, (_STORED_RESULT, {}))]
 
-    def script(self, first: Insert, between: str) -> list[str]:
+    def script(self, insert: Insert, between: str) -> list[str]:
         """Return the insert, `between`, and a statement whose row count is the `InsertResult`."""
-        self._length += 1
-        return [*self.statement(first), between, *self.statement((_STORED_RESULT, {}))]
+        self._chain_length += 1
+        return [*self.statement(insert), between, *self.statement((_STORED_RESULT, {}))]
 
     def statement(self, insert: Insert) -> list[str]:
         """Return the SQL that executes a statement in the current chain."""
-        if not (self.may_prepare and self._length > _PREPARE_AFTER):
-            return [with_literals(*insert)]
         statement, values = insert
-        execution = with_literals(_execute(statement), values)
-        if statement in self._prepared:
-            return [execution]
-        self._prepared.add(statement)
-        return [_prepare(statement), execution]
+        if not self.may_prepare or self._chain_length <= _PREPARE_AFTER:
+            return [with_literals(statement, values)]
+        script = _as_prepared(insert, is_prepared=statement in self._prepared_in_chain)
+        self._prepared_in_chain.add(statement)
+        return script
 
 
 def forget_prepared(connection: object, *, permanently: bool = False) -> None:
     """Expect a driver connection to have no prepared statements, as after a rollback by psycopg."""
     if permanently:
         _first_uses[connection] = None
-    elif uses := _first_uses.get(connection):
+        return
+    uses = _first_uses.get(connection)
+    if uses:
         uses.clear()
 
 
-def _counted(uses: Counter[str], insert: Insert) -> list[str]:
-    """Count a use of a statement, and return the SQL that executes it."""
+def _first_statement(uses: Counter[str], insert: Insert) -> list[str]:
+    """Count a use of a statement at the start of a chain, and return the SQL that executes it."""
     statement, values = insert
     uses[statement] += 1
     if uses[statement] <= _PREPARE_AFTER:
         return [with_literals(statement, values)]
+    return _as_prepared(insert, is_prepared=uses[statement] > _PREPARE_AFTER + 1)
+
+
+def _as_prepared(insert: Insert, *, is_prepared: bool) -> list[str]:
+    """Return the EXECUTE of a statement, preceded by its PREPARE if that is still needed."""
+    statement, values = insert
     execution = with_literals(_execute(statement), values)
-    if uses[statement] == _PREPARE_AFTER + 1:
-        return [_prepare(statement), execution]
-    return [execution]
+    if is_prepared:
+        return [execution]
+    return [_prepare(statement), execution]
 
 
 @lru_cache(maxsize=64)
@@ -106,5 +118,6 @@ def _name(statement: str) -> str:
 def _prepare(statement: str) -> str:
     """Return SQL that prepares a statement unless the connection already has it."""
     text, _ = numbered(statement)
-    block = "BEGIN EXECUTE %s; EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END"
-    return with_literals("DO %s", [with_literals(block, [f"PREPARE {_name(statement)} AS {text}"])])
+    prepare = f"PREPARE {_name(statement)} AS {text}"
+    block = with_literals("BEGIN EXECUTE %s; EXCEPTION WHEN duplicate_prepared_statement THEN NULL; END", [prepare])
+    return with_literals("DO %s", [block])
