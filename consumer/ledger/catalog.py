@@ -56,7 +56,13 @@ def read_catalog(connection: Connection) -> Catalog:
             ARRAY(SELECT DISTINCT lower(proname)::text {_FROM_WRITING_FUNCTIONS})
     """  # noqa: S608 - a constant
     [(all_deferred, functions)] = execute(connection, statement)
-    check = () if all_deferred is None else _CHECK_AND_DEFER if all_deferred else _CHECK_AND_ROLL_BACK
+    check: tuple[str, ...]
+    if all_deferred is None:  # no constraint is deferrable
+        check = ()
+    elif all_deferred:
+        check = _CHECK_AND_DEFER
+    else:
+        check = _CHECK_AND_ROLL_BACK
     return Catalog(check, frozenset(functions))
 
 

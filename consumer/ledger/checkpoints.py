@@ -81,10 +81,17 @@ class Checkpoints(ConsumerQueries):
             FROM {{consumer_positions}} WHERE consumer = %(consumer)s
         """
         [row] = self._transact(connection, statement, writers=uuid_array(writers))
-        server, seqs, elsewhere, positions, lasted, quiet = row
-        refusal = None if lasted is None else RefusalRecord(lasted, quiet)
-        seqs = {uuid.UUID(name): seq for name, seq in seqs.items()}
-        return StoredCheckpoints(server, seqs, positions, refusal, set(map(uuid.UUID, elsewhere)))
+        server, seqs, elsewhere, positions, lasted_seconds, quiet_seconds = row
+        refusal = None
+        if lasted_seconds is not None:
+            refusal = RefusalRecord(lasted_seconds, quiet_seconds)
+        return StoredCheckpoints(
+            server=server,
+            seqs={uuid.UUID(writer): seq for writer, seq in seqs.items()},
+            positions=positions,
+            refusal=refusal,
+            elsewhere=set(map(uuid.UUID, elsewhere)),
+        )
 
     def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:
         """Create a writer at checkpoint 0 and return the server's identity.
@@ -130,7 +137,10 @@ class Checkpoints(ConsumerQueries):
         rows = self._transact(
             connection, statement, writer=writer, previous=previous, seq=seq, batches=json.dumps(batches)
         )
-        return str(rows[0][0]) if rows else None
+        if not rows:
+            return None
+        (server,) = rows[0]
+        return str(server)
 
     def save_positions(
         self, connection: Connection, positions: Mapping[str, str | None], writer: uuid.UUID, seq: int

@@ -18,8 +18,10 @@ def flatten_fields(delivery: Delivery) -> list[bytes]:
 
 def priority(delivery: Delivery) -> str:
     """Return a job's priority. Events are ``normal``, because their header of that name belongs to the application."""
-    found = delivery.fields.get(PRIORITY.encode())
-    return found.decode() if is_queue(delivery.stream) and found in (b"high", b"low") else "normal"
+    header = delivery.fields.get(PRIORITY.encode())
+    if is_queue(delivery.stream) and header in (b"high", b"low"):
+        return header.decode()
+    return "normal"
 
 
 def size(delivery: Delivery) -> int:

@@ -72,4 +72,6 @@ def _is_uuid7(event_id: str) -> bool:
 def _position(stream_id: str) -> tuple[int, int] | None:
     """Return the time in milliseconds and the sequence number of a Redis entry; None for any other text."""
     match = _STREAM_ID.fullmatch(stream_id)
-    return (int(match[1]), int(match[2])) if match else None
+    if match is None:
+        return None
+    return int(match[1]), int(match[2])

@@ -17,7 +17,7 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, cast
+from typing import NamedTuple
 
 import psycopg
 from psycopg import sql
@@ -59,6 +59,13 @@ class RetentionHolder:
     seconds: float
     retention_seconds: int
     unseen_seconds: float
+
+
+class _Requirement(NamedTuple):
+    """A holder, and the time since which it needs ledger rows."""
+
+    holder: RetentionHolder
+    since: datetime
 
 
 class Retention(ConsumerQueries):
@@ -173,16 +180,18 @@ class Retention(ConsumerQueries):
         had, plus the margin for clock skew. An inactive consumer's last requirement still applies. Reads one row per
         consumer and topic; this consumer's rows must exist.
         """
-        row = self._longest(connection, margin_seconds)
-        assert row is not None
-        return cast(datetime, row[-1])
+        longest = self._longest(connection, margin_seconds)
+        assert longest is not None
+        return longest.since
 
     def holder(self, connection: Connection, margin_seconds: int) -> RetentionHolder | None:
         """Return the consumer that determines `needed_since`, or None if none is registered."""
-        row = self._longest(connection, margin_seconds)
-        return RetentionHolder(*row[:-1]) if row else None
+        longest = self._longest(connection, margin_seconds)
+        if longest is None:
+            return None
+        return longest.holder
 
-    def _longest(self, connection: Connection, margin_seconds: int) -> tuple[Any, ...] | None:
+    def _longest(self, connection: Connection, margin_seconds: int) -> _Requirement | None:
         statement = """
             SELECT consumer, topic, extract(epoch FROM clock_timestamp() - since)::float8, retention_seconds,
                    extract(epoch FROM clock_timestamp() - seen_at)::float8, since
@@ -191,7 +200,11 @@ class Retention(ConsumerQueries):
                        least(outbox_since, before_since) - make_interval(secs => %(margin)s)) AS since
             ORDER BY since LIMIT 1
         """
-        return self._run(connection, statement, {"margin": margin_seconds}, binary=True).fetchone()
+        row = self._run(connection, statement, {"margin": margin_seconds}, binary=True).fetchone()
+        if row is None:
+            return None
+        *holder_columns, since = row
+        return _Requirement(RetentionHolder(*holder_columns), since)
 
 
 class LedgerPartitions:
@@ -200,7 +213,7 @@ class LedgerPartitions:
     def __init__(self, schema: str) -> None:
         self.schema = schema
         self.table = Partitions(schema, "processed_messages", "event_id", _timestamp_ms, _first_id)
-        self._held: dict[str, datetime] = {}  # old partitions, with a processed_at that prevents dropping them
+        self._retained: dict[str, datetime] = {}  # old partitions, with a processed_at that prevents dropping them
         self._late: dict[str, str | None] = {}  # during `drop_expired`: each partition's unexpired rows, as JSON
 
     def create(self, connection: Connection, days: int, ahead: int) -> int:
@@ -211,9 +224,10 @@ class LedgerPartitions:
         Args:
             connection: In autocommit mode.
         """
-        now, width = _now_ms(connection), days * _DAY_MS
+        now = _now_ms(connection)
+        width = days * _DAY_MS
         present = self.table.present(connection)
-        low = max([now - now % width, *(found.high for found in present if found.low <= now)])
+        low = max([now - now % width, *(partition.high for partition in present if partition.low <= now)])
         return self.table.create(connection, low, now + ahead * width, width, busy=now)
 
     def seconds_ahead(self, connection: Connection) -> float:
@@ -237,8 +251,8 @@ class LedgerPartitions:
         try:
             return self.table.drop_oldest(
                 connection,
-                lambda found: self._is_expired(connection, found, before),
-                lambda found: self._reinsert_retained(connection, found, before),
+                lambda partition: self._is_expired(connection, partition, before),
+                lambda partition: self._reinsert_retained(connection, partition, before),
             )
         finally:
             self._late.clear()
@@ -261,13 +275,15 @@ class LedgerPartitions:
         table = sql.Identifier(self.schema, "processed_messages")
         select = sql.SQL("SELECT * FROM json_populate_recordset(NULL::{}, {})")
         selects = [select.format(table, rows) for rows in (expired, self._late[partition.name]) if rows]
-        return sql.SQL("INSERT INTO {} {}").format(table, sql.SQL(" UNION ALL ").join(selects)) if selects else None
+        if not selects:
+            return None
+        return sql.SQL("INSERT INTO {} {}").format(table, sql.SQL(" UNION ALL ").join(selects))
 
     def _is_expired(self, connection: Connection, partition: Partition, before: datetime) -> bool:
         """Check a partition. The second check, under the lock, also requires that the unexpired rows are unchanged."""
         if partition.high > before.timestamp() * 1000:
             return False
-        if partition.name in self._held and self._held[partition.name] >= before:
+        if partition.name in self._retained and self._retained[partition.name] >= before:
             return False
         late = sql.SQL("""
             SELECT count(*), min(processed_at), json_agg(p ORDER BY consumer, event_id)::text
@@ -285,7 +301,7 @@ class LedgerPartitions:
         except psycopg.errors.QueryCanceled:
             return False
         if count > _MAX_LATE_ROWS:
-            self._held[partition.name] = oldest
+            self._retained[partition.name] = oldest
             return False
         return bool(self._late.setdefault(partition.name, rows) == rows)
 
@@ -345,32 +361,41 @@ class RowCleanup(ConsumerQueries):
         Small partitions are reached through the parent, which needs no privileges on them and is unaffected by a
         concurrent drop. As in a drop, the IDs must also precede `before`.
         """
-        if default := self._partitions.default(connection):
+        default = self._partitions.default(connection)
+        if default:
             yield default, sql.SQL("true")
-        parent, before_ms = sql.Identifier(self.schema, "processed_messages"), int(before.timestamp() * 1000)
+        parent = sql.Identifier(self.schema, "processed_messages")
+        before_ms = int(before.timestamp() * 1000)
         if_small = "SELECT found::oid FROM to_regclass(%s) AS found WHERE pg_relation_size(found) <= %s"
         scope = sql.SQL("tableoid = {} AND event_id >= {} AND event_id < {}")
-        for found in self._partitions.present(connection):
-            if not found.ours or found.low >= before_ms:
+        for partition in self._partitions.present(connection):
+            if not partition.ours or partition.low >= before_ms:
                 continue
-            name = sql.Identifier(found.schema, found.name).as_string(connection)
-            if small := execute(connection, if_small, (name, _SMALL_PARTITION_BYTES)).fetchone():
-                yield parent, scope.format(small[0], _first_id(found.low), _first_id(min(found.high, before_ms)))
+            name = sql.Identifier(partition.schema, partition.name).as_string(connection)
+            small = execute(connection, if_small, (name, _SMALL_PARTITION_BYTES)).fetchone()
+            if small:
+                (oid,) = small
+                end_ms = min(partition.high, before_ms)
+                yield parent, scope.format(oid, _first_id(partition.low), _first_id(end_ms))
 
     def _delete_versions(self, connection: Connection, before: datetime, limit: int) -> int:
         count_pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::int"
         statement = """
             DELETE FROM {entity_versions} WHERE ctid = ANY (ARRAY(
                 SELECT ctid FROM {entity_versions} v
-                WHERE updated_at < %s AND (type <> '' OR version IS NULL) AND ctid >= %s::tid AND ctid < %s::tid
+                WHERE updated_at < %(before)s AND (type <> '' OR version IS NULL)
+                    AND ctid >= %(first)s::tid AND ctid < %(end)s::tid
                     AND NOT EXISTS (SELECT FROM {dead_letters} d WHERE d.consumer = v.consumer AND d.key = v.key)
                     AND NOT EXISTS (SELECT FROM {message_failures} f WHERE f.consumer = v.consumer AND f.key = v.key)
-                LIMIT %s FOR UPDATE SKIP LOCKED))
+                LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         """
         [(pages,)] = execute(connection, count_pages, (qualify(self.schema, "{entity_versions}"),))
-        first = self._page if self._page < pages else 0
+        first = self._page
+        if first >= pages:
+            first = 0
         end = first + _PAGES_PER_SCAN
-        deleted = self._run(connection, statement, (before, f"({first},0)", f"({end},0)", limit)).rowcount
+        parameters = {"before": before, "first": f"({first},0)", "end": f"({end},0)", "limit": limit}
+        deleted = self._run(connection, statement, parameters).rowcount
         if deleted < limit:
             self._page = end
         return deleted

@@ -77,7 +77,8 @@ def tick_id(consumer: str, type: str, tick: datetime) -> uuid.UUID:
 
 def _job_values(consumer: str, type: str, tick: datetime | None) -> dict[str, object]:
     """Return the parameters of `_INSERT_JOBS` for the job of `tick`, if set, and for the row that refers to it."""
-    job_id, jobs = None, []
+    job_id = None
+    jobs = []
     if tick:
         job_id = tick_id(consumer, type, tick)
         fields = "data", "{}", "id", str(job_id), "type", type, RUN_AT, rfc3339(tick)
@@ -119,10 +120,10 @@ def list_schedules(connection: Connection, schema: str) -> dict[str, list[Schedu
         WHERE definition <> '' ORDER BY 1, 2
     """
     parameters = {"grace": _GRACE_SECONDS, "prefix": QUEUE_PREFIX}
-    found: dict[str, list[ScheduleSummary]] = {}
+    by_consumer: dict[str, list[ScheduleSummary]] = {}
     for consumer, *values in execute(connection, qualify(schema, statement), parameters, binary=True):
-        found.setdefault(consumer, []).append(ScheduleSummary.of(*values))
-    return found
+        by_consumer.setdefault(consumer, []).append(ScheduleSummary.of(*values))
+    return by_consumer
 
 
 class Schedules(ConsumerQueries):
@@ -136,7 +137,8 @@ class Schedules(ConsumerQueries):
             FROM (SELECT) AS clock LEFT JOIN {consumer_schedules} s ON consumer = %s
         """
         rows = self._run(connection, statement, (self.consumer,), binary=True).fetchall()
-        return rows[0][0], {type: StoredSchedule(*values) for _, type, *values in rows if type}
+        now = rows[0][0]
+        return now, {type: StoredSchedule(*values) for _, type, *values in rows if type}
 
     def advance(
         self, connection: Connection, schedule: Schedule, since: datetime, until: datetime, tick: datetime | None

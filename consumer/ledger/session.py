@@ -53,7 +53,9 @@ def transaction_tag(connection: Connection) -> bytes | None:
 
     PostgreSQL reports every change, including the reset when a tagged transaction ends.
     """
-    return None if connection.closed else connection.pgconn.parameter_status(b"application_name")
+    if connection.closed:
+        return None
+    return connection.pgconn.parameter_status(b"application_name")
 
 
 def set_local(connection: Connection, **settings: str) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Iterable, Sequence
-from typing import LiteralString
+from typing import LiteralString, NamedTuple
 
 from consumer.ledger.processed import cancellation_lock
 from consumer.ledger.statements import (
@@ -48,6 +48,15 @@ _RECORD_HISTORY: LiteralString = f"""
 """
 
 
+class DeadLetterRow(NamedTuple):
+    """The columns that decide whether a dead letter can be requeued."""
+
+    number: int
+    event_id: uuid.UUID | None
+    is_truncated: bool
+    is_lost_and_versioned: bool
+
+
 def placeholder_consumer(topic: str) -> str:
     """Return the name under which the ledger records the cancellations in a queue that has no consumer."""
     return f"@{topic}"  # never a valid consumer name
@@ -60,10 +69,8 @@ class OperatorActions(ConsumerQueries):
         """Set lock_timeout for the current transaction."""
         connection.execute("SELECT set_config('lock_timeout', %s, true)", (milliseconds(seconds),))
 
-    def find_dead_letters(
-        self, connection: Connection, numbers: Sequence[int], lock: bool
-    ) -> list[tuple[int, uuid.UUID | None, bool, bool]]:
-        """Return (number, event ID, truncated, lost and versioned) of existing dead letters, by number.
+    def find_dead_letters(self, connection: Connection, numbers: Sequence[int], lock: bool) -> list[DeadLetterRow]:
+        """Return the dead letters that exist, by number.
 
         With `lock`, lock the rows and skip those already locked.
         """
@@ -73,7 +80,7 @@ class OperatorActions(ConsumerQueries):
         """
         if lock:
             statement += _SKIP_LOCKED
-        return self._run(connection, statement, (LOST, self.consumer, list(numbers))).fetchall()
+        return [DeadLetterRow(*row) for row in self._run(connection, statement, (LOST, self.consumer, list(numbers)))]
 
     def restore_ledger_rows(self, connection: Connection, ids: Iterable[uuid.UUID]) -> set[uuid.UUID]:
         """Recreate purged ledger rows as ``waiting``, in ID order, and return the IDs. Waits for concurrent inserts."""
@@ -205,10 +212,12 @@ class OperatorActions(ConsumerQueries):
             RETURNING p.event_id
         """
         results: dict[uuid.UUID, tuple[str | None, bool]] = {}
-        for statement, before in ((insert, None), (cancel_retries, "waiting")):
+        for statement, previous_outcome in ((insert, None), (cancel_retries, "waiting")):
             parameters = {"consumer": self.consumer, "ids": uuid_array(ids), "leased": leased}
-            results.update((event_id, (before, True)) for (event_id,) in self._run(connection, statement, parameters))
-            if not (ids := [event_id for event_id in ids if event_id not in results]):
+            for (event_id,) in self._run(connection, statement, parameters):
+                results[event_id] = (previous_outcome, True)
+            ids = [event_id for event_id in ids if event_id not in results]
+            if not ids:
                 return results
         outcomes = self.outcomes(connection, ids, lock=False)
         return results | {event_id: (outcomes.get(event_id), False) for event_id in ids}

@@ -100,7 +100,10 @@ class Activity(ConsumerQueries):
         """
         [(sizes, has_many_rows)] = self._run(connection, statement, (self.consumer, _FEW_ROWS))
         sizes = [size or 0 for size in sizes]  # NULL for a partition that was just dropped
-        return math.ceil(sum(sizes) / _SAMPLE_PAGES) if has_many_rows else 1, sizes
+        stride = 1
+        if has_many_rows:
+            stride = math.ceil(sum(sizes) / _SAMPLE_PAGES)
+        return stride, sizes
 
     def _pages_since(self, connection: Connection, start: datetime, stride: int, sizes: list[int]) -> list[int]:
         """Return the page numbers around those at which a sample finds rows since `start`.
@@ -108,7 +111,7 @@ class Activity(ConsumerQueries):
         The sample is denser at the end of each partition, because a quiet hour fills less than one stride.
         """
         probes = set(range(0, max(sizes), stride))
-        probes.update(max(0, size - 2**n) for size in sizes for n in range(stride.bit_length()))
+        probes.update(max(0, size - 2**exponent) for size in sizes for exponent in range(stride.bit_length()))
         statement = f"SELECT DISTINCT page FROM {_SAMPLE} WHERE processed_at >= %(start)s"
         hits = self._run(connection, statement, {"pages": sorted(probes), "start": start})
         return sorted({page for (hit,) in hits for page in range(max(0, hit - stride), hit + stride)})
@@ -123,4 +126,4 @@ class Activity(ConsumerQueries):
         """
         parameters = {"consumer": self.consumer, "period": period, "start": start, **values}
         counts = {time.astimezone(UTC): count for time, count in self._run(connection, statement, parameters)}
-        return [counts.get(start + n * period, 0) for n in range(periods)]
+        return [counts.get(start + index * period, 0) for index in range(periods)]

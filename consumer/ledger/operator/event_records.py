@@ -82,21 +82,25 @@ def event_records(
     parameters = {"ids": list(ids), "consumers": sorted(names.union(consumers))}
 
     def by_event(statement: str, record: Callable[..., T]) -> dict[uuid.UUID, list[T]]:
-        found: dict[uuid.UUID, list[T]] = {}
+        records: dict[uuid.UUID, list[T]] = {}
         for event_id, *row in execute(connection, qualify(schema, statement), parameters, binary=True):
-            found.setdefault(event_id, []).append(record(*row))
-        return found
+            records.setdefault(event_id, []).append(record(*row))
+        return records
 
     # An event that moves between the tables must appear in exactly one state.
     with read_only_snapshot(connection):
-        return EventRecords(
-            sorted(names),
-            by_event(_LEDGER, LedgerRow),
-            by_event(_DEAD, FailureRecord),
-            by_event(_WAITING, FailureRecord),
-            by_event(_HISTORY, PastFailure) if is_readable(connection, schema, "failure_history") else {},
-            _key_versions(connection, schema, key) if key else [],
-        )
+        ledger = by_event(_LEDGER, LedgerRow)
+        dead = by_event(_DEAD, FailureRecord)
+        waiting = by_event(_WAITING, FailureRecord)
+        history = {}
+        if is_readable(connection, schema, "failure_history"):
+            history = by_event(_HISTORY, PastFailure)
+        versions = []
+        if key:
+            versions = _key_versions(connection, schema, key)
+    return EventRecords(
+        consumers=sorted(names), ledger=ledger, dead=dead, waiting=waiting, history=history, versions=versions
+    )
 
 
 def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVersion]:
@@ -108,7 +112,7 @@ def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVers
     parameters = {"key": key, "spanning": [SEQUENCE, SHARED]}
     versions = []
     for *row, skipped in execute(connection, qualify(schema, _VERSIONS), parameters, binary=True):
-        row.append([(each.lower, each.upper - 1) for each in skipped or ()])
+        row.append([(span.lower, span.upper - 1) for span in skipped or ()])
         versions.append(KeyVersion(*row))
     return versions
 

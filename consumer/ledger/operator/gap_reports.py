@@ -20,10 +20,13 @@ _RESTORED = "its database was restored or its group was dropped"
 
 def summarize_gap(gap: Gap) -> GapSummary | None:
     """Describe a gap, or return None while there is no sign that events are missing."""
-    name, stream = gap.consumer, gap.stream
+    name = gap.consumer
+    stream = gap.stream
     dismiss = f"consumer gaps dismiss {name} --stream {stream}"
     if gap.state == "expired":
-        since = gap.retained_since.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC") if gap.retained_since else "now"
+        since = "now"
+        if gap.retained_since:
+            since = gap.retained_since.astimezone(UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
         return GapSummary(
             stream,
             "expired",
@@ -34,7 +37,8 @@ def summarize_gap(gap: Gap) -> GapSummary | None:
     if gap.state == "skipped":
         if not gap.events:
             return None
-        where = f" in the database of outbox {outbox}" if (outbox := outbox_of(stream)) else ""
+        outbox = outbox_of(stream)
+        where = f" in the database of outbox {outbox}" if outbox else ""
         return GapSummary(
             stream,
             "skipped",

@@ -69,11 +69,12 @@ def gap_summaries(connection: Connection[Any], schema: str) -> dict[str, list[Ga
     """Return the gaps that an operator should know about, by consumer."""
     if not is_readable(connection, schema, "consumer_gaps"):
         return None
-    found: dict[str, list[GapSummary]] = {}
+    by_consumer: dict[str, list[GapSummary]] = {}
     for gap in list_gaps(connection, schema):
-        if summary := summarize_gap(gap):
-            found.setdefault(gap.consumer, []).append(summary)
-    return found
+        summary = summarize_gap(gap)
+        if summary:
+            by_consumer.setdefault(gap.consumer, []).append(summary)
+    return by_consumer
 
 
 def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:

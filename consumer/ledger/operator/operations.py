@@ -8,9 +8,10 @@ Invariant: these queries take no row locks. Statements that change rows are in `
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator, Sequence
 from datetime import datetime
-from typing import Any, LiteralString, cast
+from typing import Any, Literal, LiteralString, NamedTuple, cast
 
 from psycopg import sql
 
@@ -32,9 +33,6 @@ from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
 from outbox.envelope import QUEUE_PREFIX
 from outbox.text.counts import LowerBound
 
-#: The table, topic and failure time of dead letters and of waiting events.
-_DEAD: tuple[str, LiteralString, LiteralString] = "{dead_letters}", TOPIC, "created_at"
-_WAITING: tuple[str, LiteralString, LiteralString] = "{message_failures}", "topic", "last_failed_at"
 #: A replaced unique call keeps its row only for monitoring; see `consumer.ledger.admission`.
 _IS_NOT_REPLACED: LiteralString = """(
     SELECT outcome FROM {processed_messages} p
@@ -50,6 +48,31 @@ _WAITING_COLUMNS = """
     id, event_id, topic, type, key, version, reason, error_class, error, attempts, first_failed_at, last_failed_at,
     stream, stream_id, false, next_attempt_at, give_up_at, causes
 """
+
+
+class _Source(NamedTuple):
+    """The SQL that differs between dead letters and waiting events. `columns` are those of `FailedMessage`."""
+
+    table: str
+    columns: str
+    topic: LiteralString
+    failed_at: LiteralString
+
+
+_DEAD = _Source(table="{dead_letters}", columns=_DEAD_COLUMNS, topic=TOPIC, failed_at="created_at")
+_WAITING = _Source(table="{message_failures}", columns=_WAITING_COLUMNS, topic="topic", failed_at="last_failed_at")
+
+
+class _ParkedKey(NamedTuple):
+    """A `BlockedKey` whose blocker is known only by its event ID (`Order.KEY`) or its version (`Order.NEXT`)."""
+
+    topic: str
+    key: str
+    behind: int
+    is_lower_bound: bool
+    lowest: int
+    event_id: uuid.UUID | None
+    version: int | None
 
 
 class Operations(ConsumerQueries):
@@ -103,13 +126,14 @@ class Operations(ConsumerQueries):
 
     def _rows(self, selection: Selection, *, waiting: bool, for_action: bool = False) -> tuple[str, Parameters]:
         """Return the clauses from FROM to LIMIT that yield the selected rows, and their parameters."""
-        table, topic, time = _WAITING if waiting else _DEAD
-        where, parameters = where_clause(self.consumer, selection, topic, time)
+        source = _WAITING if waiting else _DEAD
+        where, parameters = where_clause(self.consumer, selection, source.topic, source.failed_at)
         if waiting and for_action and not (selection.numbers or selection.events):
             where += f" AND {_IS_NOT_REPLACED}"
-        return f"FROM {table} {where}" + (
-            " ORDER BY id LIMIT %(limit)s" if selection.limit is not None else ""
-        ), parameters
+        clauses = f"FROM {source.table} {where}"
+        if selection.limit is not None:
+            clauses += " ORDER BY id LIMIT %(limit)s"
+        return clauses, parameters
 
     def _stream(
         self, connection: Connection, columns: str, rows: str, parameters: Parameters, fetch_rows: int
@@ -127,17 +151,16 @@ class Operations(ConsumerQueries):
             waiting: Select waiting events instead of dead letters.
         """
         rows, parameters = self._rows(selection, waiting=waiting, for_action=True)
-        first, order = (
-            (
-                "key IS NULL OR version IS NULL "
-                "OR 1 = row_number() OVER (PARTITION BY topic, key ORDER BY version, id)",
-                "topic, key, version, id",
+        if by_version:
+            is_first = (
+                "key IS NULL OR version IS NULL OR 1 = row_number() OVER (PARTITION BY topic, key ORDER BY version, id)"
             )
-            if by_version
-            else ("false", "id")
-        )
+            order = "topic, key, version, id"
+        else:
+            is_first = "false"
+            order = "id"
         statement = f"""
-            SELECT id, {first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
+            SELECT id, {is_first} FROM (SELECT id, {TOPIC} AS topic, key, version {rows}) selected ORDER BY {order}
         """
         yield from self._iterate(connection, "numbers", statement, parameters)
 
@@ -155,13 +178,13 @@ class Operations(ConsumerQueries):
     def error_groups(self, connection: Connection, selection: Selection, *, waiting: bool = False) -> list[ErrorGroup]:
         """Group dead letters or waiting events by error class and place, largest group first. Reads every match."""
         rows, parameters = self._rows(selection, waiting=waiting)
-        time = (_WAITING if waiting else _DEAD)[2]
+        source = _WAITING if waiting else _DEAD
         # The inner grouping lets PLACE run once per distinct ending, instead of once per row.
         statement = f"""
             SELECT {ERROR}, {PLACE}, sum(members)::bigint, min(error), max(failed_at) FROM (
                 SELECT reason, error_class, count(*) AS members, min(error COLLATE "C") AS error,
                        max(failed_at) AS failed_at
-                FROM (SELECT reason, error_class, error, {time} AS failed_at {rows}) AS selected
+                FROM (SELECT reason, error_class, error, {source.failed_at} AS failed_at {rows}) AS selected
                 GROUP BY reason, error_class, split_part(selected.error, ' (', -1)
             ) AS endings GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2
         """
@@ -178,7 +201,7 @@ class Operations(ConsumerQueries):
         Args:
             connection: In autocommit mode.
         """
-        keys = f"""
+        statement = f"""
             SELECT topic, key, behind, is_cut, lowest[2], head.event_id, missing.version FROM (
                 SELECT topic, key, reason, count(*) AS behind, min(ARRAY[version, id]) AS lowest,
                        sum(count(*)) OVER () >= %(rows)s AS is_cut FROM (
@@ -203,25 +226,19 @@ class Operations(ConsumerQueries):
         """
         parameters = {"consumer": self.consumer, "rows": _COUNTED_ROWS, "limit": limit, "offset": offset}
         with read_only_snapshot(connection):
-            found = self._run(connection, keys, parameters).fetchall()
-            waiting, dead = (self._blockers(connection, found, waiting=each) for each in (True, False))
-        blocked = []
-        for topic, key, count, is_cut, lowest, event_id, version in found:
-            behind = LowerBound(count) if is_cut else count
-            name = event_id or (topic, key, version)
-            state: Any = "waiting" if name in waiting else "dead" if name in dead else "missing"
-            blocker = waiting.get(name) or dead.get(name)
-            blocked.append(BlockedKey(topic, key, behind, version, state, blocker, lowest))
-        return blocked
+            keys = [_ParkedKey(*row) for row in self._run(connection, statement, parameters)]
+            waiting = self._blockers(connection, keys, _WAITING)
+            dead = self._blockers(connection, keys, _DEAD)
+        return [_blocked_key(parked, waiting, dead) for parked in keys]
 
     def _blockers(
-        self, connection: Connection, keys: Sequence[tuple[Any, ...]], *, waiting: bool
+        self, connection: Connection, keys: Sequence[_ParkedKey], source: _Source
     ) -> dict[object, FailedMessage]:
         """Return the rows that may block `keys`, both by event ID and by (topic, key, version)."""
-        table, columns = (_WAITING[0], _WAITING_COLUMNS) if waiting else (_DEAD[0], _DEAD_COLUMNS)
-        select = (
-            f"SELECT {columns} FROM {table} WHERE consumer = %(consumer)s AND reason NOT IN ('lost', 'lost_applied')"
-        )
+        select = f"""
+            SELECT {source.columns} FROM {source.table}
+            WHERE consumer = %(consumer)s AND reason NOT IN ('lost', 'lost_applied')
+        """
         statement = f"""
             {select} AND event_id = ANY (%(events)s::uuid[]) UNION ALL
             {select} AND key = ANY (%(keys)s::text[])
@@ -229,9 +246,9 @@ class Operations(ConsumerQueries):
         """
         parameters = {
             "consumer": self.consumer,
-            "events": uuid_array(event_id for *_, event_id, _ in keys if event_id),
-            "keys": [key for _, key, *_, version in keys if version],
-            "versions": [version for *_, version in keys if version],
+            "events": uuid_array(parked.event_id for parked in keys if parked.event_id),
+            "keys": [parked.key for parked in keys if parked.version],
+            "versions": [parked.version for parked in keys if parked.version],
         }
         rows = [FailedMessage(*row) for row in self._run(connection, statement, parameters, binary=True)]
         return {name: row for row in rows for name in (row.event_id, (row.topic, row.key, row.version))}
@@ -263,6 +280,32 @@ class Operations(ConsumerQueries):
             ORDER BY 1 DESC, 2
         """
         return self._run(connection, statement, {"consumer": self.consumer}).fetchall()
+
+
+def _blocked_key(
+    parked: _ParkedKey, waiting: dict[object, FailedMessage], dead: dict[object, FailedMessage]
+) -> BlockedKey:
+    """Find a key's blocker among the results of `Operations._blockers`."""
+    awaited = parked.event_id or (parked.topic, parked.key, parked.version)
+    state: Literal["waiting", "dead", "missing"]
+    if awaited in waiting:
+        state = "waiting"
+    elif awaited in dead:
+        state = "dead"
+    else:
+        state = "missing"
+    behind = parked.behind
+    if parked.is_lower_bound:
+        behind = LowerBound(behind)
+    return BlockedKey(
+        topic=parked.topic,
+        key=parked.key,
+        behind=behind,
+        version=parked.version,
+        state=state,
+        blocker=waiting.get(awaited) or dead.get(awaited),
+        lowest=parked.lowest,
+    )
 
 
 def registered_queues(connection: Connection, schema: str) -> list[tuple[str, str]]:

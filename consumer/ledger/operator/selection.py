@@ -167,7 +167,10 @@ def where_clause(
     if not selection.blocked:
         clauses.append(f"NOT {IS_BLOCKED}")
     if selection.error is not None:
-        clauses.append(f"({_MATCHES_CLASS} OR {_MATCHES_MESSAGE})" if " " in selection.error else _MATCHES_CLASS)
+        if " " in selection.error:
+            clauses.append(f"({_MATCHES_CLASS} OR {_MATCHES_MESSAGE})")
+        else:
+            clauses.append(_MATCHES_CLASS)
     if selection.place is not None:
         clauses.append(f"starts_with({PLACE} || ' ', %(place)s || ' ')")
     if selection.reason is not None:

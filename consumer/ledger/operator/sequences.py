@@ -41,11 +41,12 @@ class SequenceActions(ConsumerQueries):
         """Return a sequence's version. With `lock`, raise LockNotAvailable if a worker is applying the next one."""
         statement = f"""
             SELECT {STORED_COLUMNS} FROM {{entity_versions}}
-            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
         """
         if lock:
             statement += "FOR UPDATE NOWAIT"
-        return stored_versions(self._run(connection, statement, (self.consumer, *entity))).get(entity)
+        parameters = {"consumer": self.consumer, **entity._asdict()}
+        return stored_versions(self._run(connection, statement, parameters)).get(entity)
 
     def unfinished(self, connection: Connection, entity: Entity) -> list[Origin]:
         """Return the origins of a key's versioned events that are waiting or could be requeued.
@@ -69,10 +70,11 @@ class SequenceActions(ConsumerQueries):
     def restart(self, connection: Connection, entity: Entity, version: int) -> None:
         """Make a locked sequence expect `version` next."""
         statement = """
-            UPDATE {entity_versions} SET version = %s, event_version = NULL, skipped = NULL, updated_at = now()
-            WHERE consumer = %s AND topic = %s AND type = %s AND key = %s
+            UPDATE {entity_versions}
+            SET version = %(previous)s, event_version = NULL, skipped = NULL, updated_at = now()
+            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = %(type)s AND key = %(key)s
         """
-        self._run(connection, statement, (version - 1, self.consumer, *entity))
+        self._run(connection, statement, {"consumer": self.consumer, **entity._asdict(), "previous": version - 1})
 
 
 def _origin(stream: str, stream_id: str, parts: Sequence[bytes]) -> Origin:

@@ -52,7 +52,10 @@ class WaitingActions(ConsumerQueries):
                 WHERE p.consumer = f.consumer AND p.event_id = f.event_id), false)
             FROM {{message_failures}} f WHERE consumer = %s AND id = ANY (%s::bigint[])
         """
-        statement += f"AND NOT {_IS_LEASED} ORDER BY id FOR UPDATE OF f SKIP LOCKED" if lock else "ORDER BY id"
+        if lock:
+            statement += f"AND NOT {_IS_LEASED} ORDER BY id FOR UPDATE OF f SKIP LOCKED"
+        else:
+            statement += "ORDER BY id"
         return [WaitingRow(*row) for row in self._run(connection, statement, (self.consumer, list(numbers)))]
 
     def make_due(self, connection: Connection, numbers: Sequence[int]) -> None:
