@@ -11,6 +11,7 @@
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
 """
 
+import outbox.cli  # noqa: F401  # first, because it reports an unsupported system
 from consumer.cli.application import app, main
 from consumer.cli.loading import load
 

@@ -8,7 +8,6 @@ SQLAlchemy has no public API for a checkout that does not wait. This module is t
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, NullPool, Pool, PoolProxiedConnection, QueuePool, exc
 from sqlalchemy.orm import Session
 
+from outbox.posix import register_at_fork
 from outbox.postgres import drivers
 
 #: Extra connections per process, so that a burst of callers cannot exhaust ``max_connections``.
@@ -36,7 +36,7 @@ def _after_fork() -> None:
     _forked_at = time.time()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+register_at_fork(after_in_child=_after_fork)
 
 
 def is_lent(bind: Engine | Connection) -> bool:

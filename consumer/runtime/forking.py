@@ -22,6 +22,7 @@ from typing import Final, NoReturn
 from consumer.processing.containment.child_processes import exit_after
 from consumer.runtime.shutdown import run_exit_handlers
 from outbox.errors import OutboxError
+from outbox.posix import register_at_fork
 from outbox.telemetry.logs import print_error, print_exception
 
 #: The longest that an exiting child waits for the application's non-daemon threads.
@@ -144,4 +145,4 @@ def reset_signals_after_fork() -> None:
                 signal.signal(number, default)  # type: ignore[arg-type]  # both are handlers
         unblock()
 
-    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
+    register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)

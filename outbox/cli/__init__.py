@@ -15,6 +15,11 @@ Each command imports what it uses when it runs, so that ``--help`` loads neither
 - `top_screen`: the display of ``top``.
 """
 
+try:
+    import outbox.posix  # noqa: F401  # on Windows, a command prints the reason without a traceback
+except ImportError as error:
+    raise SystemExit(str(error)) from None
+
 from outbox.cli.application import app, main
 
 __all__ = ["app", "main"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import fcntl
 import os
 import shutil
 import signal
@@ -27,6 +26,7 @@ from outbox.embedded.system import (
     reserve_port,
     temporary_dir,
 )
+from outbox.posix import fcntl, register_at_fork
 
 _TIMEOUT_SECONDS = 60.0  # generous timeout for startup, shutdown and the last child's exit
 _POLL_SECONDS = 0.01
@@ -276,4 +276,4 @@ def _disown_all() -> None:
     _running.clear()
 
 
-os.register_at_fork(after_in_child=_disown_all)
+register_at_fork(after_in_child=_disown_all)

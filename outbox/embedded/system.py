@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pwd
 import secrets
 import socket
 import subprocess
@@ -17,6 +16,7 @@ from typing import Any
 import psutil
 
 from outbox.embedded.errors import EmbeddedServerError
+from outbox.posix import pwd
 
 HOST = "127.0.0.1"
 _PORTS = range(20_000, 32_000)  # below the ephemeral range, so that the port is still free on restart

@@ -30,6 +30,7 @@ from psycopg.conninfo import make_conninfo
 from psycopg.pq import TransactionStatus
 
 from outbox import clock
+from outbox.posix import register_at_fork
 from outbox.postgres.connections import connect, response_timeout
 from outbox.postgres.poolers import is_pooled
 from outbox.postgres.traffic import Traffic, read_traffic
@@ -306,4 +307,4 @@ class _Watchdog:
 
 
 _watchdog = _Watchdog()
-os.register_at_fork(after_in_child=_watchdog.reset)
+register_at_fork(after_in_child=_watchdog.reset)

@@ -17,7 +17,6 @@ from __future__ import annotations
 import errno
 import json
 import logging
-import os
 import socket
 import threading
 import time
@@ -31,6 +30,7 @@ from io import BufferedIOBase
 from socketserver import ThreadingTCPServer
 from typing import Any, Final, Protocol
 
+from outbox.posix import register_at_fork
 from outbox.settings import Settings
 from outbox.telemetry.health import Health
 from outbox.telemetry.measurements import Measurement
@@ -119,7 +119,7 @@ def _close_inherited_sockets() -> None:
         server.socket.close()
 
 
-os.register_at_fork(after_in_child=_close_inherited_sockets)
+register_at_fork(after_in_child=_close_inherited_sockets)
 
 
 class EndpointServer(ThreadingTCPServer):

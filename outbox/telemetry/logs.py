@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import fcntl
 import json
 import logging
 import math
@@ -23,6 +22,7 @@ import typer
 
 from outbox import clock
 from outbox.envelope import rfc3339
+from outbox.posix import fcntl
 from outbox.text.exceptions import SafeError, shorten, trim_traceback
 from outbox.text.formatting import plain
 from outbox.text.redaction import redact

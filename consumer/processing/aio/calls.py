@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Generator
@@ -21,6 +20,7 @@ from consumer.processing.containment import timeouts
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.wrapper import copy_decimal_context
 from outbox import clock
+from outbox.posix import register_at_fork
 
 #: A step that lasts this long after the deadline is blocking the loop. Shorter ones may be a shared client's cleanup.
 _BLOCKING_SECONDS = 0.1
@@ -251,4 +251,4 @@ class _Watchdog:
 
 
 _watchdog = _Watchdog()
-os.register_at_fork(after_in_child=_watchdog.reset)
+register_at_fork(after_in_child=_watchdog.reset)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-import os
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -17,6 +16,7 @@ from typing import Any, Protocol, TypeVar
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing.containment.child_processes import call_processes
 from outbox import clock
+from outbox.posix import register_at_fork
 
 _log = logging.getLogger("consumer.worker")
 _T = TypeVar("_T")
@@ -240,4 +240,4 @@ def _reset_after_fork() -> None:
     _selected.set(HandlerLoop())
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+register_at_fork(after_in_child=_reset_after_fork)

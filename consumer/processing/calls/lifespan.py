@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import inspect
 import logging
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -17,6 +16,7 @@ from consumer.handlers import Consumer
 from consumer.processing.aio.event_loop import handler_loop
 from consumer.processing.errors import brief
 from outbox.errors import SettingsError
+from outbox.posix import register_at_fork
 from outbox.text.exceptions import SafeError, trim_traceback
 
 _log = logging.getLogger("consumer.worker")
@@ -193,4 +193,4 @@ def _reset_after_fork() -> None:
     _lifespans.clear()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+register_at_fork(after_in_child=_reset_after_fork)

@@ -45,6 +45,7 @@ from consumer.processing.containment.child_processes import ChildProcesses, call
 from consumer.processing.errors import chain
 from outbox import clock
 from outbox.errors import HandlerTimeout
+from outbox.posix import register_at_fork
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
 
@@ -68,7 +69,7 @@ _MARGIN_SECONDS = 0.5
 _GC_CAN_DEADLOCK = sys.version_info < (3, 11, 9)
 _inspection_lock = threading.Lock()
 if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
-    os.register_at_fork(
+    register_at_fork(
         before=_inspection_lock.acquire,
         after_in_parent=_inspection_lock.release,
         after_in_child=_inspection_lock.release,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -13,6 +12,7 @@ from consumer.handlers.session_config import SessionConfig
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.loan import Hook, Loan
 from outbox.envelope import Envelope
+from outbox.posix import register_at_fork
 
 #: The lock timeout in `separate_transaction`. PostgreSQL cannot see that the event's transaction is waiting too.
 SEPARATE_LOCK_SECONDS = 5
@@ -105,4 +105,4 @@ def active_scope() -> Scope | None:
 
 
 # A child that a handler forks must not use its parent's connection.
-os.register_at_fork(after_in_child=lambda: current_scope.set(None))
+register_at_fork(after_in_child=lambda: current_scope.set(None))

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -26,6 +25,7 @@ from consumer.processing.joined.database import Scope
 from consumer.processing.joined.loan import is_separate
 from outbox import clock
 from outbox.errors import HandlerMisuse
+from outbox.posix import register_at_fork
 
 _log = logging.getLogger("consumer.process")
 
@@ -135,4 +135,4 @@ def _create_django_cursor(connection: Any, create: Callable[..., Any], name: str
 
 
 # In a forked child, nothing would settle the attempt.
-os.register_at_fork(after_in_child=lambda: current_attempt.set(None))
+register_at_fork(after_in_child=lambda: current_attempt.set(None))

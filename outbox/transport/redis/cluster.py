@@ -13,7 +13,6 @@ the failure handling. Here, each node is a separate `Server`.
 
 from __future__ import annotations
 
-import os
 import threading
 import weakref
 from collections.abc import Mapping, Sequence
@@ -25,6 +24,7 @@ from redis.crc import key_slot
 
 from outbox import clock
 from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
+from outbox.posix import register_at_fork
 from outbox.settings.redis_url import Host
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
 from outbox.transport.redis.servers import Call, Command, Server
@@ -202,7 +202,7 @@ def _after_fork() -> None:
         cluster._reset()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+register_at_fork(after_in_child=_after_fork)
 
 
 class _Node(Server):

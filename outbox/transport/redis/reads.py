@@ -6,7 +6,6 @@ has at most one read in flight, which preserves its order.
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
@@ -14,6 +13,7 @@ from typing import Any
 
 from outbox import clock
 from outbox.errors import TransportError
+from outbox.posix import register_at_fork
 
 #: Maximum concurrent stream reads per transport, each on its own connection. Further reads are queued.
 _MAX_READERS = 256
@@ -102,4 +102,4 @@ def _after_fork() -> None:
         reads._reset()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+register_at_fork(after_in_child=_after_fork)
