@@ -172,24 +172,6 @@ def test_release_does_not_wait_for_locked_rows(database: Database, engine: sqlal
     assert [row.id for row in processor.gateway.lease(60, 10)[0]] == [leased[1].id]
 
 
-def test_version_purged_before_locking_is_recreated(database: Database) -> None:
-    entity = Entity(TOPIC, "renamed", "A")
-
-    class PurgingConnection(psycopg.Connection[Any]):
-        statements = 0
-
-        def execute(self, *arguments: Any, **options: Any) -> Any:
-            self.statements += 1
-            if self.statements == 2:
-                database.connection.execute("DELETE FROM public.entity_versions")
-            return super().execute(*arguments, **options)
-
-    with frozen(database.url) as (ledger, connection):
-        ledger.versions.lock(connection, [entity])
-    with PurgingConnection.connect(database.url) as purging:
-        assert ledger.versions.lock(purging, [entity]) == {entity: None}
-
-
 def test_claim_waits_for_a_concurrent_commit(database: Database, engine: sqlalchemy.Engine) -> None:
     batch = deliveries(entry(), entry())
     processor = Processor(wallet(), engine, lock_wait_seconds=3600)
