@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -209,26 +209,21 @@ class UnitRunner:
 
     def _call_handler(self, invocation: Invocation, unit: Unit, running: Unit) -> float:
         """Call the handler with the events of `running`, and return its duration in seconds."""
-        events = [item.event for item in running if item.event]
         for item in running:
             item.in_doubt = None  # its ledger row was inserted again, so the earlier transaction did not commit
-        overdue = partial(self._callbacks.overdue, running)
-        is_job = self._consumer.has_queues
         started = clock.monotonic()
-        self._calling = unit, started  # as in `_call_detachable`, without its frame
-        try:
-            if self._is_traced:
-                with HandlerSpan(self._consumer.name, events, errors.for_span):
-                    running[0].result = invocation.call(events, overdue, is_job=is_job)
-            else:
-                running[0].result = invocation.call(events, overdue, is_job=is_job)
-        finally:
-            with self._detaching:
-                self._calling = None
+        self._call_detachable(unit, partial(self._invoke, invocation, running))
         seconds = clock.monotonic() - started
         if unit[0].is_single:
             self.call_seconds += seconds
         return seconds
+
+    def _invoke(self, invocation: Invocation, running: Unit) -> None:
+        events = [item.event for item in running if item.event]
+        overdue = partial(self._callbacks.overdue, running)
+        span = HandlerSpan(self._consumer.name, events, errors.for_span) if self._is_traced else nullcontext()
+        with span:
+            running[0].result = invocation.call(events, overdue, is_job=self._consumer.has_queues)
 
     def _commit(
         self, outcomes: dict[Item, Outcome], invocation: Invocation | None = None, call_seconds: float = 0.0

@@ -349,21 +349,24 @@ class Worker:
         with self._loop.selected():
             self._lifespan.acquire()
             try:
-                self._redis_unavailable = False
-                self._processor.reporter.summarize()
-                self._reclaim_jobs()
-                if self._stopping.is_set():
-                    return Counter()
-                self._scheduler.run_due()
-                counts = self._dispatcher.step()
-                self._record_activity(counts)
-                return counts
+                return self._iterate()
             except (TransportError, DatabaseUnavailable, StaleConsumer) as error:
                 self._suspend(error)
                 raise
             finally:
                 if not self._deliveries.has(FETCHED, RUNNING):
                     self._suspect_lock.release()
+
+    def _iterate(self) -> Counter[Outcome]:
+        self._redis_unavailable = False
+        self._processor.reporter.summarize()
+        self._reclaim_jobs()
+        if self._stopping.is_set():
+            return Counter()
+        self._scheduler.run_due()
+        counts = self._dispatcher.step()
+        self._record_activity(counts)
+        return counts
 
     def _record_activity(self, counts: Counter[Outcome]) -> None:
         if not self._deliveries.has(FETCHED, RUNNING):

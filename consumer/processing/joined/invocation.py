@@ -132,8 +132,6 @@ class JoinedInvocation:
             self.loan.keep_settings()  # the wrapper's, which are meant for the whole call
         if handler.asynchronous:
             return self._call_async(partial(handler.function, *arguments))
-        if handler.timeout_seconds is None:
-            return self._finish(handler.function(*arguments))
         return timeouts.within(
             handler.timeout_seconds, lambda: self._finish(handler.function(*arguments)), self.loan.driver, self._overdue
         )

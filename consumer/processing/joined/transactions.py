@@ -209,9 +209,8 @@ class JoinedTransactions(Transactions):
             self._has_started = True
         if self._database().is_async:
             repeat_on_loop(run_next)
-            return
-        while run_next():  # not super(), which would add a frame to every event's path
-            pass
+        else:
+            super().repeat(run_next)
 
     def commit(self, journal: Sequence[Insert], *, durable: bool, following: Unit | None) -> None:
         """Commit. If the transaction of `following` can be chained to this one, a single script does both::

@@ -142,8 +142,6 @@ class OwnInvocation:
         if handler.asynchronous and self._session:
             return self._call_async(argument, self._session, is_job)
         arguments = handler.arguments(argument, self._target)
-        if handler.timeout_seconds is None:
-            return self._finish(handler.function(*arguments), is_job)
         return self._within_timeout(lambda: self._finish(handler.function(*arguments), is_job))
 
     def _call_async(self, argument: object, session: sessions.HandlerSession, is_job: bool) -> JobResult:

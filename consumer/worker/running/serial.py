@@ -42,6 +42,9 @@ class SerialDispatcher(Dispatcher):
         fetched = self._fetch()
         if not fetched:
             return Counter()
+        return self._process(fetched)
+
+    def _process(self, fetched: list[Delivery]) -> Counter[Outcome]:
         running = self._start(fetched)
         finished: list[Item] = []
         try:
