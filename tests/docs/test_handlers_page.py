@@ -132,9 +132,16 @@ def test_service_function_joins_the_transaction(shop: Shop) -> None:
 
 def test_commit_in_the_reference_example_joins_the_transaction(open_shop: Callable[[str, str], Shop]) -> None:
     shop = open_shop("reference/transaction-semantics.md", "crm")
-    events = [shop.event("customer.opened", {}) for _ in range(2)]  # the second is a duplicate key
+
+    @shop.module.crm.on("customer.refused")
+    def fail_after_the_commit(event: Envelope) -> None:
+        shop.module.open_account(event)
+        raise ValueError
+
+    events = [shop.event("customer.opened", {}, key="kept"), shop.event("customer.refused", {}, key="undone")]
     assert shop.processor.process(events) == [APPLIED, RETRY]
-    assert shop.all("SELECT id FROM customers") == [("w1",)]
+    assert shop.all("SELECT error_class FROM message_failures") == [("ValueError",)]
+    assert shop.all("SELECT id FROM customers") == [("kept",)]
 
 
 def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:

@@ -100,10 +100,33 @@ def test_logger_names_do_not_depend_on_the_module_layout(sources):
     assert not any("getLogger(__name__)" in source for source in sources)
 
 
+def action_expressions(source):
+    """Yield each value of an "action" key, and each argument for an `action` parameter of the module's functions."""
+    nodes = list(ast.walk(ast.parse(source)))
+    parameters = {
+        node.name: [each.arg for each in node.args.args if each.arg != "self"]
+        for node in nodes
+        if isinstance(node, ast.FunctionDef)
+    }
+    for node in nodes:
+        if isinstance(node, ast.Dict):
+            keys = [getattr(key, "value", None) for key in node.keys]
+            values = dict(zip(keys, node.values, strict=True))
+        elif isinstance(node, ast.Call):
+            function = ast.unparse(node.func).rpartition(".")[2]
+            values = dict(zip(parameters.get(function, ()), node.args, strict=False))
+        else:
+            continue
+        if "action" in values:
+            yield values["action"]
+
+
 @pytest.mark.long
 def test_released_log_actions_exist(sources):
-    nodes = (node for source in sources for node in ast.walk(ast.parse(source)))
-    assert set(NAMES["log_actions"]) - {node.value for node in nodes if isinstance(node, ast.Constant)} == set()
+    """Words such as "paused" and "batch" have other uses, so a string counts only where it is an action."""
+    expressions = [each for source in sources if '"action":' in source for each in action_expressions(source)]
+    actions = {each.value for each in expressions if isinstance(each, ast.Constant)}
+    assert set(NAMES["log_actions"]) - actions == set()
 
 
 def test_released_metrics_keep_their_type_and_labels():

@@ -174,7 +174,7 @@ def raises(state: str) -> Callable[[Envelope, Any], None]:
     return handler
 
 
-@pytest.mark.parametrize("state", ["53100", "53200", "57P01", "58030"])
+@pytest.mark.parametrize("state", ["25006", "53100", "53200", "55P03", "57P01", "58030"])
 def test_server_errors_do_not_count_against_events(state: str, database: Database, engine: sqlalchemy.Engine) -> None:
     assert Processor(bad(raises(state)), engine).process(three()) == [APPLIED, RETRY, APPLIED]
     assert Processor(bad(raises(state)), engine).process(deliveries(entry("bad"))) == [RETRY]
@@ -183,11 +183,12 @@ def test_server_errors_do_not_count_against_events(state: str, database: Databas
     assert database.all("SELECT attempts, tries, starts FROM public.message_failures") == [(0, 1, starts)] * 2
 
 
-@pytest.mark.parametrize("state", ["25006", "53400", "55P03", "57014", "P0001"])
+@pytest.mark.parametrize("state", ["53400", "57014", "P0001"])
 def test_handler_timeouts_and_limits_count_as_attempts(
     state: str, database: Database, engine: sqlalchemy.Engine
 ) -> None:
     assert Processor(bad(raises(state)), engine).process(three()) == [APPLIED, RETRY, APPLIED]
+    assert database.all("SELECT attempts FROM public.message_failures") == [1]
 
 
 def test_outage_of_another_database_is_a_handler_failure(database: Database, engine: sqlalchemy.Engine) -> None:
