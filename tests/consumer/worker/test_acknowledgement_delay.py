@@ -3,20 +3,23 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 import redis
 
-from consumer import Order
+from consumer import Consumer, Order
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.deliveries import FINISHED
 from outbox.postgres import schema
 from tests.consumer.processing.application import Application
 from tests.support.bank import Bank, delivery
 from tests.support.proxy import Proxy
+from tests.support.relay_harness import RelayHarness
 from tests.support.restores import actions
 from tests.support.waiting import eventually
 
@@ -223,6 +226,79 @@ def test_lost_commits_run_again_and_kept_ones_do_not(service, long_delay, caplog
     assert (service.calls, service.bank.notes) == ([1, 2, 3, 2, 3], ["1", "2", "3"])
     assert actions(caplog) == {"commit_lost", "consumer_waits", "consumer_goes_on"}
     assert [each.action for each in caplog.records if each.levelname == "WARNING"].count("commit_lost") == 2
+
+
+def test_interruption_lasts_one_minute(monkeypatch):
+    now = 0
+    monkeypatch.setattr("outbox.scheduler.clock", SimpleNamespace(monotonic=lambda: now))
+    settings = ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused")
+    delay = AcknowledgementDelay(Consumer("bank", topics=["bank"]), settings)
+    delay.interrupt()
+    now += 60
+    assert not delay.is_active, "the end of an interruption must not activate the delay"
+
+    delay.activate()
+    for _ in range(2):
+        delay.interrupt()
+        now += 59
+        assert not delay.is_active
+        now += 1
+        assert delay.is_active
+
+
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_delay_returns_with_its_barrier_after_an_interruption(service, long_delay, concurrency):
+    def lose_delayed_commit(payload):
+        service.apply(payload)
+        service.bank.connection.execute("""
+            DELETE FROM notes WHERE body = (SELECT max(body) FROM notes);
+            DELETE FROM processed_messages WHERE processed_at = (SELECT max(processed_at) FROM processed_messages)
+        """)
+        assert service.pending() == 1
+        end_delay(worker, finished=1)
+        eventually(lambda: service.pending() == 0)
+
+    with service.running(concurrency=concurrency) as worker:
+        lose_delayed_commit(1)
+        service.apply(2)
+        eventually(lambda: service.pending() == 0)
+        worker._acknowledgement_delay._start.due_at -= 60
+        lose_delayed_commit(3)
+    assert service.calls == [1, 1, 2, 3, 3]
+    assert service.bank.notes == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
+@pytest.mark.parametrize("delay_ends", ["before the repair", "after the repair"])
+def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
+    service, long_delay, redis_url, prefix, delay_ends, concurrency
+):
+    with RelayHarness(service.bank.url, redis_url, prefix) as outbox:
+        relay = outbox.relay(check_seconds=0.001)
+
+        def apply(payload):
+            def is_applied():
+                relay.run_once()
+                return str(payload) in service.bank.notes
+
+            outbox.write(topic="bank", type="note", payload=payload)
+            eventually(is_applied)
+
+        with service.running(concurrency=concurrency) as worker:
+            apply(1)
+            apply(2)
+            eventually(lambda: len(worker._deliveries.of(FINISHED)) == 2)
+            assert service.pending() == 2
+            service.redis.delete(*service.redis.keys(f"{prefix}*"))
+            if delay_ends == "before the repair":
+                worker._deliveries._acknowledgement.trigger()
+                eventually(lambda: not worker._deliveries.has(FINISHED))
+            apply(3)
+        assert outbox.ids("bank") == outbox.outbox("bank"), "the relay has published 1 and 2 again"
+    assert service.calls == [1, 2, 3]
+    assert service.bank.notes == ["1", "2", "3"]
+    assert service.pending() == 0
+    assert service.bank.rows("SELECT cause FROM consumer_gaps") == []
 
 
 @pytest.mark.long
