@@ -14,6 +14,8 @@ _SECONDS = 60
 def _extend_time_limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """A test of one of these limits sets it again. Child processes inherit only the environment variables."""
     for name in (
+        "outbox.metrics.gauges.SCRAPE_WAIT_SECONDS",
+        "outbox.metrics.gauges._DATABASE_TIMEOUT_SECONDS",
         "outbox.relay.context._TIME_SLICE_SECONDS",
         "outbox.relay.recovery.lost_events._SCAN_TIMEOUT_SECONDS",
         "outbox.postgres.partitioned_table._IDLE_TIMEOUT_SECONDS",

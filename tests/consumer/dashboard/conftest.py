@@ -19,8 +19,9 @@ from tests.support.deadlines import long_diagnostic_timeouts as long_diagnostic_
 
 @pytest.fixture(autouse=True)
 def wait_for_queries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pages wait for their background queries, which a busy machine can delay beyond the default limit."""
+    """Pages wait for their queries and searches, which a busy machine can delay beyond the default limits."""
     monkeypatch.setattr(CachedQuery.get, "__defaults__", (60,))
+    monkeypatch.setattr("consumer.dashboard.events._QUICK_SECONDS", 60)
 
 
 @pytest.fixture(autouse=True)

@@ -18,6 +18,12 @@ def _load_independent_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def late_statement_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the server from ending a handler's statement before a stalled watchdog has noticed the deadline."""
+    monkeypatch.setattr(timeouts, "_MARGIN_SECONDS", 20.0)
+
+
+@pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
     """The clock of synchronous handlers' timeouts. None expires before the test starts it."""
     monkeypatch.setattr(timeouts, "clock", stopped := HandlerClock())

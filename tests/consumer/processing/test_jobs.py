@@ -256,6 +256,7 @@ def test_slow_job_does_not_delay_others(
 
     worker = start(consumer, claim_seconds=60)
     grow_batches(worker, queue, monkeypatch)
+    monkeypatch.setattr("consumer.worker.running.serial.RELEASE_SECONDS", 3600)  # only the overrun releases jobs
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0.05)
     late, *rest = [queue.put(payload=0.1 if n == 0 else 0) for n in range(8)]
     worker.run_once()

@@ -65,7 +65,6 @@ def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHar
 @pytest.fixture(autouse=True)
 def _collect_on_every_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gauges, "CACHE_SECONDS", 0.0)
-    monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 60.0)
     monkeypatch.setattr(gauges, "_DATABASE_TIMEOUT_SECONDS", 3600.0)
 
 

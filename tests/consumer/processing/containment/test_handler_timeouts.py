@@ -114,6 +114,7 @@ SLOW = {
 
 
 @pytest.mark.parametrize("handler", SLOW.values(), ids=SLOW.keys())
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalchemy.Engine) -> None:
     with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.1$"):
         call(handler, timeout_seconds=0.1)
@@ -122,6 +123,7 @@ def test_slow_handler_times_out(handler: Any, call: CallHandler, engine: sqlalch
     assert balance(engine) == 1
 
 
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_raw_and_batch_handlers_time_out(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     with pytest.raises(HandlerTimeout):
         call(sleeps_in_raw_sql, raw=True, timeout_seconds=0.1)
@@ -151,7 +153,10 @@ def test_error_before_the_deadline_propagates(call: CallHandler) -> None:
         call(handler, timeout_seconds=30)
 
 
-def test_a_handler_may_clean_up_when_it_is_interrupted(call: CallHandler, clock: HandlerClock) -> None:
+def test_a_handler_may_clean_up_when_it_is_interrupted(
+    call: CallHandler, clock: HandlerClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.processing.aio.calls._BLOCKING_SECONDS", 60)  # a stall would look like blocking
     cleaned: list[str] = []
 
     async def handler(event: Envelope, session: AsyncSession) -> None:
@@ -195,6 +200,7 @@ def test_uninterruptible_handler_is_overdue(
     assert names == ["handler watchdog"]
 
 
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_interrupted_handler_is_not_overdue(call: CallHandler) -> None:
     notified: list[int] = []
     for handler in (sleeps_in_sql, spins, awaits):
@@ -231,6 +237,7 @@ def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine:
 
 
 @pytest.mark.parametrize("slow", [spins, awaits, sleeps_in_sql, sleeps_in_async_sql])
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_timeout_fails_only_its_own_event(slow: Any, engine: sqlalchemy.Engine) -> None:
     consumer = Consumer("kinds", topics=["accounts"])
     consumer.on("credited")(credit)

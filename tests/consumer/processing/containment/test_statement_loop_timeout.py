@@ -13,6 +13,7 @@ from outbox.transport import Delivery
 
 
 @pytest.mark.parametrize("raw", [False, True])
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_loop_over_quick_statements_stops_at_the_timeout(database_url, monkeypatch, raw):
     # As with a remote server: no interruption finds the handler's own code, and every cancel request is too late.
     monkeypatch.setattr(timeouts, "interrupt", lambda thread: False)

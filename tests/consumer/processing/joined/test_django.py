@@ -163,10 +163,12 @@ def test_async_orm(bank):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_timeout_in_a_statement(bank, is_async):
+@pytest.mark.usefixtures("late_statement_timeout")
+def test_timeout_in_a_statement(bank, clock, is_async):
     def sleep(event):
         with transaction.atomic(), connection.cursor() as cursor:
             create("undone")
+            clock.start()
             cursor.execute("SELECT pg_sleep(600)")
 
     async def sleep_async(event):

@@ -242,10 +242,12 @@ def test_record_and_first_time_follow_their_sessions_transaction(app, bank):
     assert bank.column("SELECT type FROM outbox") == ["kept"]
 
 
-def test_sql_timeout_cancels_the_statement(app, bank):
+@pytest.mark.usefixtures("late_statement_timeout")
+def test_sql_timeout_cancels_the_statement(app, bank, clock):
     def sleep(event):
         app.add_note("undone")
         with app.Session() as session:
+            clock.start()
             session.execute(text("SELECT pg_sleep(600)"))
 
     consumer = app.consumer()

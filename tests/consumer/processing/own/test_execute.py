@@ -53,6 +53,7 @@ async def add_later(event: Envelope, session: Any) -> Any:
 HANDLERS = pytest.mark.parametrize("handler", [add, add_by_statement, add_raw, add_later])
 
 
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_handler_timeout_covers_the_returned_statement(database: Database, engine: sqlalchemy.Engine) -> None:
     def slow(event: Envelope, connection: Any) -> Any:
         return Execute(SLOWLY, [str(event.id), 30])

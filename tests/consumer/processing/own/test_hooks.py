@@ -121,6 +121,7 @@ def test_tasks_started_by_an_async_handlers_hook_are_awaited(bank):
     assert sent == [1, 2]
 
 
+@pytest.mark.usefixtures("late_statement_timeout")
 def test_after_commit_hook_times_out(bank, caplog, clock):
     def hang(session):
         clock.start()
