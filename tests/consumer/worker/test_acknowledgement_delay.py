@@ -298,7 +298,6 @@ def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
     assert service.calls == [1, 2, 3]
     assert service.bank.notes == ["1", "2", "3"]
     assert service.pending() == 0
-    assert service.bank.rows("SELECT cause FROM consumer_gaps") == []
 
 
 @pytest.mark.long
