@@ -116,7 +116,8 @@ def test_reports_replication_problems(own_valkey: Callable[..., ValkeyServer]) -
 def test_reports_cluster_mode_and_renamed_commands(own_valkey: Callable[..., ValkeyServer]) -> None:
     port = str(random_free_port())  # the usual one, 10,000 above, may be taken
     server = own_valkey(settings={"cluster-enabled": "yes", "cluster-port": port, "rename-command": "XCLAIM XTAKE"})
-    assert redis_finding(server, "redis-cluster").level == "warning"
+    # Just after it starts, Redis 7.0 reports one shard although it has no slots.
+    eventually(lambda: redis_finding(server, "redis-cluster").level == "warning")
     found = redis_finding(server, "redis-commands")
     assert (found.level, found.what.split()[-1]) == ("error", "XCLAIM")
 

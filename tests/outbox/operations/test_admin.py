@@ -81,7 +81,7 @@ def test_group_stays_registered_if_redis_denies_the_drop(
         publish_and_persist(harness)
         harness.redis.execute_command("ACL", "SETUSER", "few", "on", ">x", "~*", "+@all", "-xgroup|destroy")
         few = harness.redis_url.replace("redis://", "redis://few:x@")
-        with pytest.raises(TransportError, match="no permissions"):
+        with pytest.raises(TransportError, match="no permissions|can't run this command"):  # 7.0 has the latter
             drop_group(harness.settings(redis_url=few), GROUP)
         assert harness.one("SELECT count(*) FROM public.outbox_group") == 1
         assert drop_group(harness.settings(), GROUP) == [TOPIC]
