@@ -44,6 +44,7 @@ from outbox.store import BEGINNING, Window
 from outbox.store.batches import BatchQueries
 from outbox.store.epochs import EpochQueries
 from outbox.store.windows import Poll, WindowQueries
+from outbox.telemetry.logs import configure_logging
 from outbox.transport import StreamTransport
 from outbox.transport.redis.scripts import Script
 from tests.faults.soak import handlers
@@ -376,6 +377,7 @@ def apply(name: str) -> None:
 
 
 def main(names: Sequence[str]) -> None:
+    configure_logging("info")  # the soak recognizes a justified warning by its action
     for name in names:
         apply(name)
     if RELAYS.keys() & names:
