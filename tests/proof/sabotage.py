@@ -121,7 +121,8 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 
 def by(*program: str) -> Callable[[str], str]:
     def prove(name: str) -> str:
-        command = ["timeout", str(TIMEOUT_SECONDS), sys.executable, "-uc", _BROKEN, name, *program]
+        limit = ["timeout", "--kill-after=10", str(TIMEOUT_SECONDS)]  # an interrupted proof can hang in its cleanup
+        command = [*limit, sys.executable, "-uc", _BROKEN, name, *program]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as running:
             assert running.stdout
             output = ""
@@ -130,7 +131,7 @@ def by(*program: str) -> Callable[[str], str]:
                 if re.search("[Tt]o reproduce|undisturbed: ", line):
                     running.terminate()
                     return output
-        assert running.returncode in (0, 124), output  # passed or timed out
+        assert running.returncode in (0, 124, -signal.SIGKILL), output  # passed or timed out
         return ""
 
     return prove
