@@ -67,7 +67,7 @@ SABOTAGES = {
         "sealing a batch before it is published", BrokenRelay, ["relays killed"], "epochs after 0 changes"
     ),
     "ignores-markers": Sabotage("stream marker check", BrokenRelay, ["streams deleted unread"], _LOST),
-    "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], _LOST),
+    "ignores-epochs": Sabotage("epoch check", BrokenRelay, [_FAILOVER], r"\b1 epochs after [1-9]"),
     "skips-checkpoint-check": Sabotage("the consumer's checkpoint check", BrokenConsumer, [RESTORED_STOPPED], _LOST),
     "ignores-lease": Sabotage("the publisher lease", BrokenRelay, [RELAY_ON_COPY], "phantoms: "),
     "forgets-duplicates": Sabotage("duplicate detection", BrokenConsumer, _LOSSES, "repeated: ", soak_only=True),
