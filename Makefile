@@ -3,9 +3,7 @@ PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
 # Each worker has its own servers. Tests often wait, so more workers than cores is faster.
-# The long tests wait more than the quick ones.
-PROCESSES = 3
-test-ci test-long: PROCESSES = 4
+PROCESSES = 4
 # For a single process, as --pdb needs: make test WORKERS=
 WORKERS ?= --numprocesses=$(PROCESSES) --dist=loadgroup
 CHECKSUM := $(shell cksum < pyproject.toml | cut -d' ' -f1)

@@ -253,6 +253,7 @@ def test_other_bind_is_read_from_its_database_and_refuses_writes(bank, app):
     assert bank.failures == [("HandlerMisuse", 1)] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 def test_rehearsal_uses_the_tests_session(app, tmp_path, database):
     app = create_app(f"sqlite:///{tmp_path}/test.db") if database == "sqlite" else app

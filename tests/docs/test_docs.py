@@ -243,6 +243,7 @@ def test_job_commands_match_their_page() -> None:
     assert set(re.findall(r"`(--[a-z-]+)", page)) <= options
 
 
+@pytest.mark.long
 def test_cited_tests_exist() -> None:
     named = {name for page in PAGES for name in re.findall(r"`(test_\w+)`", page.read_text())}
     tests = "\n".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))

@@ -109,6 +109,7 @@ def test_unique_snippet_runs_one_of_two_calls(database_url: str, outbox_run: Any
     assert (outbox_run(app), indexed) == ({"applied": 1, "duplicate": 1}, [7])
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("environment")
 def test_each_schedule_runs_its_latest_missed_tick(
     database_url: str, redis_url: str, prefix: str, capsys: pytest.CaptureFixture[str]

@@ -66,6 +66,7 @@ def test_procfile_delivers_an_event_and_a_task(
     assert ("connection-limit" in (tmp_path / "worker.log").read_text()) == (database is providers.heroku_postgres)
 
 
+@pytest.mark.long
 def test_unverified_redis_certificate_gets_advice_about_tls(host: Host) -> None:
     def advice(url: str) -> list[str]:
         settings = RelaySettings(database_url=f"postgresql://127.0.0.1:{refusing_port()}/d", redis_url=url)

@@ -49,6 +49,7 @@ def run(name: str, **names: Any) -> dict[str, Any]:
     return names
 
 
+@pytest.mark.long
 def test_job_without_a_transaction_passes_its_id(harness) -> None:  # noqa: F811
     sent, mailer = [], Consumer("mailer", queues=["mail"])
 

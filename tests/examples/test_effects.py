@@ -210,6 +210,7 @@ def _republished(deployment: Deployment) -> bool:
         return client.xlen(f"{deployment.prefix}{{orders}}") == 1 and len(deployment.jobs("mail", "ready")) == 1
 
 
+@pytest.mark.long
 def test_failed_attempt_rolls_back_its_receipt_job(deployment: Deployment) -> None:
     """A job recorded by a handler belongs to the handler's transaction."""
     deployment.publish(order_paid())

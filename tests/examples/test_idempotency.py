@@ -136,6 +136,7 @@ def test_concurrent_requests_credit_once_and_receive_equal_responses(service: Se
     assert (service.balances, service.events) == ({"w1": 15000}, 1)
 
 
+@pytest.mark.long
 def test_invalid_request_stores_no_key(service: Service) -> None:
     assert service.top_up("click-1", amount=-1).status_code == 422
     assert service.client.post("/wallets/w1/top-ups", json={"amount_cents": 1}).status_code == 422

@@ -158,6 +158,7 @@ def test_job_with_thousands_of_headers_does_not_block_the_queue(pipeline: JobPip
     assert max(len(each.headers) for each in seen) == 4500
 
 
+@pytest.mark.long
 def test_foreign_entries_in_the_queue_registry_are_ignored(pipeline: JobPipeline) -> None:
     pipeline.queue.redis.sadd("queues", b"\xff\xfe", "default", STREAM)
     seen: list[Envelope] = []

@@ -286,6 +286,7 @@ def test_a_migration_killed_midway_leaves_nothing_and_can_be_run_again(empty_dat
         assert connection.execute("SELECT count(*) FROM pg_index WHERE NOT indisvalid").fetchone() == (0,)
 
 
+@pytest.mark.long
 def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_database_url: str) -> None:
     """Includes a detached partition, and producers without EXECUTE privileges."""
     config = schema._config("outbox", "public")
@@ -315,6 +316,7 @@ def test_upgrade_replaces_constraints_with_a_trigger_on_all_partitions(empty_dat
                 )
 
 
+@pytest.mark.long
 def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
     """Old rows record truncation only in their text. They must not be requeued."""
     config = schema._config("consumer", "public")
@@ -335,6 +337,7 @@ def test_upgrade_preserves_dead_letters(empty_database_url: str) -> None:
         assert connection.execute("SELECT cut FROM dead_letters ORDER BY id").fetchall() == [(False,), (True,)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("revision", ["consumer_0005", "consumer_0009"])
 def test_upgrade_preserves_scheduled_retries(empty_database_url: str, revision: str) -> None:
     config = schema._config("consumer", "public")
@@ -354,6 +357,7 @@ def test_upgrade_preserves_scheduled_retries(empty_database_url: str, revision: 
     assert [row.fields for row in leased] == [{b"priority": b"low"}] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("grant", "expected"),
     [
@@ -379,6 +383,7 @@ def test_upgrade_grants_existing_roles_the_failure_history(
         assert {privilege for (privilege,) in granted} == expected
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("release", "table"), [("consumer_0009", "consumer_schedules"), ("consumer_0015", "consumer_unique_calls")]
 )

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import alembic.command
 import alembic.config
+import pytest
 import sqlalchemy
 
 from outbox.postgres import connections, schema
@@ -31,6 +32,7 @@ def upgrade():
 """
 
 
+@pytest.mark.long
 def test_op_and_context_still_work_after_migrate(empty_database_url: str, tmp_path: Path) -> None:
     (tmp_path / "versions").mkdir()
     (tmp_path / "env.py").write_text(ENV)

@@ -52,6 +52,7 @@ def environment(jobs, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
+@pytest.mark.long
 def test_a_filter_cancels_unpublished_jobs(jobs, worker):
     queued = uuid.UUID(jobs.job())
     ready = unpublished(jobs)
@@ -84,6 +85,7 @@ def test_counts_are_true_after_data_loss(jobs, worker):
     assert jobs.lists.job("mail", cancelled).status == "cancelled"
 
 
+@pytest.mark.long
 def test_a_filter_cancels_a_lost_job_that_only_has_a_delayed_copy(jobs, worker):
     job_id = uuid.UUID(jobs.job(run_at=timedelta(days=1)))
     Store().delayed.copy(jobs.db, "queue/mail", [1], {str(job_id): 2 * 10**12})
@@ -93,6 +95,7 @@ def test_a_filter_cancels_a_lost_job_that_only_has_a_delayed_copy(jobs, worker):
     assert outcomes(jobs) == {job_id: "cancelled"}
 
 
+@pytest.mark.long
 def test_after_data_loss_the_last_active_consumer_gets_the_cancellation(jobs, worker):
     jobs.lists.drop_group("mailer", "queue/mail")
     jobs.worker(mailer("successor")).run_once()
@@ -102,6 +105,7 @@ def test_after_data_loss_the_last_active_consumer_gets_the_cancellation(jobs, wo
     assert jobs.db.execute("SELECT consumer FROM processed_messages").fetchall() == [("successor",)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("outbox", ["absent", "unnamed", "named"])
 def test_an_outbox_that_cannot_be_read_is_reported(jobs, worker, outbox):
     job_id = uuid.UUID(jobs.job())
@@ -114,6 +118,7 @@ def test_an_outbox_that_cannot_be_read_is_reported(jobs, worker, outbox):
     assert "Unpublished jobs of queue mail may still run" in result.stderr
 
 
+@pytest.mark.long
 def test_a_retired_outbox_is_not_reported(jobs, worker):
     jobs.job()
     jobs.lists.outboxes.retire("eu", "queue/mail")

@@ -72,6 +72,7 @@ def test_jobs_are_listed_by_status_without_payloads(jobs: JobCommands, worker: W
     assert re.search("--status.*running, ready", jobs.refused("list", "mail", "--status", "done"))
 
 
+@pytest.mark.long
 def test_a_queue_ownership_conflict_is_logged_once(
     jobs: JobCommands, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -276,6 +277,7 @@ def test_jobs_are_cancelled_by_the_name_of_a_queue_without_a_consumer(jobs: JobC
     assert "pass its name instead: mailer" in jobs.refused("cancel", "mail", kept)
 
 
+@pytest.mark.long
 def test_a_queue_is_found_before_the_relay_registers_it(jobs: JobCommands) -> None:
     job = jobs.job()
     jobs.redis("DEL", jobs.addresses["key_prefix"] + "queues")

@@ -76,6 +76,7 @@ def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, work
     assert re.split(r"  +", elsewhere)[8:10] == ["?", "?"]
 
 
+@pytest.mark.long
 def test_queues_reports_a_queue_that_redis_has_lost(jobs: JobCommands) -> None:
     assert "no queues" in jobs.run(outbox_app, "queues").stdout.lower()
     jobs.job()

@@ -90,6 +90,7 @@ def test_page_shows_what_blocks_each_key_as_text(database_url, read_only):
     assert ("/dead/wallet/retry" in page, "/consumers/pause" in page) == (not read_only, not read_only)
 
 
+@pytest.mark.long
 def test_page_shows_the_state_without_the_consumers_database(database_url):
     elsewhere, unavailable = (log_in(client(url, sources=example.SOURCES)) for url in (database_url, None))
     for browser, cause in ((elsewhere, "OUTBOX_DASHBOARD_CONSUMER_DATABASES"), (unavailable, "Cannot read")):

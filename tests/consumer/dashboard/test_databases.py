@@ -124,6 +124,7 @@ def test_consumer_in_two_databases_is_not_changed(mailer_url: str, database_url:
         assert list(list_pauses(connection, "public")) == ["mailer"]
 
 
+@pytest.mark.long
 def test_listed_database_without_tables_is_reported(database_url: str, empty_databases: Callable[[], str]) -> None:
     page = log_in(client(database_url, dashboard_consumer_databases=empty_databases())).get("/dead/").text
     assert ("has no consumer tables" in page, "No dead letters" in page) == (True, False)

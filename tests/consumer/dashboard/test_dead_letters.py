@@ -88,6 +88,7 @@ def test_read_only_role_can_browse_but_not_requeue(database_url: str, dead_lette
         dead_letters.execute(f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
+@pytest.mark.long
 def test_detail_shows_causes_and_traceback(database_url: str, dead_letters: psycopg.Connection[Any]) -> None:
     dead_letters.execute("UPDATE dead_letters SET causes = '{KeyError: <b>}', traceback = E'Traceback\\n  in <module>'")
     page = log_in(client(database_url)).get("/dead/wallet/1").text

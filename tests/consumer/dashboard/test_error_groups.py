@@ -57,6 +57,7 @@ def link(page: str, label: str) -> str:
     return html.unescape(found)
 
 
+@pytest.mark.long
 def test_each_group_is_requeued_with_one_click(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     page = browser.get("/dead/wallet/").text
     assert page.index("4 dead letters") < page.index("Requeue all") < page.index("by error") < page.index("checkbox")

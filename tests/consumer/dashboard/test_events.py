@@ -102,6 +102,7 @@ def test_outcomes_come_from_further_databases(harness: RelayHarness, empty_datab
     assert "OUTBOX_DASHBOARD_CONSUMER_DATABASES" in page
 
 
+@pytest.mark.long
 def test_events_are_shown_while_no_consumer_database_is_available(harness: RelayHarness) -> None:
     written = harness.write(1, key="123")
     harness.db.execute("DROP TABLE consumer_schema_version")

@@ -244,6 +244,7 @@ def test_a_running_attempt_cannot_be_cancelled_or_retried(mailer):
     assert [("<dd>running</dd>" in page, "…</a>" in page) for page in pages] == [(True, False)] * 3
 
 
+@pytest.mark.long
 def test_waiting_jobs_are_listed_while_redis_is_unavailable(mailer):
     (job_id,) = mailer.enqueue("charge")
     mailer.run_until(lambda: mailer.status(job_id) == "waiting")

@@ -39,6 +39,7 @@ def test_the_limit_of_a_summary_covers_all_waiting_states_but_not_dead_letters()
         assert (">10,000+<" in page, ">3<" in page) == (True, True), path
 
 
+@pytest.mark.long
 def test_cancelled_jobs(mailer):
     mailer.enqueue("a", "a", "b")
     browser = mailer.client()

@@ -44,6 +44,7 @@ def test_overview_names_the_failing_task_and_search_finds_its_jobs(mailer):
         assert "rejected by the handler" in browser.get(path).text, path
 
 
+@pytest.mark.long
 def test_arguments_are_shown_on_request_as_text(mailer):
     @Consumer("producer", queues=["mail"]).task
     def refund(amount, days, note, plain): ...
@@ -71,6 +72,7 @@ def test_search_does_not_read_a_large_queue(mailer, monkeypatch):
     assert ("Queue mail has too many jobs to search" in page, "send_receipt" in page) == (True, False)
 
 
+@pytest.mark.long
 def test_other_payloads_are_shown_as_stored(mailer):
     browser = mailer.client()
     for payload in ([1], {"a": {"$unknown": 1}, "$tagged": ["a"]}, {"a": 1, "$tagged": 1}):

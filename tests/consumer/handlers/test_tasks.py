@@ -91,6 +91,7 @@ def test_worker_passes_the_arguments_of_a_direct_call(app, db, outbox_run):
     assert (ship.__name__, next(iter(inspect.signature(ship).parameters))) == ("ship", "first")
 
 
+@pytest.mark.long
 def test_rolled_back_call_does_not_run_and_an_async_one_has_a_result(
     app, db, database_url, redis_url, prefix, outbox_run
 ):

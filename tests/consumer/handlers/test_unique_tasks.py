@@ -117,6 +117,7 @@ def test_replaced_call_that_is_due_after_the_ledger_retention_does_not_run(plain
     assert not plain.admit(late)
 
 
+@pytest.mark.long
 def test_refusal_of_a_finished_job_names_its_outcome(plain):
     job_id = plain.call(1)
     assert plain.finish(job_id) == ["applied"]
@@ -197,6 +198,7 @@ def test_call_that_started_before_a_crash_runs_again(plain):
     assert [plain.admit(first), plain.admit(first), plain.admit(second)] == [True, True, False]
 
 
+@pytest.mark.long
 def test_of_calls_that_started_before_crashes_only_the_newest_runs_again(plain):
     ids = []
     for number in range(3):

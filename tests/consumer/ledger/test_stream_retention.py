@@ -123,6 +123,7 @@ def test_rows_are_retained_while_one_lane_is_not_trimmed(harness: RelayHarness, 
     assert consume(harness, **lanes) == once
 
 
+@pytest.mark.long
 def test_rows_are_retained_while_a_stream_cannot_be_inspected(harness: RelayHarness) -> None:
     """The relay loses its permission to trim a stream that it trimmed before."""
 

@@ -105,6 +105,7 @@ def test_waiting_events_are_neither_missing_nor_dead(harness: RelayHarness) -> N
     assert re.fullmatch("3 .*consumer waiting ledger", output.stdout.splitlines()[1])
 
 
+@pytest.mark.long
 def test_events_recorded_before_the_period_are_not_extra(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

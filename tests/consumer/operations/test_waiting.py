@@ -242,6 +242,7 @@ def test_an_applied_event_is_not_dead_lettered(till: Till, database: Database) -
     assert (database.dead, database.processed) == ([], {"applied": 1})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_recorded", [True, False], ids=["current worker", "earlier release"])
 def test_on_dead_commits_once_with_each_dead_letter(
     till: Till, database: Database, start: Callable[..., Worker], is_recorded: bool

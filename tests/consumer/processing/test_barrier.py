@@ -312,6 +312,7 @@ def test_a_lost_message_repeats_no_effect(system: System, request_text: bytes, w
         system.assert_durable(1, 2, 3)
 
 
+@pytest.mark.long
 def test_a_lone_event_commits_durably_without_a_barrier(system: System, before: Before) -> None:
     worker, barriers = system.worker(), before("barrier")
     system.publish(1)

@@ -219,6 +219,7 @@ def test_inherited_worker_is_refused_and_the_parent_continues(database_url: str,
         assert set() < sessions() <= before, "the parent did not have to reconnect"
 
 
+@pytest.mark.long
 def test_inherited_relay_is_refused_and_the_parent_continues(database_url: str, redis_url: str, prefix: str) -> None:
     settings = RelaySettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix)  # type: ignore[arg-type]
     with closing(Relay(settings)) as relay:

@@ -137,6 +137,7 @@ def test_key_order_acknowledges_at_once(service, long_delay):
         eventually(lambda: service.pending() == 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cause", ["failure", "large event", "backlog"])
 def test_other_work_ends_the_delay(service, long_delay, cause):
     with service.running():
@@ -246,6 +247,7 @@ def test_interruption_lasts_one_minute(monkeypatch):
         assert delay.is_active
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_delay_returns_with_its_barrier_after_an_interruption(service, long_delay, concurrency):
     def lose_delayed_commit(payload):
@@ -268,6 +270,7 @@ def test_delay_returns_with_its_barrier_after_an_interruption(service, long_dela
     assert service.bank.notes == ["1", "2", "3"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize("delay_ends", ["before the repair", "after the repair"])
 def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(

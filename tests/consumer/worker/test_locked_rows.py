@@ -207,6 +207,7 @@ def test_handlers_keep_their_own_lock_timeout(lock_timeout: str, order: Order, d
     engine.dispose()
 
 
+@pytest.mark.long
 def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> None:
     """The timeout is restored for any join order, which the genetic optimizer varies, even if no row is new."""
     ledger, ids, entities = Ledger("ledger"), [uuid7()], [Entity(TOPIC, "renamed", "A")]

@@ -71,6 +71,7 @@ def test_shows_rates_backlog_and_problems(harness: RelayHarness) -> None:
     assert any(line.startswith("FAIL  Redis is unavailable") for line in render(screen, 150, 24))
 
 
+@pytest.mark.long
 def test_q_quits_and_restores_the_terminal(harness: RelayHarness) -> None:
     harness.write(3)
     ours, its = pty.openpty()

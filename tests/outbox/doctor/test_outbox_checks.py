@@ -104,6 +104,7 @@ def test_reports_a_missing_relay(harness: RelayHarness) -> None:
     eventually(lambda: finding_for(harness, "relay-missing").level == "warning")  # its session ends asynchronously
 
 
+@pytest.mark.long
 def test_reports_a_topic_without_consumers(harness: RelayHarness) -> None:
     harness.write(1, topic="order")
     harness.write(1, topic="orders")

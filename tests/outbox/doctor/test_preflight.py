@@ -94,6 +94,7 @@ def test_unsafe_configuration_is_logged_once_without_blocking(
     assert path.read_text().count(EVICTION_WARNING) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "environment"),
     [

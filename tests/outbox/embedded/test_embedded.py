@@ -236,6 +236,7 @@ def test_killed_parent_leaves_no_server_or_directory(kind: str, state: str) -> N
             os.kill(int(forked), signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_parent_exit_closes_its_servers() -> None:
     code = "server = ValkeyServer().start(); print(server.pid, server.data_dir, flush=True)"
     with run_parent(code) as parent_process:

@@ -256,6 +256,7 @@ def test_commands_serve_their_metrics(harness: RelayHarness, side: str) -> None:
     assert unbounded(series(http_request(port, "/metrics")[1])) == set()
 
 
+@pytest.mark.long
 def test_unavailable_server_is_reported_and_other_gauges_remain(
     harness: RelayHarness, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -53,6 +53,7 @@ def test_drops_a_group_that_exists_only_in_redis(harness: RelayHarness) -> None:
     assert harness.transport().inspect(TOPIC).groups == []
 
 
+@pytest.mark.long
 def test_dropping_an_active_group_requires_force(harness: RelayHarness) -> None:
     """Its consumer would recreate the group and miss the unacknowledged events."""
     transport = harness.transport()

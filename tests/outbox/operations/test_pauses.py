@@ -110,6 +110,7 @@ def test_relays_share_persisted_pauses(harness: RelayHarness) -> None:
     assert relay._streams[TOPIC].paused is None, "it noticed that the other relay resumed"
 
 
+@pytest.mark.long
 def test_pause_applies_even_if_persisting_it_fails(harness: RelayHarness) -> None:
     harness.transport().open(GROUP, [TOPIC])
     harness.write(200)

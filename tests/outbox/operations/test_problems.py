@@ -229,6 +229,7 @@ def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: Re
     assert levels(current(harness)) == {"group-behind": "warning"}
 
 
+@pytest.mark.long
 def test_worker_reports_between_fetches_of_one_read(
     harness: RelayHarness, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +275,7 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     assert current(harness, max_age_seconds=0.001) == []
 
 
+@pytest.mark.long
 def test_ready_jobs_behind_a_running_job_are_a_warning(harness: RelayHarness) -> None:
     record_jobs(harness, 3)
     drain(harness.relay())

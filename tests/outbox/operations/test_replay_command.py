@@ -88,6 +88,7 @@ def test_excludes_events_recorded_during_the_replay(database_url: str, own_valke
         assert (fast.returncode, harness.length(replay_stream(TOPIC, "y"))) == (0, 60), fast.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("answer", ["y", "n"])
 def test_prompts_and_shows_progress_on_a_terminal(harness: RelayHarness, answer: str) -> None:
     harness.write(5)

@@ -177,6 +177,7 @@ def test_events_are_flowing_only_without_a_delay_or_a_warning() -> None:
     assert next(check_lines([warning("jobs-orphaned", "", "")], [running])) == "ok    no errors (1 warning)"
 
 
+@pytest.mark.long
 def test_worker_that_changes_its_writer_counts_once(site: OutboxAndConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.worker.restores.checkpoints._CHECKPOINTS_PER_WRITER", 1)
     worker = site.worker(takeover_seconds=3)

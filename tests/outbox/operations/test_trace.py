@@ -207,6 +207,7 @@ def test_traces_a_job(harness: RelayHarness) -> None:
     assert (found.event, found.known, states(found)) == (None, True, [("queue", "done"), ("queue", "open")])
 
 
+@pytest.mark.long
 def test_traces_an_event_missing_from_redis(harness: RelayHarness) -> None:
     harness.transport().open("wallet", [TOPIC])
     (event_id,) = harness.write(1)

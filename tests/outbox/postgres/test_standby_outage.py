@@ -1,12 +1,14 @@
 """Partition maintenance blocks all producers until it commits, so it must not wait for a synchronous standby."""
 
 import psycopg
+import pytest
 
 from outbox.postgres import schema as schemas
 from outbox.postgres.connections import response_timeout
 from outbox.postgres.partitions import Partitions
 
 
+@pytest.mark.long
 def test_partitions_are_created_and_dropped_without_a_standby(own_postgres):
     url = own_postgres(settings={"synchronous_commit": "local", "synchronous_standby_names": "absent"}).url
     schemas.upgrade(url, "outbox")

@@ -62,6 +62,7 @@ def refuse_questions(monkeypatch):
     return attempts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("proxy", ["direct", "pooled"], indirect=True)
 def test_a_connection_that_a_proxy_has_forgotten_is_dropped(stack, proxy, questions, caplog):
     connection = watched(stack, proxy.url, has_deadline=False)
@@ -72,6 +73,7 @@ def test_a_connection_that_a_proxy_has_forgotten_is_dropped(stack, proxy, questi
     assert "the server is not executing its statement" in warning.getMessage()
 
 
+@pytest.mark.long
 def test_the_backend_of_a_dropped_connection_releases_its_locks(stack, proxy, database_url, questions, monkeypatch):
     connection, finish = watched(stack, proxy.url), proxy._finish
     connection.execute(LOCK)
@@ -93,6 +95,7 @@ def test_a_statement_that_waits_for_a_lock_continues(stack, proxy, database_url,
     assert not records(caplog, "connection_dropped")
 
 
+@pytest.mark.long
 def test_a_statement_that_queued_in_a_pooler_continues(stack, database_url, own_bouncer, questions, monkeypatch):
     monkeypatch.setattr(watchdog, "_TRANSIT_TICKS", 5)
     url = own_bouncer(database_url, pool_size=2).through(database_url)
@@ -120,6 +123,7 @@ def test_a_connection_that_stops_while_it_sends_is_dropped(stack, proxy, questio
     assert records(caplog, "connection_dropped")
 
 
+@pytest.mark.long
 def test_a_connection_that_stops_while_it_receives_is_dropped(stack, proxy, questions):
     connection = watched(stack, proxy.url)
     proxy.stall_replies_at = b"x" * 100
@@ -236,6 +240,7 @@ def test_our_statement_has_a_deadline_if_the_server_cannot_be_asked(stack, datab
     assert isinstance(statement.exception(30), psycopg.OperationalError)
 
 
+@pytest.mark.long
 def test_a_handlers_statement_continues_if_the_server_cannot_be_asked(stack, database_url, questions, monkeypatch):
     attempts = refuse_questions(monkeypatch)
     statement, release = block(stack, database_url, watched(stack, database_url, has_deadline=False))

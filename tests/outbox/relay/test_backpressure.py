@@ -67,6 +67,7 @@ def test_full_memory_pauses_publishing_until_trimmed(
         assert relay() == Counts()
 
 
+@pytest.mark.long
 def test_entries_deleted_during_a_pause_are_republished_on_resume(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -149,6 +149,7 @@ def test_job_runs_once_when_due_despite_data_loss(site: DelayedQueue, lost: str 
     assert (site.work(), site.copies(), site.dead()) == ({job_id: 1}, set(), 0)
 
 
+@pytest.mark.long
 def test_jobs_from_sql_are_copied_in_pages_and_a_short_delay_is_not(
     site: DelayedQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -302,6 +303,7 @@ def test_backfill_does_not_mistake_a_lost_job_for_a_finished_one(
     assert (site.dead(), site.copies()) == (0, {job_id})
 
 
+@pytest.mark.long
 def test_role_without_the_new_privileges_keeps_the_job_in_the_outbox(
     site: DelayedQueue, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -100,6 +100,7 @@ def test_repeated_external_trimming_causes_bounded_republishing(harness: RelayHa
     assert acked(harness) >= newest
 
 
+@pytest.mark.long
 def test_new_group_receives_entries_trimmed_after_a_repair(harness: RelayHarness) -> None:
     """This holds even if the entries of an earlier repair are intact."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
@@ -185,6 +186,7 @@ def test_deleting_acknowledged_entries_republishes_nothing(harness: RelayHarness
     assert acked(harness) == 2
 
 
+@pytest.mark.long
 def test_new_group_receives_entries_deleted_before_its_discovery(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)
@@ -213,6 +215,7 @@ def test_standby_relay_repairs_missing_entries(harness: RelayHarness) -> None:
     assert set(group.take()) == set(ids)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "groups", [(), (GROUP,), (GROUP, "new")], ids=["no group", "a new one", "a new one beside one that is done"]
 )
@@ -233,6 +236,7 @@ def test_entries_trimmed_before_a_group_is_known_are_republished(
     assert set(ManualGroup(harness, (groups or (GROUP,))[-1]).take()) == set(ids)
 
 
+@pytest.mark.long
 def test_a_replay_does_not_hide_that_entries_are_missing(harness: RelayHarness) -> None:
     """An operator trims too much and replays before the next inspection."""
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)

@@ -74,6 +74,7 @@ def test_close_disconnects_from_postgresql(harness: RelayHarness) -> None:
     assert connection.closed
 
 
+@pytest.mark.long
 def test_relay_that_loses_the_seal_race_stands_by(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     first = harness.relay(batch_rows=5)
@@ -236,6 +237,7 @@ def test_relay_publishes_without_partition_privileges(
         harness.db.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
+@pytest.mark.long
 def test_frequent_inspection_does_not_starve_publishing(harness: RelayHarness) -> None:
     relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, batch_rows=2)
     harness.write(1)

@@ -66,6 +66,7 @@ def test_all_event_fields_are_published_unchanged(harness: RelayHarness) -> None
     assert label.startswith(b"1:")
 
 
+@pytest.mark.long
 def test_publishing_continues_after_a_script_flush(own_valkey: Callable[..., ValkeyServer], database_url: str) -> None:
     server = own_valkey()
     with RelayHarness(database_url, server.url) as harness:

@@ -89,6 +89,7 @@ def test_completed_jobs_are_recorded_as_acknowledged(queue: QueueSetup) -> None:
     assert queue.transport.inspect(MAIL).length == 0
 
 
+@pytest.mark.long
 def test_unfinished_low_priority_job_blocks_batch_progress(queue: QueueSetup) -> None:
     (first,) = queue.record(1, priority="low")
     rest = queue.record(8, priority="high")
@@ -100,6 +101,7 @@ def test_unfinished_low_priority_job_blocks_batch_progress(queue: QueueSetup) ->
     assert queue.acked == 4
 
 
+@pytest.mark.long
 def test_unacknowledged_jobs_are_republished_after_a_flush(queue: QueueSetup) -> None:
     ids = queue.record(10)
     queue.work(4)
@@ -182,6 +184,7 @@ def test_new_epoch_republishes_jobs_not_recorded_as_acknowledged(queue: QueueSet
     assert (queue.acked, queue.transport.inspect(MAIL).missing) == (3, 0)
 
 
+@pytest.mark.long
 def test_streams_and_queues_side_by_side(queue: QueueSetup) -> None:
     events = queue.harness.write(3, topic="payments")
     jobs = queue.record(3)

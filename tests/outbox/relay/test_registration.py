@@ -44,6 +44,7 @@ def test_changed_name_is_refused_and_an_unset_one_is_the_stored_one(shards):
     assert (shard.ids(NAMED), shard.ids(TOPIC)) == (ids, [])
 
 
+@pytest.mark.long
 def test_copy_of_a_used_outbox_is_refused_a_name(shards):
     original, copy = shards.add(None), shards.add(None, start=False)
     shards.publish(original)

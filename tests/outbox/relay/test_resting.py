@@ -46,6 +46,7 @@ def test_resting_relay_renews_its_lease_every_ten_seconds(harness):
     assert 3 <= len(stamps) <= 5
 
 
+@pytest.mark.long
 def test_unacknowledged_events_are_republished_within_a_second(harness):
     relay, key = _rested(harness, acknowledged=False)
     _lose_data(harness)

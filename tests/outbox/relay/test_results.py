@@ -35,6 +35,7 @@ def url_with_acl(server, user):
     return server.url.replace("://", f"://outbox_{user}:secret@")
 
 
+@pytest.mark.long
 def test_a_queue_keeps_its_newest_results(own_valkey):
     with closing(ListTransport.from_url(url_with_acl(own_valkey(), "consumer"))) as lists:
         ids = complete(lists, 64, *[2**16] * 100) + complete(lists, *[2**16] * 30)

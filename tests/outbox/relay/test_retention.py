@@ -82,6 +82,7 @@ def test_expired_published_partitions_are_dropped(harness: RelayHarness) -> None
     assert harness.length() == 2510
 
 
+@pytest.mark.long
 def test_unexpired_events_are_retained(harness: RelayHarness) -> None:
     fill(harness, 2500, old=False)
     relay(harness)

@@ -303,6 +303,7 @@ def test_connection_lost_during_the_sleep_fails_an_iteration(harness: RelayHarne
         eventually(lambda: harness.ids() == ids, 20)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("last_statement", ["SELECT", "BEGIN"])
 def test_frozen_relay_loses_the_lock(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, last_statement: str
@@ -324,6 +325,7 @@ def test_frozen_relay_loses_the_lock(
         eventually(lambda: harness.ids() == ids)
 
 
+@pytest.mark.long
 def test_relay_that_loses_its_session_while_it_waits_for_redis_continues(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -377,6 +379,7 @@ def test_standby_relay_releases_the_lock(harness: RelayHarness, monkeypatch: pyt
     assert holders == [None]
 
 
+@pytest.mark.long
 def test_relay_behind_a_pooler_does_not_take_the_lock(
     harness: RelayHarness, own_bouncer: Callable[..., Bouncer], postgres_url: str
 ) -> None:

@@ -127,6 +127,7 @@ def test_inspection_reads_few_large_entries(harness: RelayHarness) -> None:
     assert 0 < sum(read) <= 6
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("batch", ["700", "700:abcdef01", "3", "3:abcdef01"])
 def test_an_entry_copied_from_another_installation_acknowledges_nothing(harness: RelayHarness, batch: str) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)

@@ -135,6 +135,7 @@ def test_relay_blocked_on_a_lock_fails_liveness(site: ConsumerHarness) -> None:
         relay.wait_for("ok")
 
 
+@pytest.mark.long
 def test_unavailable_database_does_not_fail_liveness(site: ConsumerHarness) -> None:
     unreachable = f"postgresql://127.0.0.1:{refusing_port()}/x"
     for probed in [ProbedProcess(site, *command, DATABASE_URL=unreachable) for command in (RELAY, CONSUMER)]:

@@ -171,6 +171,7 @@ def test_cancellation_during_a_lazy_load_arrives_at_the_next_await(call: CallHan
     assert not isinstance(caught.value, HandlerTimeout)
 
 
+@pytest.mark.long
 def test_timeout_and_leftovers_do_not_affect_other_handlers(
     start: Start, call: CallHandler, engine: sqlalchemy.Engine
 ) -> None:
@@ -253,6 +254,7 @@ def test_library_task_that_used_the_session_must_end_with_the_call(call: CallHan
         call(handler)
 
 
+@pytest.mark.long
 def test_handler_that_blocks_the_loop_is_overdue(call: CallHandler, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.1)
     lock = threading.Lock()

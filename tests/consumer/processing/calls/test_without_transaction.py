@@ -111,6 +111,7 @@ def test_python_code_is_interrupted(kind: Any) -> None:
         call(register(kind(spin), timeout_seconds=0.02))
 
 
+@pytest.mark.long
 def test_async_jobs_overlap_without_threads_and_time_out_separately() -> None:
     barrier, threads = asyncio.Barrier(500), list[int]()
 
@@ -140,6 +141,7 @@ def test_blocking_calls_in_threads_overlap() -> None:
     assert call(register(meet)) == JobResult()
 
 
+@pytest.mark.long
 def test_only_the_job_that_blocks_the_loop_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0.3)
     overdue, lock = list[str](), threading.Lock()

@@ -180,6 +180,7 @@ def test_a_handler_may_clean_up_when_it_is_interrupted(
     assert cleaned == ["async", "plain"]
 
 
+@pytest.mark.long
 def test_uninterruptible_handler_is_overdue(
     call: CallHandler, clock: HandlerClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

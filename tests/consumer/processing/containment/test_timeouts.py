@@ -357,6 +357,7 @@ def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
     assert len(set(threading.enumerate()) - threads) == 1
 
 
+@pytest.mark.long
 def test_failing_callback_does_not_disable_the_timeout(
     watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -215,6 +215,7 @@ class ReadSizeTransport(MemoryTransport):
         return super().claim(group, consumer, stream, idle_seconds, count, cursor)
 
 
+@pytest.mark.long
 def test_large_deliveries_are_read_in_small_batches(database: Database, start: Callable[..., Worker]) -> None:
     """The 16 MiB budget is split between the topic's stream and the group's replay stream."""
     transport = ReadSizeTransport()

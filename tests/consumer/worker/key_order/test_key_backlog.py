@@ -151,6 +151,7 @@ def test_stop_during_the_release_leaves_no_lease_behind(keys):
     assert keys.db.execute("SELECT lease, starts FROM message_failures").fetchall() == [(None, 0)] * 2
 
 
+@pytest.mark.long
 def test_event_that_is_made_due_does_not_overtake_the_dead_letter(keys):
     worker = keys.worker()
     block(keys, worker)

@@ -155,6 +155,7 @@ def test_suspected_poison_messages_keep_their_place(keys):
     keys.expect({"a": [1, 2, 3, 4, 5]}, keys.worker())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_first_applied", [True, False], ids=["recorded", "earlier commit lost"])
 def test_replacement_takes_over_a_crashed_worker_at_once(keys, is_first_applied):
     crashed = keys.worker(process_name="crashed")

@@ -170,6 +170,7 @@ def test_leased_retries_are_released(shop: Deployment, monkeypatch: pytest.Monke
     assert shop.db.execute("SELECT lease, starts FROM message_failures").fetchall() == [(None, 0)] * 2
 
 
+@pytest.mark.long
 def test_pause_extends_parking_deadlines(shop: Deployment) -> None:
     worker = shop.worker(Consumer("shop", topics=["orders"]), no_handler_seconds=3600)
     worker.run_once()

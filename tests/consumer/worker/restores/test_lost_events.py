@@ -487,6 +487,7 @@ def test_relay_publishes_nothing_until_the_list_is_stored(failover, monkeypatch)
     assert (failover.effects(), failover.letters()) == (first + committed, [(*lost, "lost")])
 
 
+@pytest.mark.long
 def test_worker_continues_if_redis_denies_the_list(failover, monkeypatch, caplog):
     denied = AccessDenied("no permissions", "NOPERM")
     monkeypatch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, denied))

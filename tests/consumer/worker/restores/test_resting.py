@@ -154,6 +154,7 @@ def test_resting_standby_takes_over_the_lane_of_a_worker_that_leaves(scene):
     assert [event_id for (event_id,) in applied] == scene.ids
 
 
+@pytest.mark.long
 def test_resting_read_ends_before_a_short_lease_expires(scene, monkeypatch):
     waits = []
     monkeypatch.setattr(Router, "read", lambda *arguments: waits.append(arguments[-1]) or [])

@@ -41,6 +41,7 @@ def fail_once():
     return then
 
 
+@pytest.mark.long
 @sync_and_async
 @pytest.mark.parametrize("concurrency", [1, 40])
 def test_running_jobs_hold_no_connection_and_their_results_are_stored(harness, kind, concurrency):
@@ -103,6 +104,7 @@ def test_transactional_jobs_that_wait_for_a_connection_delay_no_other_job(harnes
     assert gate.peak == 1
 
 
+@pytest.mark.long
 @any_concurrency
 def test_job_is_not_repeated_when_redis_loses_it_during_or_after_its_call(harness, concurrency):
     gate, relay = harness.gate(), harness.relay(check_seconds=0.02)

@@ -29,6 +29,7 @@ def test_many_events_behind_a_locked_one_hold_up_no_other_key(keys):
     keys.expect({"a": list(range(20)), "b": [1, 2]}, worker)
 
 
+@pytest.mark.long
 def test_backlog_continues_at_once_after_a_pause(keys):
     """No event may be left with a lease that the worker has forgotten, which here would last ten minutes."""
     worker, gate, pauses = keys.worker(), Gate(), Pauses(GROUP)

@@ -179,6 +179,7 @@ def test_oversized_batch_backoff_scales_with_attempt_duration(
     eventually(lambda: relay.run_once() and harness.length() == 1)
 
 
+@pytest.mark.long
 def test_lost_stream_is_republished_from_the_slowest_group(harness: RelayHarness) -> None:
     relay, group, slow = eager_relay(harness, batch_rows=2), ManualGroup(harness), ManualGroup(harness, "slow")
     ids = harness.write(10)
@@ -193,6 +194,7 @@ def test_lost_stream_is_republished_from_the_slowest_group(harness: RelayHarness
     assert relay() == Counts()
 
 
+@pytest.mark.long
 def test_fully_acknowledged_stream_is_not_republished(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay, group = eager_relay(harness, observer=seen.append), ManualGroup(harness)
@@ -211,6 +213,7 @@ def test_fully_acknowledged_stream_is_not_republished(harness: RelayHarness) -> 
     assert relay() == Counts()
 
 
+@pytest.mark.long
 def test_new_relay_uses_stored_group_progress(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     ids = harness.write(6)

@@ -167,6 +167,7 @@ def test_slow_lost_event_scan_does_not_block_publishing(
     assert {(r.stream, r.events) for r in logged} == {(TOPIC, None), ("other", None)}  # type: ignore[attr-defined]
 
 
+@pytest.mark.long
 def test_relay_adopts_an_epoch_opened_by_another_relay(harness: RelayHarness) -> None:
     first = harness.relay()
     harness.write()
@@ -235,6 +236,7 @@ def test_frozen_adoption_does_not_block_other_relays(harness: RelayHarness, monk
     assert drain(harness.relay()).published == 3
 
 
+@pytest.mark.long
 def test_new_epoch_skips_acknowledged_events(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     harness.write(4)
@@ -252,6 +254,7 @@ def test_new_epoch_skips_acknowledged_events(harness: RelayHarness) -> None:
     assert group.take() == [new]
 
 
+@pytest.mark.long
 def test_new_epoch_skips_streams_without_groups(harness: RelayHarness) -> None:
     harness.write(4)
     eager_relay(harness)()
@@ -260,6 +263,7 @@ def test_new_epoch_skips_streams_without_groups(harness: RelayHarness) -> None:
     assert harness.length() == 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("adopted", "outdated"), [(False, True), (True, True), (True, False)])
 def test_restore_is_reported_although_the_lost_events_were_trimmed(
     harness: RelayHarness, adopted: bool, outdated: bool

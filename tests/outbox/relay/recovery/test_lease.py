@@ -104,6 +104,7 @@ def test_status_and_doctor_report_only_the_copy(harness: RelayHarness, copy: Rel
         assert ("stale-relay" in {found.code for found in doctor.examine(database.settings())}) == refused
 
 
+@pytest.mark.long
 def test_replay_from_a_copy_is_refused(harness: RelayHarness, copy: RelayHarness) -> None:
     with pytest.raises(RelayRefused):
         run_replay(copy)
@@ -156,6 +157,7 @@ def test_rehearsals_do_not_add_up_to_a_permanent_refusal(
     assert copy.ids() == copy.outbox()
 
 
+@pytest.mark.long
 def test_refused_copy_does_not_win_the_race_after_data_loss(harness: RelayHarness, copy: RelayHarness) -> None:
     refuse(copy.relay())
     lose_data(harness)
