@@ -1,6 +1,7 @@
 """Calls, failures and durations by registered type."""
 
 import asyncio
+import math
 import sys
 import time
 from collections import Counter
@@ -13,6 +14,7 @@ import redis
 import sqlalchemy
 
 from consumer import Consumer, Execute, Reject, Retry, RetryLater
+from consumer.processing import durability
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, jobs
@@ -158,6 +160,7 @@ def test_calls_of_an_idle_worker_expire(run, monkeypatch):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="psycopg supports tracing only on Linux")
 def test_only_the_ledgers_round_trip_separates_two_calls(run, metrics, monkeypatch, tmp_path):
+    monkeypatch.setattr(durability, "_FLUSH_SECONDS", math.inf)  # a commit that flushes has one statement fewer
     app = Consumer("shop", topics=["orders"])
     requests = []
     samples = []
@@ -182,5 +185,6 @@ def test_only_the_ledgers_round_trip_separates_two_calls(run, metrics, monkeypat
             for pgconn in traced:
                 pgconn.untrace()
     assert _values(metrics, "seconds_count") == {"placed": 100}
+    # The statements are the setting of synchronous_commit, COMMIT, BEGIN and the ledger insert.
     # The other intervals contain the end of a fetch, or a periodic task.
-    assert min((after - before for before, after in pairwise(samples)), key=Counter.total) == {"trips": 1, "sql": 3}
+    assert min((after - before for before, after in pairwise(samples)), key=Counter.total) == {"trips": 1, "sql": 4}
