@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from outbox import clock, embedded
+from outbox import clock, embedded, posix
 from outbox.embedded import (
     EmbeddedServerError,
 )
@@ -32,6 +32,7 @@ def copied_wheels(open_dir: Path) -> Iterator[Path]:
     version = f"0+test.{secrets.token_hex(4)}"
     shutil.copytree(Path(embedded.__file__).parent, folder / "outbox" / "embedded")
     shutil.copy(clock.__file__, folder / "outbox")
+    shutil.copy(posix.__file__, folder / "outbox")
     (folder / "outbox" / "__init__.py").touch()
     for wheel in (embedded.binaries.POSTGRES_WHEEL, embedded.binaries.VALKEY_WHEEL):
         source, _ = wheel.locate()
