@@ -16,7 +16,7 @@ from outbox.errors import DatabaseUnavailable, NodeUnavailable, StreamUnusable, 
 from outbox.transport import Router, streams_of
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import REPORTS_KEY
-from outbox.transport.stream.lost import LostEntries
+from outbox.transport.stream.lost import LostEntries, list_key
 from tests.support.clocks import advance_clock
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
@@ -122,6 +122,8 @@ def test_worker_continues_if_the_checkpoint_key_has_the_wrong_type(scene, caplog
 def test_delivery_waits_for_its_list_of_lost_events(scene, monkeypatch):
     worker = scene.worker()
     scene.apply(worker, 1)
+    # A read can prove that no list exists, so create an empty one.
+    scene.redis.xadd(list_key(scene.outbox.key(TOPIC)), {"id": ""}, maxlen=0, approximate=False)
     scene.publish(1)
     with monkeypatch.context() as patch:
         patch.setattr(LostEntries, "read", lambda _, cursors: dict.fromkeys(cursors, TIMEOUT))
