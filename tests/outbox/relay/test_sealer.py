@@ -197,6 +197,7 @@ def test_idle_polls_use_the_indexes(harness: RelayHarness) -> None:
 
     store.windows.advance(connection, window)
     # Flush the setup's statistics so that only the polls are counted.
+    flush_statistics(harness.db)
     flush_statistics(relay._context._connection)  # type: ignore[union-attr]
     before, blocks = scans(), buffers()
     polls = 20
