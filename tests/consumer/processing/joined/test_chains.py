@@ -150,6 +150,33 @@ def test_lone_events_prepare_again_after_a_rollback(app, monkeypatch):
 
 
 @pytest.mark.long
+def test_lone_events_prepare_again_after_the_engine_is_disposed(sync_app, monkeypatch):
+    counts = []
+    states = record_errors(monkeypatch)
+    processor = started(sync_app, count_prepared(sync_app, counts))
+    apply_singly(processor)
+    assert counts[-1] == 2
+    counts.clear()
+    sync_app.engine.dispose()
+    assert apply_singly(processor) == [APPLIED] * len(NUMBERS)
+    assert (counts[0], counts[-1], states) == (0, 2, [])
+
+
+@pytest.mark.long
+def test_lone_events_take_effect_once_if_the_pool_discards_prepared_statements(sync_app, monkeypatch):
+    @events.listens_for(sync_app.engine, "reset")
+    def discard(connection, _record, _state):
+        connection.rollback()
+        connection.autocommit = True
+        connection.cursor().execute("DISCARD ALL")
+        connection.autocommit = False
+
+    states = record_errors(monkeypatch)
+    assert apply_singly(started(sync_app)) == [APPLIED] * len(NUMBERS)
+    assert (list(map(int, sync_app.bank.notes)), states) == (NUMBERS, ["26000"])
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 def test_lone_events_prepare_nothing_behind_a_pooler(bank, own_bouncer, driver):
     app = Application(bank, driver, own_bouncer(bank.url).through(bank.url))
