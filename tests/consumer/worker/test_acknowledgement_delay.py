@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from consumer import Consumer, Order
+from consumer.ledger.gaps import Gaps
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.acknowledgement_delay import AcknowledgementDelay
@@ -81,6 +82,19 @@ def end_delay(worker, finished):
     """Make the acknowledgement due. A commit is visible before its delivery is finished."""
     eventually(lambda: len(worker._deliveries.of(FINISHED)) == finished)
     worker._deliveries._acknowledgement.trigger()
+
+
+def record_gaps(monkeypatch):
+    """Return a list of the causes of the gaps that are opened. A closed gap leaves no row."""
+    causes = []
+    open_gap = Gaps.open
+
+    def recording(gaps, connection, stream, after, cause):
+        open_gap(gaps, connection, stream, after, cause)
+        causes.append(cause)
+
+    monkeypatch.setattr(Gaps, "open", recording)
+    return causes
 
 
 @pytest.fixture
@@ -274,8 +288,9 @@ def test_delay_returns_with_its_barrier_after_an_interruption(service, long_dela
 @pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize("delay_ends", ["before the repair", "after the repair"])
 def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
-    service, long_delay, redis_url, prefix, delay_ends, concurrency
+    service, long_delay, monkeypatch, redis_url, prefix, delay_ends, concurrency
 ):
+    causes = record_gaps(monkeypatch)
     with RelayHarness(service.bank.url, redis_url, prefix) as outbox:
         relay = outbox.relay(check_seconds=0.001)
 
@@ -287,6 +302,11 @@ def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
             outbox.write(topic="bank", type="note", payload=payload)
             eventually(is_applied)
 
+        def has_closed_its_gap(worker):
+            worker._deliveries._acknowledgement.trigger()  # the comparison with the outbox waits for acknowledgements
+            relay.run_once()
+            return causes and not service.bank.rows("SELECT FROM consumer_gaps")
+
         with service.running(concurrency=concurrency) as worker:
             apply(1)
             apply(2)
@@ -297,10 +317,12 @@ def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
                 worker._deliveries._acknowledgement.trigger()
                 eventually(lambda: not worker._deliveries.has(FINISHED))
             apply(3)
+            eventually(lambda: has_closed_its_gap(worker), 30)
         assert outbox.ids("bank") == outbox.outbox("bank"), "the relay has published 1 and 2 again"
     assert service.calls == [1, 2, 3]
     assert service.bank.notes == ["1", "2", "3"]
     assert service.pending() == 0
+    assert set(causes) == {"unverified"}, "the consumer's database was not restored"
 
 
 @pytest.mark.long
