@@ -168,7 +168,7 @@ class AsyncPsycopg(Driver):
         return sqlalchemy.util.await_only(self._send("; ".join(statements)))
 
     async def _send(self, script: str) -> int:
-        """Avoid a cursor where `Psycopg.send` does."""
+        """Inside a transaction, avoid a cursor for the same reasons as `Psycopg.send`."""
         native = self.native
         if native.pgconn.transaction_status not in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
             return _last_row_count(await native.execute(script, prepare=False))
