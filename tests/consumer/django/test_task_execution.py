@@ -306,15 +306,21 @@ def test_lost_request_or_reply_of_the_bookkeeping_is_no_attempt(project, transac
         project.configure("OUTBOX['CONSUMER_PREPARE_THRESHOLD'] = 'never'")
         worker = _start(project, "@task\ndef note(key): write(key)", TRANSACTION=transaction, RETRY={"attempts": 1})
         statements = ["LEFT JOIN outbox_consumer_taskattempt", "INTO outbox_consumer_taskattempt", "SET finished_at"]
+        calls = []
         for cuts, statement in enumerate(statements, 1):
             proxy.cut_at(statement.encode(), lambda count: when if count == 1 else None)
-            # The last statement shares its request with COMMIT. If that is lost, so are the task's writes.
-            attempts = 2 if transaction and (statement, when) == ("SET finished_at", "before") else 1
-            assert _outcomes(project, f"note.enqueue('{cuts}')") == [["SUCCESSFUL", attempts, []]], statement
+            [[result_id]] = project.shell(f"from shop.work import note; show(finished(note.enqueue('{cuts}')).id)")
+            calls.append(f"note.get_result({result_id!r})")
             assert proxy.cuts == cuts
+        # After a commit in doubt, the worker starts the call again, finds it done and deletes that start. It takes
+        # the next job only then.
+        _outcomes(project, "note.enqueue('4')")
+        # The last statement shares its request with COMMIT. If that is lost, so are the task's writes.
+        last_attempts = 2 if transaction and when == "before" else 1
+        assert _outcomes(project, *calls) == [["SUCCESSFUL", attempts, []] for attempts in (1, 1, last_attempts)]
         worker.terminate()
         worker.wait(60)
-    assert project.effects() == ["1", "2", "3"]
+    assert project.effects() == ["1", "2", "3", "4"]
 
 
 @both_modes
