@@ -245,15 +245,16 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
     if found is None:
         if connection.execute(f"SELECT WHERE {has_tables_sql(branch, schema)}".encode()).rowcount:
             raise missing_revision_error(branch, schema)
-        missing = missing_tables_error(branch, schema)
         # This runner creates both branches' version tables, so it knows the name. The consumer extension is in a higher
         # layer, and the hint needs none of the consumer's own tables.
         consumer_table = f'"{schema}".consumer_schema_version'
         if branch == "outbox" and connection.execute("SELECT to_regclass(%s)", (consumer_table,)).fetchone() != (None,):
             raise SchemaError(
-                f"{missing}; or DATABASE_URL points to a consumer's database, and the outbox is in another"
+                f"schema {schema!r} has no outbox tables, only a consumer's. If the outbox is in the producer's "
+                "database, set DATABASE_URL to that database, or OUTBOX_DATABASE_URL for `consumer reconcile`. "
+                f"If this service also records events or enqueues tasks, run: {_migrate_command(branch, schema)}"
             )
-        raise missing
+        raise missing_tables_error(branch, schema)
     if not is_compatible(found, branch):
         remedy = (
             f"run: {_migrate_command(branch, schema)}"

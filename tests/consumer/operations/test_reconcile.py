@@ -175,6 +175,14 @@ def test_repair_republishes_to_one_consumer_across_two_databases(
 
 
 @pytest.mark.long
+def test_consumers_database_is_named_before_a_migration_is_suggested(harness, empty_database_url):
+    schemas.upgrade(empty_database_url, "consumer")
+    refused = command(harness, DATABASE_URL=empty_database_url)
+    assert refused.returncode != 0
+    assert re.search("OUTBOX_DATABASE_URL.*run: outbox migrate", refused.stderr), refused.stderr
+
+
+@pytest.mark.long
 def test_json_includes_every_id(harness: RelayHarness) -> None:
     harness.make_tables()
     ids = harness.write(120)
