@@ -219,7 +219,7 @@ def test_incompatible_revision_error_names_the_remedy(empty_database_url: str) -
 
 def test_consumer_database_is_distinguished_from_an_unmigrated_one(empty_database_url: str) -> None:
     schema.upgrade(empty_database_url, "consumer")
-    expected = "run: outbox migrate.*DATABASE_URL"
+    expected = "DATABASE_URL.*run: outbox migrate"
     with psycopg.connect(empty_database_url) as connection, pytest.raises(SchemaError, match=expected):
         schema.check_revision(connection, "outbox", "public")
 
