@@ -238,6 +238,7 @@ def test_lost_commits_run_again_and_kept_ones_do_not(service, long_delay, caplog
         """)
         end_delay(worker, finished=3)
         eventually(lambda: service.pending() == 0)
+        eventually(lambda: "consumer_goes_on" in actions(caplog))  # a worker that is stopping does not log it
     assert (service.calls, service.bank.notes) == ([1, 2, 3, 2, 3], ["1", "2", "3"])
     assert actions(caplog) == {"commit_lost", "consumer_waits", "consumer_goes_on"}
     assert [each.action for each in caplog.records if each.levelname == "WARNING"].count("commit_lost") == 2
