@@ -29,7 +29,10 @@ RELEASES = {
     "fdce5afd": ("outbox_0014", "consumer_0015"),
     "d14fcc0d": ("outbox_0014", "consumer_0017"),
     "e5d76dee": ("outbox_0014", "consumer_0017"),
+    "f21d2eee": ("outbox_0015", "consumer_0019"),
 }
+#: Releases that CI omits, because the next one has the same revisions.
+EXTENDED = {"d14fcc0d"}
 
 #: Warnings that indicate no incompatibility: disabled fsync, and retries after a short lock or statement timeout.
 HARMLESS_WARNINGS = r"fsync is off|action=(migrate|partition_waits|partition_too_slow)\b"
@@ -127,7 +130,9 @@ def deployment(empty_database_url: str, redis_url: str, prefix: str, tmp_path: P
         yield Deployment(harness, tmp_path)
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(
+    "commit", [pytest.param(each, marks=pytest.mark.extended if each in EXTENDED else ()) for each in RELEASES]
+)
 def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, release: Path) -> None:
     service = ("outbox relay", "consumer run tests.faults.upgraded:ledger", "tests.faults.upgraded")
     deployment.migrate(release)
