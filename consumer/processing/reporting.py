@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
@@ -21,6 +21,7 @@ from consumer.processing.outcomes import (
     Cause,
     Failure,
     Item,
+    Outcome,
     ProcessingLimits,
 )
 from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
@@ -52,6 +53,7 @@ class Reporter:
         self._locked_log = Throttle(_REMINDER_SECONDS)
 
     def committed(self, items: Iterable[Item]) -> None:
+        """Log the outcomes of a unit that `has_log_records`."""
         for item in items:
             if item.pending_dead_letter:  # logged when it was decided
                 if item.failure and item.outcome in (DEAD, RETRY):
@@ -218,6 +220,16 @@ class Reporter:
                 event_type, self._consumer.name, self._limits.no_handler_seconds, event_type,
                 extra={"action": "no_handler"},
             )  # fmt: skip
+
+
+def has_log_records(outcomes: Mapping[Item, Outcome]) -> bool:
+    """Whether `Reporter.committed` may log anything once these outcomes have committed."""
+    for item, outcome in outcomes.items():
+        if item.failure or item.dead_letter or item.conflict:
+            return True
+        if outcome is PARKED and item.handler is None:
+            return True
+    return False
 
 
 def _log_event(level: int, action: str, text: str, item: Item, error: BaseException | None = None) -> None:

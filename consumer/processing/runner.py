@@ -28,7 +28,7 @@ from consumer.processing.on_dead import bound_callback
 from consumer.processing.outcomes import APPLIED, CALLED, DEAD, DUPLICATE, LOCKED, READY, Item, Outcome
 from consumer.processing.planning import Unit, plan
 from consumer.processing.recovery import Recovery
-from consumer.processing.reporting import Reporter
+from consumer.processing.reporting import Reporter, has_log_records
 from consumer.processing.transactions import Invocation, Transactions
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -239,8 +239,9 @@ class UnitRunner:
         durable = self._durability.must_wait(
             outcomes, call_seconds=call_seconds, has_hooks=has_hooks, is_last=following is None
         )
-        if has_hooks:
-            following = None  # hooks run outside any transaction
+        is_logged = has_log_records(outcomes)
+        if has_hooks or is_logged:
+            following = None  # hooks and log handlers run outside any transaction
         try:
             journal = []
             for item in outcomes:
@@ -262,7 +263,9 @@ class UnitRunner:
                 item.outcome = item.in_doubt
             else:
                 item.outcome = outcome
-        self._reporter.committed(outcomes)
+        if is_logged:
+            with self._transactions.after_transaction():
+                self._reporter.committed(outcomes)
 
     def _following(self) -> Unit | None:
         """Return the next unit, if its transaction may begin in the round trip of this unit's COMMIT."""
@@ -281,13 +284,13 @@ class UnitRunner:
             self._close(invocation, item, committed=True)
 
     def _close_failed(self, invocation: Invocation, item: Item, outcomes: dict[Item, Outcome]) -> None:
-        if invocation.escaped:
-            self._reporter.transaction_ended(item)
-            for each, outcome in outcomes.items():
-                each.in_doubt = outcome
-        if item.in_doubt and invocation.has_after_commit_hooks:
-            self._reporter.hooks_skipped(item)
         with self._transactions.after_transaction():
+            if invocation.escaped:
+                self._reporter.transaction_ended(item)
+                for each, outcome in outcomes.items():
+                    each.in_doubt = outcome
+            if item.in_doubt and invocation.has_after_commit_hooks:
+                self._reporter.hooks_skipped(item)
             self._close(invocation, item, committed=None if item.in_doubt else False)
 
     def _close(self, invocation: Invocation, item: Item, *, committed: bool | None) -> None:
@@ -356,7 +359,8 @@ class UnitRunner:
                 item.outcome = DUPLICATE
                 found_duplicate = True
         for item in lost:
-            self._reporter.commit_lost(item)
+            with self._transactions.after_transaction():
+                self._reporter.commit_lost(item)
             item.outcome = LOCKED if item.reverted else None  # it runs again only once
             item.reverted = True
         if lost or found_duplicate:

@@ -109,7 +109,7 @@ class Transactions(ABC):
 
     @abstractmethod
     def after_transaction(self) -> AbstractContextManager[None]:
-        """Return the context for the hooks that follow a transaction."""
+        """Return the context for the hooks and log handlers that follow a transaction."""
 
     @abstractmethod
     def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> Mapping[uuid.UUID, str]:

@@ -225,6 +225,19 @@ def commit_in_doubt(is_committed):
     return observe(pk) | {"seen": seen}
 
 
+def lost_connection():
+    pk = new_wallet()
+
+    def terminate():
+        deposit(pk)
+        connection.cursor().execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    calls = iter([terminate, lambda: deposit(pk)])
+    with contextlib.closing(Processor(new_consumer(calls), engine)) as processor:
+        assert processor.process([delivery("e")]) == ["applied"]
+    return observe(pk)
+
+
 def commits_wait_for_disk():
     pk = new_wallet()
     commit = JoinedTransactions.commit

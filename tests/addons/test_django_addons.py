@@ -1,4 +1,4 @@
-"""Query caches, audit logs and a profiler. They patch Django, so `django_site` runs the scenarios in a subprocess."""
+"""Query caches, audit logs, a profiler and a pool. They patch Django, so `django_site` runs in a subprocess."""
 
 import json
 import subprocess
@@ -40,6 +40,7 @@ audited = reversion.create_revision
 def audit_trail(pk):
     return [version.field_dict["cents"] for version in Version.objects.get_for_object_reference(Wallet, pk)]
 """,
+    "dj_db_conn_pool": "",
     "silk": """
 @contextmanager
 def audited():
@@ -83,6 +84,8 @@ def install(project, addon, redis_url):
         CACHEOPS = dict.fromkeys(["shop.*", "outbox_consumer.*"], {{"ops": "all", "timeout": 600}})
         MIGRATION_MODULES = dict.fromkeys(["auth", "contenttypes", "reversion", "silk"])
     """)
+    if addon == "dj_db_conn_pool":
+        project.configure('DATABASES["default"]["ENGINE"] = "dj_db_conn_pool.backends.postgresql"')
     project.write("site_urls.py", "urlpatterns = []")
     project.module("models", MODELS + ADDONS[addon])
     project.manage("migrate", "--run-syncdb")
@@ -180,6 +183,11 @@ def test_commits_wait_for_the_disk_only_if_atomic_is_wrapped(run, waits):
 @pytest.mark.parametrize("fault", ["timeout", "open block", "failed entry", "failed exit", "retried conflict"])
 def test_next_event_invalidates_after_a_fault_in_a_block(run, fault):
     assert run("after_fault", fault) == wallet(10)
+
+
+@pytest.mark.parametrize("addon", ["dj_db_conn_pool"])
+def test_pool_replaces_a_lost_connection(run):
+    assert run("lost_connection") == wallet(10)
 
 
 @pytest.mark.parametrize("addon", ["cachalot"])

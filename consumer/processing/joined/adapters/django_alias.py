@@ -1,7 +1,8 @@
 """An entry of Django's ``DATABASES`` as the consumer's database.
 
-The event's transaction is on the connection of the worker's thread. Django gets a view of it, and believes that it is
-in autocommit mode.
+The event's transaction is on the connection of the worker's thread, which the worker takes away from Django. During a
+call, Django gets a view of it, and believes that it is in autocommit mode. Between calls, Django has no connection, so
+application code such as a span processor opens another, and cannot reach the event's transaction.
 """
 
 from __future__ import annotations
@@ -80,27 +81,39 @@ class DjangoDatabase(Database):
             wrapper.close_if_health_check_failed()
         is_reused = wrapper.connection is not None
         wrapper.ensure_connection()
-        real = wrapper.connection
-        autocommit = wrapper.autocommit
-        switches_mode = autocommit and self._driver_class.is_postgresql
-
-        def release(discard: bool) -> None:
-            if switches_mode and not discard:
-                real.autocommit = True
-            elif discard and not wrapper.in_atomic_block:
-                with suppress(Error):
-                    real.close()  # so that a pool does not reuse it
-                    wrapper.close()
-
-        driver = self._driver_class(real, release)
+        if wrapper.in_atomic_block or self._driver_class is Sqlite:  # another connection would lack the test's data
+            driver = self._driver_class(wrapper.connection, lambda _discard: None)
+        else:
+            driver = self._take(wrapper)
         driver.is_reused = is_reused
         driver.is_in_test = wrapper.in_atomic_block
-        if switches_mode:
-            try:
-                real.autocommit = False
-            except BaseException:
-                release(True)
-                raise
+        return driver
+
+    def _take(self, wrapper: Any) -> Driver:
+        """Remove the connection from `wrapper` until the driver is released."""
+        taken = {"connection": wrapper.connection, "autocommit": wrapper.autocommit, "close_at": wrapper.close_at}
+
+        def release(discard: bool) -> None:
+            with suppress(Error):
+                wrapper.close()  # the other connection, if application code has opened one
+            _reset_extension(wrapper)
+            vars(wrapper).update(taken)
+            if discard:
+                with suppress(Error):
+                    driver.native.close()  # so that a pool does not reuse it
+                    wrapper.close()
+            elif wrapper.autocommit:
+                driver.native.autocommit = True
+
+        driver = self._driver_class(wrapper.connection, release)
+        wrapper.connection = None
+        try:
+            _reset_extension(wrapper)
+            if wrapper.autocommit:
+                driver.native.autocommit = False
+        except BaseException:
+            release(True)
+            raise
         return driver
 
     def lend(self, loan: Loan) -> Scope:
@@ -114,17 +127,26 @@ class DjangoDatabase(Database):
             pass
 
 
+class _View(LentConnection):
+    @property
+    def driver_connection(self) -> _View:
+        """A backend that uses SQLAlchemy's pool sets autocommit here."""
+        return self
+
+
 class _DjangoScope(Scope):
     def __init__(self, wrapper: Any, loan: Loan) -> None:
         self.session = wrapper
         self.loan = loan
-        self._view = LentConnection(loan, autocommit=wrapper.settings_dict["AUTOCOMMIT"])
+        self._view = _View(loan, autocommit=wrapper.settings_dict["AUTOCOMMIT"])
         self._history = AttributeHistory(wrapper, _is_extension_state)
         self._outer = OuterBlocks() if is_atomic_wrapped() else None
         self._leave_hook: Hook | None = None
 
     def __enter__(self) -> None:
         wrapper = self.session
+        if wrapper.connection not in (None, self.loan.driver.connection):  # it was used since the last call
+            _reset_extension(wrapper)
         if self._outer:
             self._outer.enter([wrapper.alias])
         replaced = {
@@ -147,7 +169,7 @@ class _DjangoScope(Scope):
         finally:
             open_blocks = wrapper.atomic_blocks
             wrapper.dec_thread_sharing()
-            self._reset_extension()
+            _reset_extension(wrapper)
             for name in self._replaced:
                 del vars(wrapper)[name]
             vars(wrapper).update(self._original)
@@ -168,7 +190,7 @@ class _DjangoScope(Scope):
 
         def leave() -> None:
             with replaced_attributes(self.session, state):
-                self._reset_extension()
+                _reset_extension(self.session)
                 outer.leave(committed=True)
 
         self._leave_hook = Hook(leave, needs_loop=False)
@@ -195,7 +217,7 @@ class _DjangoScope(Scope):
     def close(self, *, committed: bool | None) -> None:
         self._history.finish()
         if committed and self.loan.hooks:
-            self._reset_extension()
+            _reset_extension(self.session)
         if self._outer:
             self._outer.leave(committed=committed)
 
@@ -245,17 +267,17 @@ class _DjangoScope(Scope):
 
         def call() -> None:
             restore_state()
-            self._reset_extension()
+            _reset_extension(self.session)
             callback()
 
         self.loan.hooks.append(Hook(call, needs_loop=False))
 
-    def _reset_extension(self) -> None:
-        """Make a backend such as django-tenants forget which search path it has set, which it does on a rollback."""
-        wrapper = self.session
-        if not wrapper.in_atomic_block:
-            with suppress(Error):
-                wrapper.rollback()
+
+def _reset_extension(wrapper: Any) -> None:
+    """Make a backend such as django-tenants forget which search path it has set, which it does on a rollback."""
+    if not wrapper.in_atomic_block:
+        with suppress(Error):
+            wrapper.rollback()
 
 
 def _password_callback(user: str | None) -> str | None:

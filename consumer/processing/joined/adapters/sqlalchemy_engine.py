@@ -11,7 +11,7 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
-from sqlalchemy import Connection, Engine, Pool, event
+from sqlalchemy import Connection, Engine, Pool, SingletonThreadPool, StaticPool, event
 from sqlalchemy.event.attr import _ListenerCollection
 from sqlalchemy.orm import Session, SessionTransaction
 
@@ -65,7 +65,11 @@ class EngineDatabase(Database):
 
     def _check_out(self) -> Driver:
         started = time.time()  # the pool's clock
-        connection = self.test_connection or self.engine.connect()
+        private_pool = self._private_pool()
+        if private_pool:
+            connection = Connection(self.engine, private_pool.connect())
+        else:
+            connection = self.test_connection or self.engine.connect()
         pooled: Any = connection.connection
 
         def release(discard: bool) -> None:
@@ -74,6 +78,8 @@ class EngineDatabase(Database):
                 if discard:
                     connection.invalidate()
                 connection.close()
+            if private_pool:
+                private_pool.dispose()
 
         driver = self._driver_class(pooled.dbapi_connection, release)
         driver.is_reused = pooled._connection_record.starttime < started
@@ -92,6 +98,15 @@ class EngineDatabase(Database):
         if driver.is_in_test and not connection.in_transaction():
             connection.begin()  # otherwise a Session would commit it
         return driver
+
+    def _private_pool(self) -> Pool | None:
+        """Return a copy of a pool whose checkouts share a connection, and so could end the event's transaction."""
+        pool = self.engine.pool
+        if not isinstance(pool, StaticPool | SingletonThreadPool):
+            return None
+        if self.test_connection or not self._driver_class.is_postgresql:  # a copy would lack the test's data
+            return None
+        return type(pool).recreate(pool)  # not that of `DivertedPool`
 
     def lend(self, loan: Loan) -> Scope:
         pooled, autocommit = self._checked_out[loan.driver]
