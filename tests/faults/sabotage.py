@@ -213,6 +213,11 @@ def skips_server_check() -> None:
     _patch(JoinedTransactions, "check_same_server", lambda _: None)
 
 
+def skips_transaction_check() -> None:
+    """Assume that the application's connection is not in autocommit mode."""
+    _patch(JoinedTransactions, "_require_transaction", lambda _: None)
+
+
 def acknowledges_unfinished() -> None:
     """Acknowledge the fetched and running deliveries together with the finished ones."""
     acknowledge = Deliveries.acknowledge
@@ -359,6 +364,7 @@ CONSUMERS = {
     "keeps-rolled-back-work": keeps_rolled_back_work,
     "trusts-query-text": trusts_query_text,
     "skips-server-check": skips_server_check,
+    "skips-transaction-check": skips_transaction_check,
     "acknowledges-unfinished": acknowledges_unfinished,
     "acknowledges-released": acknowledges_released,
     "acknowledges-locked": acknowledges_locked,

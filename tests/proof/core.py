@@ -88,6 +88,11 @@ GUARDS = {
         "test_nothing_is_acknowledged_while_the_application_reaches_another_server",
         "assert system.pending() ==",
     ),
+    "skips-transaction-check": Guard(
+        f"{_JOINED}/test_between_calls.py",
+        "test_ledger_row_cannot_commit_without_its_effect",
+        "assert [] == ['effect']",
+    ),
     "skips-delayed-barrier": Guard(
         "consumer/worker/test_acknowledgement_delay.py",
         "test_commits_in_another_database_run_again_before_they_are_acknowledged",

@@ -86,6 +86,7 @@ SABOTAGES = {
     "keeps-rolled-back-work": Sabotage("undoing a handler's rolled-back work"),
     "trusts-query-text": Sabotage("asking the server whether a query wrote"),
     "skips-server-check": Sabotage("the check that the application reaches the same server"),
+    "skips-transaction-check": Sabotage("the check that the ledger insert is in a transaction"),
     "skips-delayed-barrier": Sabotage("the barrier before a delayed acknowledgement"),
     "acknowledges-unfinished": Sabotage("keeping unfinished deliveries pending"),
     "acknowledges-released": Sabotage("keeping released deliveries pending"),

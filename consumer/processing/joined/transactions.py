@@ -2,6 +2,10 @@
 
 One event's COMMIT shares a round trip with the next event's ledger insert and first savepoint.
 
+The connection is the application's, which could put it in autocommit mode. A ledger row would then commit without its
+effect, so `begin` returns only if the server reports an open transaction. The insert that `begin` itself sends shares
+a script with a SAVEPOINT, and outside a transaction PostgreSQL rolls back that whole script.
+
 The barrier runs on the consumer's own connection: one flush covers the whole server. It also precedes the
 acknowledgement of durable commits, because it proves that both connections still reach the same server.
 """
@@ -121,6 +125,7 @@ class JoinedTransactions(Transactions):
             self._query(READ_COMMITTED)
         elif begun is None:
             begun = self._begin_unchained(unit)
+        self._require_transaction()
         self._ends_with_savepoint = begun is not None
         self._first_savepoints = int(begun is not None)
         return begun.inserted if begun else None
@@ -132,8 +137,7 @@ class JoinedTransactions(Transactions):
         insert = first_statement(self._ledger, unit, self._lock_wait.seconds)
         record = self._attempt_record(unit)
         if insert is None:
-            if record:
-                self._send_first(driver, record)
+            self._send_first(driver, record or ["SELECT"])  # any statement makes the driver begin
             return None
         if not record:  # a record commits, so a script that contains one cannot be sent again
             try:
@@ -146,6 +150,11 @@ class JoinedTransactions(Transactions):
             self._call(driver.rollback)
         rows = self._send_first(driver, [*record, *self._scripts.script(insert, FIRST_SAVEPOINT)])
         return _Begun(unit, InsertResult(rows))
+
+    def _require_transaction(self) -> None:
+        assert self._driver is not None
+        if not self._driver.is_in_transaction:
+            raise psycopg.errors.NoActiveSqlTransaction("the application's connection is in autocommit mode")
 
     def _is_pooled(self) -> bool:
         """A pooler tells its clients another process ID than that of the backend."""
@@ -271,7 +280,7 @@ class JoinedTransactions(Transactions):
 
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
-        """Hooks use the application's connections as usual."""
+        """Return the connection, so that application code finds one even if its pool has no other."""
         self._release(discard=False)
         yield
 
