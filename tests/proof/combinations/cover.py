@@ -40,7 +40,7 @@ class Case(NamedTuple):
 DIMENSIONS = (
     ("psycopg", "psycopg2", "asyncpg", "flask", *DJANGO, "own_sync", "own_async"),  # "own" has no `database`
     ("alone", "relay", *OPTIONS, "background", "outbox_worker"),
-    ("none", *DJANGO_ADDONS, "sentry", "proxies"),
+    ("none", *DJANGO_ADDONS, "sentry", "proxies", "logs"),
     ("direct", "pgbouncer", "hiding_proxy"),
     ("password", "token"),
     ("standalone", "sentinel", "cluster"),
@@ -49,7 +49,7 @@ DIMENSIONS = (
 )
 _POSITIONS = {value: position for position, values in enumerate(DIMENSIONS) for value in values}
 #: The slice runs these add-ons on the stack that they affect most.
-_SLICE_PAIRS = [("asyncpg", "sentry"), ("psycopg", "proxies"), ("django_task", "cachalot")]
+_SLICE_PAIRS = [("asyncpg", "sentry"), ("psycopg", "proxies"), ("django_task", "cachalot"), ("django", "logs")]
 #: The search for a smaller cover ends after this many changes.
 _MAX_CHANGES = 600
 
@@ -58,8 +58,10 @@ _Part = tuple[str, ...]
 
 
 def is_valid(values: Sequence[str]) -> bool:
-    """Whether a case's values can be combined. Only the first three dimensions restrict each other."""
+    """Whether a case's values can be combined."""
     code, launcher, addon = values[:3]
+    if addon == "logs" and "hang" in values:  # the log handler's own statements have no timeout
+        return False
     if code not in DJANGO:
         return launcher != "outbox_worker" and addon not in DJANGO_ADDONS
     return code not in DJANGO_TASKS or launcher in ("outbox_worker", *OPTIONS)
@@ -108,8 +110,7 @@ class _Search:
         for part in parts:
             if self._counts[part]:
                 continue
-            rest = [self._random.choice(values) for values in DIMENSIONS[3:]]
-            candidates = (_with(Case(*start, *rest), part) for start in self._random.sample(starts, len(starts)))
+            candidates = (_with(self._completed(start), part) for start in self._random.sample(starts, len(starts)))
             if case := next(filter(is_valid, candidates), None):
                 self._add(case)
 
@@ -130,6 +131,10 @@ class _Search:
                 self._remove(old)
                 self._add(new)
         return False
+
+    def _completed(self, start: Sequence[str]) -> Case:
+        rest = [self._random.choice(values) for values in DIMENSIONS[len(start) :]]
+        return Case(*start, *rest)
 
     def _gain(self, old: Case, new: Case) -> int:
         before = self._parts_of(old)

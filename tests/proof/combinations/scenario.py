@@ -38,6 +38,7 @@ _WALLET_TABLES = """
     CREATE TABLE shop_entry (wallet text, cents int);
     GRANT ALL ON shop_wallet, shop_entry TO PUBLIC
 """
+_LOG_TABLE = "CREATE TABLE logs (level text, action text); GRANT ALL ON logs TO PUBLIC"
 #: The warnings that each value justifies, besides those of a busy machine.
 _JUSTIFIED = {
     "slow": {"handler_slow"},
@@ -45,6 +46,8 @@ _JUSTIFIED = {
     "kill": {"process_died", "reload_waits"},
     "token": {"renewal_suspended"},
 }
+#: The stacks whose log handler has an engine of its own.
+_WITH_LOG_ENGINE = ("asyncpg", "own_sync", "own_async")
 
 
 def run(case: Case, servers: Servers, folder: Path) -> list[str]:
@@ -83,11 +86,14 @@ class _Scenario:
         self._connection.execute(
             "CREATE TABLE effects (step text, number int, trace text, attachment text); GRANT ALL ON effects TO PUBLIC"
         )
+        self._connection.execute(_LOG_TABLE)
         if self._case.code not in DJANGO:
             self._connection.execute(_WALLET_TABLES)
         self._deployment.migrate()
         self._deployment.start()
         self._ordinary_orders()
+        if self._case.addon == "logs":
+            self._failing_orders()
         if self._case.login == "token":
             self._route.replace_password()
             self._route.proxy.cut()
@@ -106,6 +112,15 @@ class _Scenario:
         for _ in range(_ORDERS_PER_ROUND):
             self._order()
         self._wait_for_effects()
+
+    def _failing_orders(self) -> None:
+        """Place a backlog, so that the worker logs between the transactions of one fetch."""
+        with self._connection.transaction():
+            for number in range(_ORDERS_PER_ROUND):
+                self._order(fails=number > 0)
+        self._wait_for_effects()
+        levels = self._value("SELECT array_agg(DISTINCT level) FROM logs")
+        assert {"DEBUG", "INFO", "WARNING", "ERROR"} <= set(levels), f"the log handler stored only {levels}"
 
     def _upload(self) -> None:
         self._route.proxy.request_bytes_per_second = _UPLOAD_BYTES / _UPLOAD_SECONDS
@@ -193,13 +208,17 @@ class _Scenario:
 
     def false_warnings(self) -> list[str]:
         justified = {f"action={action}" for value in self._case for action in _JUSTIFIED.get(value, ())}
+        if self._case.addon == "logs" and self._case.code in _WITH_LOG_ENGINE:
+            justified.add("action=separate_commit")
         loses_connections = self._case.login == "token" or self._case.disturbance == "hang"
         records = false_warnings((self._folder / "log").read_text(), ["PostgreSQL"] * loses_connections)
+        if loses_connections:
+            records = [record for record in records if not record.startswith("a log handler failed")]
         return describe(record for record in records if not justified & set(record.split()))
 
     def _excess_connections(self) -> list[str]:
-        """The doctor makes no estimate behind a pooler."""
-        if self._case.route != "direct":
+        """The doctor makes no estimate behind a pooler, and knows nothing of a log handler's connections."""
+        if self._case.route != "direct" or self._case.addon == "logs":
             return []
         estimate = self._deployment.estimated_connections()
         if self._most_connections <= estimate:

@@ -11,7 +11,7 @@ from tests.proof.combinations.servers import Servers
 
 pytestmark = pytest.mark.long
 
-SLICE = cover.seeded_slice(9)  # this seed has few of the disturbances that take long
+SLICE = cover.seeded_slice(65)  # this seed has few of the disturbances that take long
 
 
 @pytest.mark.parametrize("case", SLICE, ids=str)

@@ -5,6 +5,8 @@ import logging
 import os
 import re
 
+import log_table
+
 NAME = os.environ["ADDON"]
 
 if NAME == "sentry":
@@ -45,4 +47,7 @@ def is_active():
         from tests.addons.proxies import statements
 
         return any(re.search(r"INSERT INTO \W?shop_entry", str(statement)) for statement in list(statements))
+    if NAME == "logs":
+        logging.getLogger("shop").debug("deposit", extra={"action": "deposit"})
+        return "deposit" in log_table.stored
     return NAME == "none"

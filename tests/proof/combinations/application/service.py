@@ -6,6 +6,7 @@ import uuid
 from contextlib import nullcontext
 
 import addon
+import log_table
 import wallets
 from effects import SQL, effect
 from login import password
@@ -55,6 +56,31 @@ elif CODE in ("psycopg", "psycopg2"):
     database = sessionmaker(engine)
 else:
     database = None
+
+
+def store_log(row):
+    if CODE == "flask":
+        with app.app_context():
+            _insert_log(database.session, row)
+    else:
+        with LogSession() as session:
+            _insert_log(session, row)
+
+
+def _insert_log(session, row):
+    session.execute(text(log_table.COUNT))
+    session.execute(text(log_table.INSERT), row)
+    session.commit()
+
+
+if addon.NAME == "logs":
+    LogSession = database
+    if CODE not in ("psycopg", "psycopg2"):  # a log handler needs a synchronous engine
+        log_url = URL.replace("asyncpg", "psycopg", 1)
+        log_engine = create_engine(log_url, connect_args=POOLED["psycopg"])
+        event.listen(log_engine, "do_connect", use_current_password)
+        LogSession = sessionmaker(log_engine)
+    log_table.install(store_log)
 
 orders = Consumer("orders", topics=["orders"], database=database)
 billing = Consumer("billing", queues=["billing"], database=database)

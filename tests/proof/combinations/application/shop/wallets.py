@@ -1,8 +1,10 @@
 """A deposit with Django."""
 
+import re
 from contextlib import contextmanager, suppress
 
 import addon
+import log_table
 import progress
 from django.db import DatabaseError, connection, transaction
 
@@ -46,6 +48,16 @@ def _django_addon_is_active(name):
     if addon.NAME == "pghistory":  # the oracle checks the history
         return _is_protected(name)
     return False
+
+
+def _store_log(row):
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(log_table.COUNT)
+        cursor.execute(re.sub(r":\w+", "%s", log_table.INSERT), list(row.values()))
+
+
+if addon.NAME == "logs":
+    log_table.install(_store_log)
 
 
 def _is_cached(name):
