@@ -122,7 +122,9 @@ class Relay:
                 if counts is None:
                     break
                 self._update_heartbeat()
-                pause = activity.pause_after(counts, clock.monotonic(), has_lock=self._sleeper.has_lock)
+                pause = activity.pause_after(
+                    counts, clock.monotonic(), has_lock=self._sleeper.has_lock, seal_seconds=self._sealer.seal_seconds
+                )
                 self._sleep(pause)
             self._release_or_disconnect()
             self._lease.end_rest()

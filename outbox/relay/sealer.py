@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from outbox import clock
 from outbox.envelope import Run, wire
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
@@ -30,7 +31,12 @@ class EncodedBatch:
 
 
 class Sealer:
-    """Owns the read cursor (`window`) and the number of the newest batch (`seq`)."""
+    """Owns the read cursor (`window`) and the number of the newest batch (`seq`).
+
+    Attributes:
+        seal_seconds: The time that it took to read and seal the last batch. The read counts because, with
+            ``commit_delay``, the seal can join a flush that began to wait during the read.
+    """
 
     def __init__(self, context: RelayContext, epochs: EpochTracker, sleeper: Sleeper) -> None:
         self._context = context
@@ -38,6 +44,7 @@ class Sealer:
         self._sleeper = sleeper
         self.seq = 0
         self.window = INITIAL_WINDOW
+        self.seal_seconds = 0.0
         self._batch_rows = context.settings.batch_rows  # row limit of the next batch
 
     def load(self, connection: Connection) -> None:
@@ -86,6 +93,7 @@ class Sealer:
         """Read the next page of the outbox and seal it; None if nothing is new."""
         connection = self._context.connect()
         settings = self._context.settings
+        started = clock.monotonic()
         rows, done = self._read_page(connection)
         if not rows:
             return None
@@ -111,6 +119,7 @@ class Sealer:
             events=len(rows),
         )
         batch = self._context.store.batches.seal(connection, batch, parts)
+        self.seal_seconds = clock.monotonic() - started
         self.seq = batch.seq
         self.window = batch.rest
         self._context.observe(Sealed(batch.seq, batch.events, len(parts)))

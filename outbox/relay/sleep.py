@@ -22,11 +22,15 @@ from outbox.transport.redis.durability import max_wait_seconds
 #: to the time between events.
 _POLL_FRACTION = 0.1
 
-#: The time over which the event rate is averaged. After this much idle time, producers never count as busy.
+#: The time over which the load is averaged. After this much idle time, producers never count as busy.
 _RECENT_SECONDS = 0.1
 
-#: Events per second above which the relay only polls, because NOTIFY serializes commits and would slow the producers.
-_BUSY_RATE = 200
+#: The load above which the relay only polls. Commits that notify take turns, each for a WAL flush, and the load is the
+#: fraction of the time that those turns would take. It is about 1 once they queue, however slow the disk is.
+_BUSY_LOAD = 0.5
+
+#: The shortest turn that an event counts for. Above 200 events per second, the relay therefore polls on any disk.
+_MIN_TURN_SECONDS = 0.0025
 
 #: The longest delay before a sleep notices a stop request.
 _STOP_CHECK_SECONDS = 0.1
@@ -49,19 +53,25 @@ class Pause:
 
 
 class Activity:
-    """Chooses each pause from the idle time and the recent event rate. Times are `clock.monotonic` seconds."""
+    """Chooses each pause from the idle time and the recent load. Times are `clock.monotonic` seconds."""
 
     def __init__(self, settings: RelaySettings, now: float) -> None:
         self._settings = settings
         self._idle_since = now
-        self._rate = 0.0  # events per second, as an exponential moving average
-        self._rate_at = now
+        self._load = 0.0  # an exponential moving average; see _BUSY_LOAD
+        self._load_at = now
 
-    def pause_after(self, counts: Counts, now: float, *, has_lock: bool = False) -> Pause:
-        """Record an iteration that ended at `now`, and return the pause that follows it. See `Sleeper.has_lock`."""
-        self._rate *= math.exp((self._rate_at - now) / _RECENT_SECONDS)
-        self._rate += counts.sealed / _RECENT_SECONDS
-        self._rate_at = now
+    def pause_after(self, counts: Counts, now: float, *, has_lock: bool = False, seal_seconds: float = 0.0) -> Pause:
+        """Record an iteration that ended at `now`, and return the pause that follows it.
+
+        Args:
+            has_lock: See `Sleeper.has_lock`.
+            seal_seconds: The time that it took to read and seal a batch, as an upper estimate of a WAL flush.
+        """
+        turn_seconds = max(seal_seconds, _MIN_TURN_SECONDS)
+        self._load *= math.exp((self._load_at - now) / _RECENT_SECONDS)
+        self._load += counts.sealed * turn_seconds / _RECENT_SECONDS
+        self._load_at = now
         if counts.sealed or counts.repaired:
             self._idle_since = now
         if counts.standing_by:
@@ -76,7 +86,7 @@ class Activity:
     def _may_sleep_at_once(self, counts: Counts, has_lock: bool) -> bool:
         if counts.behind:  # catching up continues in the next iteration
             return False
-        if self._rate > _BUSY_RATE:
+        if self._load > _BUSY_LOAD:
             return False
         # Ask for the lock only once per batch, so that a relay that cannot get it does not lengthen its frequent polls.
         return has_lock or counts.sealed > 0

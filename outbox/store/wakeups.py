@@ -10,6 +10,8 @@ Invariants:
   time, so every poll reads that setting (see `outbox.store.windows.Poll`).
 * The holder commits locally, which makes no difference while no standby is named. Otherwise a reload between two polls
   could leave it waiting for a standby, unable to release the lock.
+* The holder waits for its flushes even if ``synchronous_commit`` is off. Producers may still wait for theirs, and the
+  duration of a seal is how `outbox.relay.sleep` knows the rate at which they would queue.
 * The server ends the session of a holder that stops sending statements, inside or outside a transaction.
 """
 
@@ -26,7 +28,7 @@ _ACQUIRE: Final = sql.SQL("""
     LISTEN {channel};
     SET idle_session_timeout = {timeout_ms};
     SET idle_in_transaction_session_timeout = {timeout_ms};
-    SELECT set_config('synchronous_commit', 'local', false) WHERE current_setting('synchronous_commit') <> 'off';
+    SET synchronous_commit = local;
     SELECT pg_try_advisory_lock({key}) WHERE current_setting('synchronous_standby_names') = ''
 """)
 _RELEASE: Final = """

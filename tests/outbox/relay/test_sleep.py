@@ -19,6 +19,8 @@ from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
 from outbox.relay.sleep import Activity, Pause
 from outbox.settings import RelaySettings
+from outbox.store.batches import BatchQueries
+from outbox.store.windows import WindowQueries
 from outbox.telemetry import Measurement, RoundFailed, Sealed
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
@@ -111,14 +113,33 @@ def new_activity(**settings: Any) -> Activity:
     return Activity(RelaySettings(database_url="postgresql:///unused", redis_url="redis://unused", **settings), 0)
 
 
-def pauses_at(activity: Activity, rate: int) -> list[Pause]:
+def pauses_at(activity: Activity, rate: int, seal_seconds: float = 0.0) -> list[Pause]:
     """Return the pauses during one second of single events at `rate`."""
-    return [activity.pause_after(Counts(sealed=1), number / rate) for number in range(rate)]
+    return [activity.pause_after(Counts(sealed=1), number / rate, seal_seconds=seal_seconds) for number in range(rate)]
 
 
-@pytest.mark.parametrize("rate", [10, 100])
-def test_relay_sleeps_after_each_event_at_a_low_rate(rate: int) -> None:
-    assert set(pauses_at(new_activity(), rate)) == {Pause(0.002, 0.1)}
+@pytest.mark.parametrize(("rate", "seal_ms"), [(10, 1), (180, 1), (100, 4), (50, 8), (10, 20)])
+def test_relay_sleeps_after_each_event_at_a_low_rate(rate: int, seal_ms: int) -> None:
+    assert set(pauses_at(new_activity(), rate, seal_ms / 1000)) == {Pause(0.002, 0.1)}
+
+
+@pytest.mark.parametrize("flush_ms", [1, 4, 8, 20, 100, 500])
+def test_producers_that_commit_one_flush_at_a_time_are_not_asked_to_notify(flush_ms: int) -> None:
+    rate = 1000 // flush_ms
+    pauses = pauses_at(new_activity(), rate, flush_ms / 1000)
+    assert set(pauses[rate // 10 :]) == {Pause(0.002)}
+
+
+def test_one_slow_seal_is_soon_forgotten() -> None:
+    activity = new_activity()
+    assert activity.pause_after(Counts(sealed=1), 0, seal_seconds=1) == Pause(0.002)
+    assert set(pauses_at(activity, 100, 0.001)[50:]) == {Pause(0.002, 0.1)}
+
+
+def test_idle_relay_sleeps_however_slow_its_last_seal_was() -> None:
+    activity = new_activity()
+    activity.pause_after(Counts(sealed=1), 0, seal_seconds=60)
+    assert activity.pause_after(Counts(), 0.1, seal_seconds=60) == Pause(pytest.approx(0.01), 0.1)
 
 
 def test_busy_producers_are_not_asked_to_notify_until_they_slow_down() -> None:
@@ -177,6 +198,48 @@ def test_relay_keeps_the_lock_between_events(harness: RelayHarness) -> None:
         assert relay.run_once().published == 1
         assert harness.one(HOLDERS)
     assert not ends_early(relay, 0.05), "a notification ends only one sleep"
+
+
+@pytest.mark.parametrize(
+    ("read_seconds", "seal_seconds", "keeps_lock"), [(0.001, 0.001, True), (0, 0.08, False), (0.08, 0, False)]
+)
+def test_relay_measures_the_read_and_the_seal(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, read_seconds: float, seal_seconds: float, keeps_lock: bool
+) -> None:
+    now = clock.monotonic()
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
+    relay = locked(harness)
+    pauses: list[Pause] = []
+
+    def delay(owner: type, name: str, seconds: float) -> None:
+        method = getattr(owner, name)
+
+        def delayed(*arguments: Any) -> Any:
+            nonlocal now
+            now += seconds
+            return method(*arguments)
+
+        monkeypatch.setattr(owner, name, delayed)
+
+    def stop_instead_of_sleeping(pause: Pause) -> None:
+        pauses.append(pause)
+        relay.stop()
+
+    delay(WindowQueries, "poll", read_seconds)
+    delay(BatchQueries, "seal", seal_seconds)
+    monkeypatch.setattr(relay, "_sleep", stop_instead_of_sleeping)
+    harness.write()
+    relay.run()
+    assert pauses == [Pause(0.002, 0.1 if keeps_lock else None)]
+
+
+def test_relay_with_asynchronous_commits_waits_for_flushes_while_it_holds_the_lock(harness: RelayHarness) -> None:
+    harness.db.execute(f"ALTER DATABASE {harness.db.info.dbname} SET synchronous_commit = off")
+    relay = locked(harness)
+    assert session_state(relay)[2] == "local"
+    relay._sleep(Pause(0))
+    assert session_state(relay)[2] == "off"
 
 
 def test_relay_that_only_polls_is_not_notified(harness: RelayHarness) -> None:
