@@ -34,7 +34,13 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         return
     found = results["suites"][suite]
     variants = [_with_one_range(variant) for variant in found["sides"]]
-    yield from _format(_cross_table(variants) if suite in _CROSS_TABULATED else _plain_table(variants, suite))
+    if suite == "flushes":
+        rows = _flushes_table(found["sides"])
+    elif suite in _CROSS_TABULATED:
+        rows = _cross_table(variants)
+    else:
+        rows = _plain_table(variants, suite)
+    yield from _format(rows)
     common = _setting_items(results)
     differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
     environment = f" with {differences}" if differences else ""
@@ -70,6 +76,22 @@ def _cross_table(variants: list[dict[str, Any]]) -> list[list[str]]:
     tasks = list(dict.fromkeys(task for task, _ in cells))
     libraries = dict.fromkeys(library for _, library in cells)
     return [["", *tasks], *([library, *(cells.get((task, library), "") for task in tasks)] for library in libraries)]
+
+
+def _flushes_table(variants: list[dict[str, Any]]) -> list[list[str]]:
+    """Return one row per load, which compares the relay with both the baseline and the control."""
+    loads: dict[str, dict[str, Any]] = {}
+    for variant in variants:
+        load, _, _ = variant["what"].partition(": ")
+        loads.setdefault(load, {})[variant["role"]] = variant
+    rows = [["", "per second, no relay", "control ÷ no relay", "relay ÷ no relay", "relay ÷ control"]]
+    for load, by_role in loads.items():
+        rate = by_role["baseline"]["events_per_second"]["median"]
+        control = by_role["peer"]["ratio"]
+        relay = by_role[""]["ratio"]
+        to_control = spread([ours / other for ours, other in zip(relay["rounds"], control["rounds"], strict=True)])
+        rows.append([load, f"{rate:,.0f}", *map(_headline_ratio, (control, relay, to_control))])
+    return rows
 
 
 def _cell(variant: dict[str, Any]) -> str:

@@ -68,6 +68,21 @@ def test_manual_compares_outbox_libraries_in_one_column_per_task() -> None:
     ]
 
 
+def test_manual_compares_the_relay_with_the_control_of_the_same_round() -> None:
+    rounds = [
+        [
+            Measurement("8 ms: alone", "baseline", 100, 1.0),
+            Measurement("8 ms: control", "peer", control, 1.0),
+            Measurement("8 ms: relay", "", relay, 1.0),
+        ]
+        for control, relay in [(80, 40), (50, 50), (100, 90)]
+    ]
+    published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
+    suite = {"sides": summary(rounds), "rounds": 3, "date": "2026-01-31"}
+    lines = list(manual.markdown(published | {"suites": {"flushes": suite}}, "flushes"))
+    assert lines[1] == "| 8 ms | 100 | 0.80 (0.50 to 1.00) | 0.50 (0.40 to 0.90) | 0.90 (0.50 to 1.00) |"
+
+
 def test_publishing_one_suite_keeps_the_others_and_their_environment() -> None:
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = published["suites"]["writer"]

@@ -8,10 +8,10 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks.harness import environments, pipeline
+from benchmarks.harness import deployment, environments, pipeline
 from benchmarks.harness.measure import Bench
 from benchmarks.reporting import report
-from benchmarks.suites import consumer, growth, idle, jobs, outboxes, relay, steady, writer
+from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, steady, writer
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -108,6 +108,15 @@ def test_idle_counts_are_per_minute(bench: Bench, monkeypatch: pytest.MonkeyPatc
     [measurement] = bench.measurements
     assert measurement.details["redis_commands_per_minute"] == pytest.approx(120 * measurement.events)
     assert_labels_match_recorded_results(bench, "idle")
+
+
+def test_flushes_has_a_baseline_and_a_control_for_each_load(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flushes, "_WARMUP_SECONDS", 0)
+    monkeypatch.setattr(flushes, "_MEASURED_SECONDS", 0.01)
+    monkeypatch.setattr(deployment, "_TIMEOUT_SECONDS", 60)
+    flushes.run(bench)
+    assert [measurement.role for measurement in bench.measurements] == ["baseline", "peer", ""] * 12
+    assert_labels_match_recorded_results(bench, "flushes")
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:
