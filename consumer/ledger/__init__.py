@@ -17,6 +17,7 @@
 * `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.
 * `catalog`: deferrable constraints and functions of the application.
+* `advisory_locks`: keeps the application's session locks until the event's commit.
 * `operator`: the queries and changes of the commands and the dashboard.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.

@@ -92,6 +92,8 @@ class ParsedSql:
         parts: For several statements that include transaction control, the text of each.
         unwinds: A statement releases a savepoint or rolls back to one.
         set_config_end: If further statements follow the last one that calls ``set_config``, their offset.
+        takes_session_lock: It names a function that takes a session advisory lock.
+        unlocks: It names a function that releases one.
     """
 
     summary: str
@@ -107,6 +109,8 @@ class ParsedSql:
     parts: tuple[str, ...] = ()
     unwinds: bool = False
     set_config_end: int = 0
+    takes_session_lock: bool = False
+    unlocks: bool = False
 
 
 def text_of(query: Any, cursor: Any) -> str:
@@ -141,6 +145,20 @@ def parse(text: str, parameters: Any = None, *, backslash_escapes: bool = False)
     if "set_config" in parsed.calls:
         return _with_set_config(parsed, text, parameters)
     return parsed
+
+
+def parse_call(function: str) -> ParsedSql:
+    """Describe a cursor's ``callproc``."""
+    return ParsedSql("callproc", takes_session_lock=_names_session_lock(function), unlocks=names_unlock(function))
+
+
+def names_unlock(text: str) -> bool:
+    """Whether SQL may release a session advisory lock. Constants count, because the body of DO is one."""
+    return "advisory_unlock" in text.lower()
+
+
+def _names_session_lock(text: str) -> bool:
+    return "advisory_lock" in text.lower()
 
 
 def with_parameters(parts: tuple[str, ...], parameters: Any) -> list[tuple[str, Any]] | None:
@@ -210,6 +228,8 @@ def _parse(text: str, backslash_escapes: bool) -> ParsedSql:
         parts=_parts(text, statements) if any(controls) else (),
         unwinds=any(control.unwinds for control in controls if control),
         set_config_end=set_config_end,
+        takes_session_lock=_names_session_lock(text),
+        unlocks=names_unlock(text),
     )
 
 

@@ -260,6 +260,10 @@ class LentConnection(Proxy):
             loan.check()
             work = loan.unfinished[self] = self.work or Work()
             loan.savepoints.switch_to(work)
+            if statement.takes_session_lock:
+                loan.may_hold_session_locks = True
+            if statement.unlocks and loan.driver.is_postgresql:
+                loan.savepoints.keep_advisory_locks()
             if statement.session_settings:
                 loan.isolate_settings(work, statement.session_settings)
             loan.settings.switch(work.settings)

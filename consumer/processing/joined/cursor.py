@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
 from consumer.processing.joined.proxy import Proxy
-from consumer.processing.sql_text import Effect, ParsedSql, parse, text_of, with_parameters
+from consumer.processing.sql_text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
 
 if TYPE_CHECKING:
     from consumer.processing.joined.connection import LentConnection
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 _CONTROL_TAGS = frozenset(
     {"BEGIN", "START TRANSACTION", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT", "PREPARE TRANSACTION"}
 )
-#: Cursor methods that execute SQL without passing it to ``execute``.
-_WRITING_METHODS = ("callproc", "copy_from")
 #: Methods with which a named cursor continues its query on the server, where it may write or lock rows.
 _FETCHING_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 
@@ -43,7 +41,11 @@ class LentCursor(Proxy):
         value = getattr(self._real, name)
         if self._effect and name in _FETCHING_METHODS:
             return partial(self._fetch, value)
-        return partial(self._run, ParsedSql(name), value) if name in _WRITING_METHODS else value
+        if name == "callproc":
+            return self._callproc
+        if name == "copy_from":
+            return partial(self._run, ParsedSql(name), value)
+        return value
 
     def __iter__(self) -> Iterator[Any]:
         if not self._effect:
@@ -94,6 +96,9 @@ class LentCursor(Proxy):
     def stream(self, query: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         # Read at once, because the caller's loop may need the connection.
         yield from self._repeatable(self._parse(query), lambda: list(self._real.stream(query, *arguments, **options)))
+
+    def _callproc(self, procname: Any, *arguments: Any, **options: Any) -> Any:
+        return self._run(parse_call(str(procname)), self._real.callproc, procname, *arguments, **options)
 
     def _parse(self, query: Any, parameters: Any = None) -> ParsedSql:
         loan = self.connection.loan

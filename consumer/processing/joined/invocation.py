@@ -77,9 +77,11 @@ class JoinedInvocation:
             else:
                 result = in_own_context(self._call_in_scope, events)
         except Exception as error:
+            self.loan.release_session_locks()
             if not self._hides_conflict(error):
                 raise
         if self.loan.failure:
+            self.loan.release_session_locks()
             raise self.loan.failure
         if driver.is_closed:
             raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")

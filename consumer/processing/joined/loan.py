@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from typing import NoReturn, TypeVar, cast
@@ -57,6 +58,7 @@ class Loan:
         has_escaped: The server has reported the end of the event's transaction, which may have committed.
         is_copying: A COPY occupies the connection.
         has_unknown_sql: A statement that may write by itself has counted as a query.
+        may_hold_session_locks: A statement has named a function that takes a session advisory lock.
     """
 
     def __init__(self, driver: Driver, catalog: Catalog, *, depth: int, schema: str = "") -> None:
@@ -76,6 +78,7 @@ class Loan:
         self.has_escaped = False
         self.is_copying = False
         self.has_unknown_sql = False
+        self.may_hold_session_locks = False
         self._isolation: str | None = None
 
     def check(self) -> None:
@@ -226,6 +229,19 @@ class Loan:
                 for level in work.levels:
                     if level.effect in (Effect.ROW_LOCK, Effect.POSSIBLE_WRITE):
                         self.undo(level)
+
+    def release_session_locks(self) -> None:
+        """After a failed call, release its session advisory locks, which would otherwise stay in the pool.
+
+        The application's own unlock is refused after a timeout or a `failure`.
+        """
+        if not self.may_hold_session_locks or self.has_escaped or not self.driver.is_postgresql:
+            return
+        self.may_hold_session_locks = False
+        failure = self.failure
+        with suppress(Exception):  # a lost connection has released them
+            self.driver.call(self.savepoints.release_session_locks)
+        self.failure = failure  # this error must not replace the handler's
 
     def _switch_to(self, view: object) -> None:
         self.check()

@@ -7,6 +7,7 @@ Invariants:
 
 * A statement runs after a savepoint that can undo it without undoing anything earlier than its own `Work`.
 * A rollback never undoes another transaction's writes, or the locks and session settings of one that is still open.
+* After `Savepoints.keep_advisory_locks`, neither an error nor a rollback releases those locks, even for a moment.
 * Savepoints that nobody can roll back to are released, because each open one holds a lock in shared memory.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from consumer.ledger import advisory_locks
 from consumer.processing.joined.local_settings import Applied, LocalSettings, Values
 from consumer.processing.sql_text import Effect
 
@@ -76,12 +78,14 @@ class _Savepoint:
 
     Attributes:
         covers: The work that has executed statements since this savepoint, and their strongest effect.
+        covers_kept_locks: Rolling back to it would release advisory locks that must last until the event ends.
     """
 
     name: str
     settings: Applied
     owner: Work | None = None
     covers: dict[Work, Effect] = field(default_factory=dict)
+    covers_kept_locks: bool = False
 
     def is_needed(self, ending: Work | None) -> bool:
         """Whether any work other than `ending` can still roll back to it."""
@@ -180,6 +184,19 @@ class Savepoints:
         self._send(*statements, f"SAVEPOINT {added.name}")
         stack[kept:] = [added]
 
+    def keep_advisory_locks(self) -> None:
+        """Hold the session's advisory locks until the event ends, even if the application unlocks them.
+
+        An error releases the locks of the innermost savepoint at once, so a new one follows them.
+        """
+        self.renew(advisory_locks.LOCK_FOR_TRANSACTION)
+        for savepoint in self._stack[:-1]:
+            savepoint.covers_kept_locks = True
+
+    def release_session_locks(self) -> None:
+        """Undo the whole call, which may have aborted the transaction, and release the session's advisory locks."""
+        self._send(f"ROLLBACK TO SAVEPOINT {self._stack[0].name}", advisory_locks.UNLOCK_ALL)
+
     def record(self, work: Work, effect: Effect, summary: str) -> None:
         """Note a statement that followed `prepare`, and had at least `effect`."""
         last = self._stack[-1]
@@ -251,7 +268,10 @@ class Savepoints:
         return has_written
 
     def _roll_back_to(self, savepoint: _Savepoint) -> None:
-        self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
+        if savepoint.covers_kept_locks:
+            self._roll_back_keeping_locks(savepoint)
+        else:
+            self._send(f"ROLLBACK TO SAVEPOINT {savepoint.name}")
         self._settings.applied = savepoint.settings
         self._unverified = None
         while self._stack[-1] is not savepoint:
@@ -259,3 +279,16 @@ class Savepoints:
                 destroyed.owner.savepoint = None  # it has only read since
         savepoint.owner = None
         savepoint.covers = {}
+
+    def _roll_back_keeping_locks(self, savepoint: _Savepoint) -> None:
+        """Hold the advisory locks as session locks during the rollback, and then move them before the savepoint."""
+        self._send(
+            f"ROLLBACK TO SAVEPOINT {self._stack[-1].name}",  # the transaction may be aborted
+            advisory_locks.LOCK_FOR_SESSION,
+            f"ROLLBACK TO SAVEPOINT {savepoint.name}",
+            advisory_locks.LOCK_FOR_TRANSACTION,
+            advisory_locks.UNLOCK_FOR_SESSION,
+            f"RELEASE SAVEPOINT {savepoint.name}",
+            f"SAVEPOINT {savepoint.name}",
+        )
+        savepoint.covers_kept_locks = False

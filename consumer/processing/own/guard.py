@@ -12,13 +12,13 @@ from psycopg import sql
 from psycopg.abc import AdaptContext
 from psycopg.pq import TransactionStatus
 
-from consumer.ledger import Connection
+from consumer.ledger import Connection, advisory_locks
 from consumer.ledger.session import transaction_tag
 from consumer.processing.containment import timeouts
 from consumer.processing.errors import chain
 from consumer.processing.own import driver_lock
 from consumer.processing.pipeline import Statement, bind
-from consumer.processing.sql_text import parse, text_of
+from consumer.processing.sql_text import names_unlock, parse, text_of
 from outbox.errors import HandlerMisuse
 from outbox.postgres import watchdog
 
@@ -160,6 +160,8 @@ class Guard:
             psycopg.Cursor(cursor.connection).execute(*guard._returned_query)
         elif guard.capturing and isinstance(query, str | sql.Composable):
             guard.capture(cursor, statement, parameters)
+        if names_unlock(statement):  # the writes that the lock guards are not yet committed
+            psycopg.Cursor(guard._raw).execute(advisory_locks.LOCK_FOR_TRANSACTION, prepare=False)
         guard.used = True
         guard.capturing = False
         return guard.returned is not None
