@@ -12,6 +12,7 @@ A function runs as if it were called directly, but its commits become permanent 
 The view is a DB-API connection, below both ORMs, so their sessions and atomic blocks run unchanged.
 
 * `cursor`, `proxy`: a view's cursor, and the base class of both.
+* `pipelines`: a view's substitute for psycopg's pipeline mode.
 * `database`: the interface to the application's database. `adapters` implements it for each library.
 * `startup`: selects the adapter, and checks the database against the consumer's own connection.
 * `join_check`: proves at startup that a handler's session joins the transaction.

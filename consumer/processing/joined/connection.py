@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Self
@@ -13,6 +13,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.processing.joined.cursor import LentCursor, NeedsTurn
 from consumer.processing.joined.loan import Loan, is_separate
+from consumer.processing.joined.pipelines import ImmediatePipeline
 from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
 from consumer.processing.sql_text import Effect, ParsedSql
@@ -58,6 +59,7 @@ class LentConnection(Proxy):
     autocommit: bool
     _state: _TransactionState
     _is_set_read_only = False  # by the attribute of either driver
+    _is_in_pipeline = False  # autocommit waits for the next `_sync`
 
     def __init__(self, loan: Loan, *, autocommit: bool = False) -> None:
         self.__dict__.update(_real=loan.driver.connection, loan=loan, autocommit=autocommit, _state=_TransactionState())
@@ -92,6 +94,11 @@ class LentConnection(Proxy):
 
     @property
     def _commits_each_statement(self) -> bool:
+        return self._is_implicit and not self._is_in_pipeline
+
+    @property
+    def _is_implicit(self) -> bool:
+        """Whether the server would end the transaction by itself, after a statement or at a pipeline's sync."""
         return self.autocommit and not (self._state.is_explicit or self._state.is_in_script)
 
     # --- the DB-API ---
@@ -107,6 +114,8 @@ class LentConnection(Proxy):
                 self._commit()
 
     def rollback(self) -> None:
+        if not self._state.is_aborted:
+            self._sync()
         if self in self.loan.unfinished and not self.loan.has_ended:
             with self.loan.driver.lock:
                 if not self.loan.has_ended:  # it may have ended during the wait
@@ -146,6 +155,7 @@ class LentConnection(Proxy):
     @contextmanager
     def transaction(self, savepoint_name: str | None = None, force_rollback: bool = False) -> Iterator[object]:
         """psycopg's transaction block."""
+        self._sync()
         name = self.work and (savepoint_name or "block")
         block = SimpleNamespace(connection=self, savepoint_name=name, force_rollback=force_rollback)
         self.execute(f"SAVEPOINT {name}" if name else "BEGIN")
@@ -164,6 +174,34 @@ class LentConnection(Proxy):
                 if block.force_rollback:
                     self.execute(f"ROLLBACK TO {name}")
                 self.execute(f"RELEASE {name}")
+
+    @property
+    def pipeline(self) -> Callable[[], AbstractContextManager[ImmediatePipeline]]:
+        """psycopg's method. It is a property, so that it is missing with the other drivers."""
+        if not hasattr(self._real, "pipeline"):
+            raise AttributeError("pipeline")
+        return self._pipeline_block
+
+    @contextmanager
+    def _pipeline_block(self) -> Iterator[ImmediatePipeline]:
+        self._sync()
+        is_nested = self._is_in_pipeline
+        self.__dict__["_is_in_pipeline"] = True
+        try:
+            yield ImmediatePipeline(self._sync)
+        except BaseException:
+            if self._is_implicit:
+                self.rollback()  # which keeps the statements unless one has failed, as the block's last sync would
+            raise
+        else:
+            self._sync()
+        finally:
+            self.__dict__["_is_in_pipeline"] = is_nested
+
+    def _sync(self) -> None:
+        """In autocommit mode, a pipeline's statements since the last sync are one transaction."""
+        if self._is_in_pipeline and self._is_implicit:
+            self.commit()
 
     #: A psycopg cursor holds this during `wait`. The real connection's lock would block the view's own statements.
     lock = nullcontext()

@@ -13,6 +13,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.pipelines import ImmediatePipeline
 from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
 from consumer.processing.sql_text import Effect
@@ -62,6 +63,13 @@ class _AsyncPsycopg(Proxy):
         finally:
             if is_outermost:
                 await self.commit()
+
+    @asynccontextmanager
+    async def pipeline(self) -> AsyncIterator[ImmediatePipeline]:
+        async def sync() -> None:
+            """Nothing is pending."""
+
+        yield ImmediatePipeline(sync)
 
     async def commit(self) -> None:
         await sqlalchemy.util.greenlet_spawn(self._end, self._view.commit)
