@@ -208,6 +208,11 @@ def trusts_query_text() -> None:
     _patch(Loan, "_has_written", lambda *_: False)
 
 
+def unlocks_early() -> None:
+    """Let a handler's advisory unlock take effect before the event commits."""
+    _patch(Savepoints, "keep_advisory_locks", lambda _: None)
+
+
 def skips_server_check() -> None:
     """Assume that the application's connections reach the consumer's own server."""
     _patch(JoinedTransactions, "check_same_server", lambda _: None)
@@ -363,6 +368,7 @@ CONSUMERS = {
     "commits-for-real": commits_for_real,
     "keeps-rolled-back-work": keeps_rolled_back_work,
     "trusts-query-text": trusts_query_text,
+    "unlocks-early": unlocks_early,
     "skips-server-check": skips_server_check,
     "skips-transaction-check": skips_transaction_check,
     "acknowledges-unfinished": acknowledges_unfinished,

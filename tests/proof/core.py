@@ -83,6 +83,7 @@ GUARDS = {
     "trusts-query-text": Guard(
         f"{_JOINED}/test_hidden_writes.py", "test_hidden_write_that_is_left_open_fails_by_name", "'applied'> != 'retry'"
     ),
+    "unlocks-early": Guard(f"{_JOINED}/test_advisory_locks.py", "test_lock_lasts_until_the_commit", "assert seen =="),
     "skips-server-check": Guard(
         f"{_JOINED}/test_faults.py",
         "test_nothing_is_acknowledged_while_the_application_reaches_another_server",

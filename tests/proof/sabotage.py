@@ -85,6 +85,7 @@ SABOTAGES = {
     "commits-for-real": Sabotage("deferring a handler's commit"),
     "keeps-rolled-back-work": Sabotage("undoing a handler's rolled-back work"),
     "trusts-query-text": Sabotage("asking the server whether a query wrote"),
+    "unlocks-early": Sabotage("keeping advisory locks until the commit"),
     "skips-server-check": Sabotage("the check that the application reaches the same server"),
     "skips-transaction-check": Sabotage("the check that the ledger insert is in a transaction"),
     "skips-delayed-barrier": Sabotage("the barrier before a delayed acknowledgement"),

@@ -38,7 +38,22 @@ def locked(app):
             assert connection.scalar(UNLOCK)
 
 
+@pytest.mark.core
+def test_lock_lasts_until_the_commit(bank):
+    app = Application(bank, "psycopg")
+    seen = []
+
+    def work(event):
+        with locked(app):
+            app.add_note("guarded")
+        seen.append(locks(bank))
+
+    assert app.run(work, lambda event: seen.append(locks(bank))) == ["applied"] * 2
+    assert seen == [SEVEN, []]
+
+
 @pytest.mark.parametrize("unlock", ["pg_advisory_unlock{mode}({key})", "PG_ADVISORY_UNLOCK_ALL()"])
+@pytest.mark.long
 def test_every_kind_of_lock_lasts_until_the_commit(app, bank, unlock):
     keys = ["7", "-7", "0, 7", "-2147483648, -1", "-9223372036854775808", "9223372036854775807"]
     seen = []
@@ -143,6 +158,7 @@ def unlock_as_often_as_locked(app):
         unlock_as_often_as_locked,
     ],
 )
+@pytest.mark.long
 def test_lock_outlasts_its_unlock_and_later_rollbacks(app, bank, service):
     seen = []
 
@@ -155,6 +171,7 @@ def test_lock_outlasts_its_unlock_and_later_rollbacks(app, bank, service):
     assert bank.notes == ["guarded"]
 
 
+@pytest.mark.long
 def test_callproc_keeps_the_lock(bank):
     seen = []
 
@@ -169,6 +186,7 @@ def test_callproc_keeps_the_lock(bank):
 
 @pytest.mark.usefixtures("django_database_url")
 @pytest.mark.parametrize("database", ["default", None])
+@pytest.mark.long
 def test_django_keeps_the_lock(bank, database):
     seen = []
 
@@ -184,6 +202,7 @@ def test_django_keeps_the_lock(bank, database):
     assert (seen, locks(bank)) == ([SEVEN], [])
 
 
+@pytest.mark.long
 def test_session_keeps_the_lock_without_database(bank):
     seen = []
 
@@ -198,6 +217,7 @@ def test_session_keeps_the_lock_without_database(bank):
     assert (seen, locks(bank)) == ([True, SEVEN], [])
 
 
+@pytest.mark.long
 def test_lock_is_released_after_a_serialization_failure(app, bank):
     """The doomed transaction refuses the unlock, and the connection returns to the pool."""
     app = Application(bank, app.driver, isolation_level="REPEATABLE READ")
@@ -211,6 +231,7 @@ def test_lock_is_released_after_a_serialization_failure(app, bank):
     assert locks(bank) == []
 
 
+@pytest.mark.long
 def test_lock_is_released_after_a_caught_misuse(app, bank):
     def work(event):
         with suppress(Exception), locked(app) as connection:
@@ -220,6 +241,7 @@ def test_lock_is_released_after_a_caught_misuse(app, bank):
     assert (bank.failures, locks(bank)) == ([("HandlerMisuse", 1)], [])
 
 
+@pytest.mark.long
 def test_failed_event_leaves_an_unrelated_lock(bank):
     app = Application(bank, "psycopg", pool_size=1, max_overflow=0)
     with app.engine.connect() as connection:
@@ -234,6 +256,7 @@ def test_failed_event_leaves_an_unrelated_lock(bank):
 
 
 @pytest.mark.usefixtures("late_statement_timeout")
+@pytest.mark.long
 def test_lock_is_released_after_a_timeout(sync_app, bank, clock):
     def work(event):
         with locked(sync_app), sync_app.Session() as session:
@@ -244,6 +267,7 @@ def test_lock_is_released_after_a_timeout(sync_app, bank, clock):
     assert (bank.failures, locks(bank)) == ([("HandlerTimeout", 1)], [])
 
 
+@pytest.mark.long
 def test_lock_is_released_after_a_cancelled_task(async_app, bank):
     """SQLAlchemy invalidates the connection, which ends its locks in a direct call."""
 
