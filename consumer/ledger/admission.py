@@ -100,7 +100,7 @@ class Admission(ConsumerQueries):
             FROM own LEFT JOIN {processed_messages} p ON p.consumer = %(consumer)s AND event_id = %(id)s
         ), others AS MATERIALIZED (
             SELECT *, (SELECT id FROM {message_failures}
-                WHERE has_started AND consumer = %(consumer)s AND event_id = calls.job_id) AS retry_id
+                WHERE has_started AND consumer = {opaque_consumer} AND event_id = calls.job_id) AS retry_id
             FROM calls WHERE (SELECT decision = 'starts' FROM decided)
         ), dropped AS MATERIALIZED (  -- a call that has started stays in the index, until a success follows its failure
             SELECT %(id)s::uuid AS job_id, false AS may_be_running, has_started OR is_superseded AS stays_indexed
@@ -137,7 +137,7 @@ class Admission(ConsumerQueries):
         )
         -- A requeued dead letter has a ledger row, and its call's rows may have been purged.
         SELECT decision, outcome, outcome IS NOT NULL OR own.position IS NOT NULL,
-            EXISTS (SELECT FROM {message_failures} WHERE consumer = %(consumer)s AND event_id = %(id)s)
+            EXISTS (SELECT FROM {message_failures} WHERE consumer = {opaque_consumer} AND event_id = %(id)s)
         FROM own, decided
     """
 
@@ -209,7 +209,7 @@ class Admission(ConsumerQueries):
                 ORDER BY position
             )
             UPDATE {message_failures} SET lease = NULL, starts = 0, next_attempt_at = now() + %(recheck)s
-            WHERE consumer = %(consumer)s AND event_id = %(id)s
+            WHERE consumer = {opaque_consumer} AND event_id = %(id)s
                 AND event_id IN (SELECT job_id FROM calls WHERE failed_at = (SELECT min(failed_at) FROM calls))
                 AND EXISTS (SELECT FROM calls WHERE outcome = 'waiting')
                 AND NOT EXISTS (SELECT FROM calls WHERE outcome = 'applied')

@@ -83,7 +83,7 @@ class KeyBacklog(ConsumerQueries):
         """
         statement = """
             WITH finished AS (
-                DELETE FROM {consumer_key_backlog} WHERE consumer = %(consumer)s AND event_id = %(id)s
+                DELETE FROM {consumer_key_backlog} WHERE consumer = {opaque_consumer} AND event_id = %(id)s
             )
             UPDATE {message_failures} SET
                 lease = CASE WHEN lease = %(lease)s::uuid THEN lease END,
@@ -92,7 +92,7 @@ class KeyBacklog(ConsumerQueries):
                     + make_interval(secs => CASE WHEN lease = %(lease)s::uuid THEN %(seconds)s::float8 ELSE 0 END)
             WHERE id = (
                 SELECT id FROM {message_failures}
-                WHERE consumer = %(consumer)s AND next_attempt_at IS NULL AND event_id = (
+                WHERE consumer = {opaque_consumer} AND next_attempt_at IS NULL AND event_id = (
                     SELECT event_id FROM {consumer_key_backlog}
                     WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = %(key)s AND event_id <> %(id)s
                     ORDER BY position LIMIT 1)

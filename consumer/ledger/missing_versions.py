@@ -37,7 +37,7 @@ class MissingVersions(ConsumerQueries):
         statement = """
             WITH parked AS MATERIALIZED (
                 SELECT id, version, dense_rank() OVER (ORDER BY version) AS n FROM {message_failures}
-                WHERE consumer = %(consumer)s AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
+                WHERE consumer = {opaque_consumer} AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
                     AND version > %(version)s
                 ORDER BY version LIMIT %(limit)s
             )
@@ -52,17 +52,18 @@ class MissingVersions(ConsumerQueries):
     def has_predecessor(self, connection: Connection, entity: Entity, awaited: int, version: int) -> bool:
         """Whether an event below `version` is queued that has the awaited version, or may skip it.
 
-        Reads the key's lowest parked event (message_failures_gap) and its retries.
+        Reads the key's lowest parked event (message_failures_gap). If that does not decide, scans the consumer's
+        retries or the key's rows, because no index has only the key's retries.
         """
         statement = """
             SELECT 1 FROM ((
                 SELECT version, past_gap FROM {message_failures}
-                WHERE consumer = %(consumer)s AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
+                WHERE consumer = {opaque_consumer} AND reason = 'gap' AND topic = %(topic)s AND key = %(key)s
                     AND version >= %(awaited)s
                 ORDER BY version LIMIT 1
             ) UNION ALL (
                 SELECT version, past_gap FROM {message_failures}
-                WHERE consumer = %(consumer)s AND reason = 'failed' AND topic = %(topic)s AND key = %(key)s
+                WHERE consumer = {opaque_consumer} AND reason = 'failed' AND topic = %(topic)s AND key = %(key)s
                     AND hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND dead_letter IS NULL
             )) AS queued
             WHERE version = %(awaited)s OR (past_gap AND version < %(version)s) LIMIT 1

@@ -89,9 +89,11 @@ _INSERT_SHARED = with_settings(
         INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
         SELECT {EVENT_VALUES}, '{SHARED}', %(version)s FROM inserted
         WHERE NOT EXISTS (
-            SELECT FROM {{entity_versions}}
-            WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = ANY (%(sharing_types)s) AND key = %(key)s
-                AND version >= %(version)s)
+            -- Hiding the array's length keeps the generic plan as cheap as a custom one, which avoids replanning.
+            SELECT FROM unnest((SELECT %(sharing_types)s::text[])) AS sharing (type)
+            WHERE %(version)s <= (
+                SELECT version FROM {{entity_versions}}
+                WHERE consumer = %(consumer)s AND topic = %(topic)s AND type = sharing.type AND key = %(key)s))
         ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = %(version)s, {STORE_EVENT}
         WHERE v.version < %(version)s AND {_NOT_RECORDED_EARLIER}
         RETURNING 1
@@ -153,7 +155,7 @@ _INSERT_FROM_BACKLOG = with_settings(
         RETURNING 1
     ), finished AS (
         DELETE FROM {consumer_key_backlog}
-        WHERE consumer = %(consumer)s AND event_id = (SELECT %(event_id)s::uuid FROM leased)
+        WHERE consumer = {opaque_consumer} AND event_id = (SELECT %(event_id)s::uuid FROM leased)
     ), following AS (
         UPDATE {message_failures} SET
             lease = CASE WHEN lease = %(lease)s THEN lease END,
@@ -162,7 +164,7 @@ _INSERT_FROM_BACKLOG = with_settings(
                 + make_interval(secs => CASE WHEN lease = %(lease)s THEN %(lease_seconds)s::float8 ELSE 0 END)
         WHERE id = (
             SELECT id FROM {message_failures}
-            WHERE consumer = %(consumer)s AND event_id = (SELECT ids[2] FROM heads, leased)
+            WHERE consumer = {opaque_consumer} AND event_id = (SELECT ids[2] FROM heads, leased)
                 AND coalesce(next_attempt_at, 'infinity') = 'infinity'  -- IS NULL could scan message_failures_due
             FOR UPDATE SKIP LOCKED)
     )""",
@@ -360,12 +362,13 @@ class ProcessedMessages(ConsumerQueries):
         return bool(self._run(connection, statement, parameters).fetchall())
 
     def mark(self, connection: Connection, ids: Iterable[uuid.UUID], outcome: str) -> None:
-        """Set an outcome other than ``applied`` on ledger rows that this transaction inserted."""
+        """Set an outcome other than ``applied`` on ledger rows that this transaction inserted. Uses the primary key."""
         statement = """
-            UPDATE {processed_messages} SET outcome = %(outcome)s, processed_at = now()
-            WHERE consumer = %(consumer)s AND event_id = ANY (%(ids)s::uuid[])
+            INSERT INTO {processed_messages} (consumer, outcome, event_id)
+            SELECT %(consumer)s, %(outcome)s, unnest(%(ids)s::uuid[])
+            ON CONFLICT (consumer, event_id) DO UPDATE SET outcome = excluded.outcome, processed_at = now()
         """
-        self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(ids), "outcome": outcome})
+        self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(set(ids)), "outcome": outcome})
 
     def since(self, connection: Connection, since: datetime) -> Iterator[tuple[uuid.UUID, str, datetime]]:
         """Stream (ID, outcome, time) of events processed since `since`, by primary key. Requires a transaction."""

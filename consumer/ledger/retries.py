@@ -320,9 +320,8 @@ class Retries(ConsumerQueries):
             UPDATE {message_failures} SET lease = NULL,
                 starts = CASE WHEN next_attempt_at IS NULL THEN starts ELSE greatest(starts - 1, 0) END,
                 next_attempt_at = CASE WHEN next_attempt_at IS NOT NULL THEN clock_timestamp() END
-            WHERE id IN (
-                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED
-            )
+            WHERE id = ANY (ARRAY(
+                SELECT id FROM {message_failures} WHERE id = ANY (%s::bigint[]) AND lease = %s FOR UPDATE SKIP LOCKED))
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, ([row.id for row in rows], lease))
@@ -332,10 +331,11 @@ class Retries(ConsumerQueries):
         statement = """
             UPDATE {message_failures}
             SET next_attempt_at = greatest(next_attempt_at, clock_timestamp() + make_interval(secs => %s))
-            WHERE id IN (
+            WHERE id = ANY (ARRAY(
                 SELECT id FROM {message_failures}
-                WHERE id = ANY (%s::bigint[]) AND lease = %s AND next_attempt_at IS NOT NULL FOR UPDATE SKIP LOCKED
-            )
+                WHERE id = ANY (%s::bigint[]) AND lease = %s
+                    AND coalesce(next_attempt_at, 'infinity') < 'infinity'  -- IS NOT NULL could scan another index
+                FOR UPDATE SKIP LOCKED))
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, (seconds, [row.id for row in rows], lease))
@@ -348,12 +348,11 @@ class Retries(ConsumerQueries):
         """
         of_types = "" if types is None else "AND type = ANY (%(types)s::text[])"
         statement = f"""
-            UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id IN (
+            UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
                 SELECT id FROM {{message_failures}}
                 WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} AND lease IS NULL
                     AND next_attempt_at > now()
-                LIMIT %(limit)s FOR UPDATE SKIP LOCKED
-            )
+                LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         """  # noqa: S608 - only a constant fragment is interpolated
         parameters = {"consumer": self.consumer, "types": list(types or ()), "limit": limit}
         return self._run(connection, statement, parameters).rowcount

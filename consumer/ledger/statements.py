@@ -5,6 +5,11 @@ Invariants:
 * Table names are schema-qualified, so a handler's search_path cannot redirect a statement.
 * Lock waits are bounded, because the holder may be frozen; a timeout raises ``LockNotAvailable``. This limit does not
   apply to handlers' statements or to COMMIT.
+* A statement that runs for each event should not need current statistics. The planner expects at most one row for a
+  consumer that ANALYZE has not seen, so a scan of all its rows appears as cheap as a lookup. Such a statement therefore
+  finds several rows by an upsert or by one subquery per row, never by a join or ``= ANY`` on part of a key. If several
+  indexes begin with ``consumer``, it compares that column with ``{opaque_consumer}``. That cannot help while the
+  statistics describe an almost empty table, which autovacuum corrects after 50 changed rows.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -27,6 +32,8 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
+#: Hides the consumer's name from the planner, which then expects as many rows as for an average consumer.
+_OPAQUE_CONSUMER = sql.SQL("(SELECT %(consumer)s::text)")
 _PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?(.?)")
 _PLAIN_TEXT = re.compile(r"[\w *./:+-]*", re.ASCII)
 TABLES = (
@@ -114,8 +121,9 @@ class ConsumerQueries:
 
 @lru_cache(maxsize=1024)
 def qualify(schema: str, statement: str) -> str:
-    """Replace each ``{table}`` with its quoted, schema-qualified name. Cached, because it runs for every event."""
-    return sql.SQL(statement).format(**{name: sql.Identifier(schema, name) for name in TABLES}).as_string(None)
+    """Fill in ``{opaque_consumer}``, and each ``{table}`` with its schema. Cached, because it runs for every event."""
+    tables = {name: sql.Identifier(schema, name) for name in TABLES}
+    return sql.SQL(statement).format(opaque_consumer=_OPAQUE_CONSUMER, **tables).as_string(None)
 
 
 def with_lock_timeout(statement: str, columns: str = "work.*") -> str:

@@ -62,12 +62,19 @@ _INSERT_MISSING = with_lock_timeout("""
     ON CONFLICT (consumer, topic, type, key) DO NOTHING RETURNING key
 """)
 
-#: The "C" collation locks the rows in the order in which Python sorts them for `_INSERT_MISSING`.
+#: Looks up the entity in a row of ``batch``. The LIMIT keeps the planner from turning the subquery into a join.
+_LOOKUP = f"""
+    SELECT {STORED_COLUMNS} FROM {{entity_versions}}
+    WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key LIMIT 1"""
+
+#: Locks the rows in the same order as `_INSERT_MISSING`. The first subquery sets the timeout before any lock is taken.
 _LOCK = with_lock_timeout(f"""
-    SELECT {STORED_COLUMNS} FROM before, {{entity_versions}} v
-    WHERE consumer = %(consumer)s
-        AND (topic, type, key) IN (SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]))
-    ORDER BY topic COLLATE "C", type COLLATE "C", key COLLATE "C" FOR UPDATE OF v
+    SELECT stored.* FROM (
+        SELECT topic, type, key
+        FROM before,
+            unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) WITH ORDINALITY AS e (topic, type, key, n)
+        ORDER BY n
+    ) AS batch, LATERAL ({_LOOKUP} FOR UPDATE) AS stored
 """)
 
 #: The update is unconditional, because `VersionRules` has compared the versions while holding the lock.
@@ -144,9 +151,9 @@ class Versions(ConsumerQueries):
         if not entities:
             return {}
         statement = f"""
-            SELECT {STORED_COLUMNS} FROM {{entity_versions}}
-            WHERE consumer = %(consumer)s AND (topic, type, key) IN (
-                SELECT * FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]))
+            SELECT stored.*
+            FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) AS batch (topic, type, key),
+                LATERAL ({_LOOKUP}) AS stored
         """
         return stored_versions(self._run(connection, statement, self._batch_parameters(entities)).fetchall())
 
@@ -159,13 +166,15 @@ class Versions(ConsumerQueries):
                 SELECT '{SEQUENCE}'  -- precedes every event type
                 UNION ALL
                 SELECT (
-                    SELECT min(type) FROM {{entity_versions}}
-                    WHERE consumer = %(consumer)s AND topic = %(topic)s AND type > name)
+                    SELECT type FROM {{entity_versions}}
+                    WHERE consumer = %(consumer)s AND topic = %(topic)s AND type > name ORDER BY type LIMIT 1)
                 FROM types WHERE name IS NOT NULL
+            ), batch (topic, type, key) AS (
+                -- Hiding the number of keys keeps the estimated cost too low for JIT compilation.
+                SELECT %(topic)s::text, name, key FROM types, unnest((SELECT %(keys)s::text[])) AS key
+                WHERE name NOT IN ('{SEQUENCE}', '{SHARED}')
             )
-            SELECT {STORED_COLUMNS} FROM {{entity_versions}}
-            WHERE consumer = %(consumer)s AND topic = %(topic)s AND key = ANY (%(keys)s::text[])
-                AND type = ANY (ARRAY(SELECT name FROM types WHERE name NOT IN ('{SEQUENCE}', '{SHARED}')))
+            SELECT stored.* FROM batch, LATERAL ({_LOOKUP}) AS stored
         """
         parameters = {"consumer": self.consumer, "topic": topic, "keys": text_array(keys)}
         return stored_versions(self._run(connection, statement, parameters).fetchall())
@@ -210,10 +219,11 @@ class Versions(ConsumerQueries):
     def mark_reused(self, connection: Connection, latest: Mapping[Entity, Origin]) -> None:
         """Make the status report locked entities, until an event after their `latest` one is applied."""
         statement = """
-            UPDATE {entity_versions} v SET reused_at = greatest(reused_at, to_timestamp(microseconds / 1e6::float8))
+            INSERT INTO {entity_versions} AS v (consumer, topic, type, key, reused_at)
+            SELECT %(consumer)s, topic, type, key, to_timestamp(microseconds / 1e6::float8)
             FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[], %(microseconds)s::bigint[])
                 AS batch (topic, type, key, microseconds)
-            WHERE v.consumer = %(consumer)s AND v.topic = batch.topic AND v.type = batch.type AND v.key = batch.key
+            ON CONFLICT (consumer, topic, type, key) DO UPDATE SET reused_at = greatest(v.reused_at, excluded.reused_at)
         """
         parameters = self._batch_parameters(latest)
         parameters["microseconds"] = [origin.microseconds for origin in latest.values()]
