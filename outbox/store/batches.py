@@ -171,9 +171,11 @@ class BatchQueries(Queries):
             self._sql("""
             SELECT {batch}, s.stream, s.lanes, s.events, extract(epoch FROM clock_timestamp() - b.sealed_at)::float8
             FROM {outbox_stream} s JOIN {outbox_batch} b USING (seq)
-            WHERE s.stream = %s AND s.seq > %s AND {fence} ORDER BY s.seq LIMIT %s
+            WHERE s.stream = %(stream)s AND s.seq > %(seq)s AND {fence}
+              AND b.seq > %(seq)s  -- or a merge join would start at the oldest batch
+            ORDER BY s.seq LIMIT %(limit)s
             """),
-            (stream, seq, limit),
+            {"stream": stream, "seq": seq, "limit": limit},
         ).fetchall()
         return [StreamBatch(Batch(*row[:9]), StreamPart(*row[9:])) for row in rows]
 

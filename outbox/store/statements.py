@@ -44,6 +44,13 @@ _ROW: Final = (
 _IN_WINDOW: Final = (
     "NOT pg_visible_in_snapshot(xid, %(prev)s::pg_snapshot) AND pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)"
 )
+#: Rows of the transactions that were running in snapshot ``prev`` and have committed since. The range is redundant, but
+#: without it the planner scans the table if a few large transactions have written most of its rows.
+_COMMITTED_LATE: Final = """
+    xid = ANY (ARRAY(
+        SELECT x FROM pg_snapshot_xip(%(prev)s::pg_snapshot) x WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
+    AND xid >= (SELECT pg_snapshot_xmin(%(prev)s::pg_snapshot))
+    AND xid < (SELECT pg_snapshot_xmax(%(prev)s::pg_snapshot))"""
 _SELECTED: Final = (
     "position > %(after)s AND (%(up_to_position)s::bigint IS NULL OR position <= %(up_to_position)s::bigint)"
     " AND (%(topic)s::text IS NULL OR topic = %(topic)s)"
@@ -73,6 +80,7 @@ class Statements:
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "row": sql.SQL(_ROW),
             "in_window": sql.SQL(_IN_WINDOW),
+            "committed_late": sql.SQL(_COMMITTED_LATE),
             "selected": sql.SQL(_SELECTED),
             "fence": sql.SQL("TRUE"),
         } | {name: sql.Identifier(schema, name) for name in TABLES}

@@ -114,10 +114,7 @@ class WindowQueries(Queries):
                 SELECT position FROM {outbox}
                 WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
                 UNION ALL
-                SELECT position FROM {outbox}
-                WHERE xid = ANY (ARRAY(
-                    SELECT x FROM pg_snapshot_xip(%(prev)s::pg_snapshot) x
-                    WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
+                SELECT position FROM {outbox} WHERE {committed_late}
             )
             SELECT pg_current_snapshot()::text, min(position) FROM fresh WHERE {fence}
             """),
@@ -138,11 +135,7 @@ class WindowQueries(Queries):
                  WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
                  LIMIT %(small)s + 1)
                 UNION ALL
-                (SELECT * FROM {outbox}
-                 WHERE xid = ANY (ARRAY(
-                    SELECT x FROM pg_snapshot_xip(%(prev)s::pg_snapshot) x
-                    WHERE pg_visible_in_snapshot(x, pg_current_snapshot())))
-                 LIMIT %(small)s + 1)
+                (SELECT * FROM {outbox} WHERE {committed_late} LIMIT %(small)s + 1)
             )
             SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> ''
             FROM (SELECT) AS always
