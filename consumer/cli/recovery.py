@@ -90,7 +90,7 @@ def reconcile(
 
     If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
 
-    Exit code 0: no missing, extra or unrestorable events; 3: some were found, even if repaired.
+    Exit code 0: no missing, extra or unrestorable events, and no reused IDs; 3: some were found, even if repaired.
 
     Example: consumer reconcile myapp.handlers:wallet --days 1 --repair
     """
@@ -168,7 +168,7 @@ def reconcile(
                     + ("" if done else "; run the command again to finish"),
                     err=True,
                 )
-    if report.missing or report.extra or report.unrestorable:
+    if report.missing or report.extra or report.unrestorable or report.reused_ids:
         raise typer.Exit(3)
 
 
@@ -225,6 +225,12 @@ def _lines(report: Report, name: str) -> Iterator[str]:
             "--repair cannot apply these events again; if their effects are lost, rebuild the data under a new "
             "consumer name (docs/how-to/rebuild.md)"
         )
+    if report.reused_ids:
+        yield from _listed("reused IDs: only one event with each ID is processed", report.reused_ids)
+        yield (
+            "--repair cannot apply the other events; record them again with new IDs "
+            "(docs/operations/replay.md#reused-ids)"
+        )
     if report.before_start:
         yield f'{report.before_start:,} events were published before the consumer began with start="latest"'
     if lost := _lost_keys(report):
@@ -256,7 +262,13 @@ def _lost_keys(report: Report) -> list[tuple[str, str]]:
 
 def _json(report: Report) -> Iterator[str]:
     """Stream the report as a JSON object with one ID per line, because the IDs may not fit in memory."""
-    kinds = {"missing": report.missing, "late": report.late, "extra": report.extra, "unrestorable": report.unrestorable}
+    kinds = {
+        "missing": report.missing,
+        "late": report.late,
+        "extra": report.extra,
+        "unrestorable": report.unrestorable,
+        "reused_ids": report.reused_ids,
+    }
     counts = {"compared": report.compared, "dead": report.dead, "waiting": report.waiting, "older": report.older} | {
         f"{kind}_count": len(kinds[kind]) for kind in kinds
     }

@@ -370,6 +370,16 @@ class ProcessedMessages(ConsumerQueries):
         """
         self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(set(ids)), "outcome": outcome})
 
+    def before(self, connection: Connection, ids: Sequence[uuid.UUID], time: datetime) -> set[uuid.UUID]:
+        """Return those of the events that were processed before `time`. Uses the primary key."""
+        statement = """
+            SELECT id FROM unnest(%(ids)s::uuid[]) AS id
+            WHERE %(time)s > (
+                SELECT processed_at FROM {processed_messages} WHERE consumer = %(consumer)s AND event_id = id)
+        """
+        parameters = {"consumer": self.consumer, "ids": unsorted_uuid_array(ids), "time": time}
+        return {event_id for (event_id,) in self._run(connection, statement, parameters)}
+
     def since(self, connection: Connection, since: datetime) -> Iterator[tuple[uuid.UUID, str, datetime]]:
         """Stream (ID, outcome, time) of events processed since `since`, by primary key. Requires a transaction."""
         statement = """

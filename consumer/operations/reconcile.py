@@ -3,7 +3,8 @@
 Both are streamed in event ID order and differences spill to files, so memory use is bounded. PostgreSQL sorts the
 outbox on disk.
 
-The ledger does not record an event's outbox, so an event is extra only if every outbox of the consumer lacks it.
+The ledger does not record an event's outbox, so an event is extra only if every outbox of the consumer lacks it. Nor
+does it record the content, so only the outbox can show that different events have one ID.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from itertools import islice
+from itertools import groupby, islice
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
@@ -25,6 +26,7 @@ from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
 from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
+from outbox.store.reconciliation import RepeatedEvent
 from outbox.transport import is_queue, topic_of
 from outbox.transport.naming import outbox_of
 
@@ -94,6 +96,8 @@ class Report:
         before_start: Not in the ledger because they precede the consumer's ``start="latest"``.
         unrestorable: Applied once, but their ledger rows were deleted, and their keys' versions now refuse them.
             Those that have not been delivered again are also `missing`.
+        reused_ids: IDs of several different events, of which the consumer processes only one. Includes an ID that was
+            processed before the period and recorded again in it, if the outbox lacks the first event.
     """
 
     compared: int = 0
@@ -109,6 +113,7 @@ class Report:
     unchecked: int = 0
     before_start: int = 0
     unrestorable: Found = field(default_factory=Found)
+    reused_ids: Found = field(default_factory=Found)
 
 
 def reconcile(
@@ -138,14 +143,23 @@ def reconcile(
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     recorded = store.events.recorded(outbox, consumer.topics, since)
-    processed = Ledger(consumer.name, ledger_schema).processed.since(ledger, since - _CLOCK_SKEW)
+    ledger_rows = Ledger(consumer.name, ledger_schema).processed
+    ledger_since = since - _CLOCK_SKEW
+    processed = ledger_rows.since(ledger, ledger_since)
     expected_events = (
         each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps
     )
     starts = _start_seconds(consumer, ledger, ledger_schema, clock_offsets or {})
     missing_or_stale = Found()
+    recorded_again = Found()
+    last_missing: uuid.UUID | None = None
     unapplied = _unapplied(expected_events, processed, report, unknown)
     while page := list(islice(unapplied, _UNAPPLIED_BATCH)):
+        absent_ids = [event.id for event, outcome in page if outcome is None]
+        processed_earlier = ledger_rows.before(ledger, absent_ids, ledger_since)
+        for event_id in sorted(processed_earlier):
+            recorded_again.add(event_id)
+        page = [(event, outcome) for event, outcome in page if event.id not in processed_earlier]
         absent = [event.position for event, outcome in page if outcome is None]
         before_start = set[int]()
         for topic, seconds in starts.items():
@@ -157,9 +171,12 @@ def reconcile(
             if outcome is None and _due(event) > now - grace:
                 report.late.add(event.id, event.position)
                 continue
-            if outcome is None:
+            if outcome is None and event.id != last_missing:  # a repair can apply only one event per ID
                 report.missing.add(event.id, event.position)
+                last_missing = event.id
             missing_or_stale.add(event.id, event.position)
+    repeated = store.reconciliation.repeated(outbox, consumer.topics, since)
+    report.reused_ids = _reused_ids(consumer, repeated, recorded_again)
     report.outbox = store.names.namespace(outbox).outbox
     expected = [*published, *KnownOutboxes(consumer.name, ledger_schema).all(ledger)]
     report.unchecked_outboxes = _unchecked_outboxes(
@@ -203,13 +220,60 @@ def repairable(report: Report) -> Iterator[tuple[uuid.UUID, int]]:
 
     Publishing the others would give them ledger rows without effects.
     """
-    unrestorable = iter(report.unrestorable)
-    excluded = next(unrestorable, None)
-    for event_id, position in report.missing.numbered():
+    return _without(report.missing, report.unrestorable)
+
+
+def _without(entries: Found, exclusions: Found) -> Iterator[tuple[uuid.UUID, int]]:
+    """Yield the ID and number of each entry that is not excluded. Both lists must be in ID order."""
+    remaining = iter(exclusions)
+    excluded = next(remaining, None)
+    for event_id, number in entries.numbered():
         while excluded is not None and excluded < event_id:
-            excluded = next(unrestorable, None)
+            excluded = next(remaining, None)
         if event_id != excluded:
-            yield event_id, position
+            yield event_id, number
+
+
+def _reused_ids(consumer: Consumer, repeated: Iterable[RepeatedEvent], recorded_again: Found) -> Found:
+    """Return the IDs whose events differ, followed by those of `recorded_again` whose first event is unknown.
+
+    Args:
+        repeated: In ID order.
+        recorded_again: The sorted IDs that were processed before the period and recorded in it.
+    """
+    reused = Found()
+    compared = Found()
+    # An ignored event has no ledger row, unless it is a step. An event that awaits a handler has one.
+    in_ledger = (
+        each for each in repeated if not consumer.ignores(each.type) or each.type in consumer.handler_table.steps
+    )
+    for event_id, events in groupby(in_ledger, key=lambda event: event.id):
+        contents = set[tuple[object, ...]]()
+        in_period = False
+        before_period = False
+        for event in events:
+            in_period |= event.is_in_period
+            before_period |= not event.is_in_period
+            if len(contents) < 2:  # a producer may have given one ID to all its events
+                contents.add(_content(event))
+        is_reused = len(contents) > 1 and in_period
+        if is_reused:
+            reused.add(event_id)
+        if is_reused or before_period:
+            compared.add(event_id)
+    if consumer.has_queues:  # calls are deduplicated by ID on purpose, and a long-delayed job is recorded twice
+        return reused
+    uncompared = (event_id for event_id, _ in _without(recorded_again, compared))
+    for event_id, _ in groupby(uncompared):  # two pages may have added an ID
+        reused.add(event_id)
+    return reused
+
+
+def _content(event: RepeatedEvent) -> tuple[object, ...]:
+    """Return what a producer's retry leaves unchanged. Its time, source and headers may differ."""
+    if is_queue(event.topic):  # an ID deduplicates the calls of a task by design, whatever their arguments
+        return (event.type,)
+    return event.topic, event.type, event.key, event.version, event.digest
 
 
 def _unapplied(

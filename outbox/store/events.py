@@ -126,14 +126,14 @@ class EventQueries:
         return cast(datetime, row[0])
 
     def recorded(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[Recorded]:
-        """Stream the events recorded since `since`, ordered by ID. Needs a transaction; scans and sorts the outbox."""
+        """Stream the events recorded since `since`, by ID and position. Needs a transaction; sorts the outbox."""
         with connection.cursor(name="recorded", binary=True) as cursor:
             cursor.itersize = 5000
             cursor.execute(
                 self._sql("""
                 SELECT event_id, position, type, created_at,
                        CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END FROM {outbox}
-                WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id
+                WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id, position
                 """),
                 (since, list(topics)),
             )

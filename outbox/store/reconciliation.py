@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from datetime import datetime
 from typing import NamedTuple
 
 from outbox.store.statements import Connection, Queries
@@ -20,8 +21,47 @@ class VersionedEvent(NamedTuple):
     version: int
 
 
+class RepeatedEvent(NamedTuple):
+    """One of several outbox rows with the same ID.
+
+    Attributes:
+        digest: The SHA-256 of the payload.
+        is_in_period: Whether it was recorded in the period that is compared.
+    """
+
+    id: uuid.UUID
+    topic: str
+    type: str
+    key: str | None
+    version: int | None
+    digest: bytes
+    is_in_period: bool
+
+
 class ReconciliationQueries(Queries):
-    """Queries on outbox rows by position."""
+    """Queries on outbox rows by position or ID."""
+
+    def repeated(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[RepeatedEvent]:
+        """Stream, by ID, all retained rows of each ID that has several and was last recorded at or after `since`.
+
+        Needs a transaction. Scans the outbox and sorts the IDs, then reads only the repeated rows by primary key.
+        """
+        query = self._sql("""
+            SELECT event_id, content.*, created_at >= %(since)s FROM (
+                SELECT event_id, position, created_at,
+                    count(*) OVER same_id AS copies, max(created_at) OVER same_id AS last_recorded_at
+                FROM {outbox} WHERE topic = ANY (%(topics)s) WINDOW same_id AS (PARTITION BY event_id)
+            ) AS counted, LATERAL (
+                SELECT topic, type, key, version, sha256(data) FROM {outbox} WHERE position = counted.position LIMIT 1
+            ) AS content
+            WHERE copies > 1 AND last_recorded_at >= %(since)s
+            ORDER BY event_id
+        """)
+        with connection.cursor(name="repeated", binary=True) as cursor:
+            cursor.itersize = 5000
+            cursor.execute(query, {"topics": list(topics), "since": since})
+            for row in cursor:
+                yield RepeatedEvent(*row)
 
     def versioned(self, connection: Connection, positions: Sequence[int]) -> list[VersionedEvent]:
         """Return those of the events that have a key and a version. Uses the primary key."""

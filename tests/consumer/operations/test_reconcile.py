@@ -201,6 +201,8 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
         "extra": [],
         "unrestorable_count": 0,
         "unrestorable": [],
+        "reused_ids_count": 0,
+        "reused_ids": [],
         "before_start": 0,
         "lost_versions": [],
         "outbox": None,
