@@ -68,11 +68,12 @@ _LOOKUP = f"""
     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key LIMIT 1"""
 
 #: Locks the rows in the same order as `_INSERT_MISSING`. The first subquery sets the timeout before any lock is taken.
+#: Hiding the arrays' length keeps the generic plan as cheap as a custom one, which avoids replanning.
 _LOCK = with_lock_timeout(f"""
     SELECT stored.* FROM (
         SELECT topic, type, key
-        FROM before,
-            unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) WITH ORDINALITY AS e (topic, type, key, n)
+        FROM before, unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
+            WITH ORDINALITY AS entities (topic, type, key, n)
         ORDER BY n
     ) AS batch, LATERAL ({_LOOKUP} FOR UPDATE) AS stored
 """)
