@@ -9,25 +9,11 @@ sees their final state.
 from __future__ import annotations
 
 import copy
-from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-#: Levels of nested dictionaries that are followed.
-_DEPTH = 4
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Snapshot:
-    """An object and, for a container, a copy of its content."""
-
-    value: Any
-    content: Any = None
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Snapshot) and self.value is other.value and self.content == other.content
+from consumer.processing.snapshots import DEPTH, Snapshot, snapshot
 
 
 class AttributeHistory:
@@ -36,8 +22,8 @@ class AttributeHistory:
     def __init__(self, target: object, is_tracked: Callable[[str], bool]) -> None:
         self._attributes = vars(target)
         self._is_tracked = is_tracked
-        self._recorded: dict[str, _Snapshot] | None = None
-        self._final: dict[str, _Snapshot] | None = None
+        self._recorded: dict[str, Snapshot] | None = None
+        self._final: dict[str, Snapshot] | None = None
 
     def record(self) -> Callable[[], None]:
         """Return a function that brings back the current state. Call these functions in order."""
@@ -54,39 +40,24 @@ class AttributeHistory:
         if self._final is not None:
             self._replay(self._recorded, self._final)
 
-    def _take(self) -> dict[str, _Snapshot]:
-        return {name: _snapshot(value, _DEPTH) for name, value in self._attributes.items() if self._is_tracked(name)}
+    def _take(self) -> dict[str, Snapshot]:
+        return {name: snapshot(value) for name, value in self._attributes.items() if self._is_tracked(name)}
 
-    def _replay(self, previous: dict[str, _Snapshot] | None, wanted: dict[str, _Snapshot]) -> None:
+    def _replay(self, previous: dict[str, Snapshot] | None, wanted: dict[str, Snapshot]) -> None:
         if previous is None:
             previous = self._take()
             self._final = previous
-        _apply_to_dict(self._attributes, previous, wanted, _DEPTH)
+        _apply_to_dict(self._attributes, previous, wanted, DEPTH)
 
 
-def is_container(value: object) -> bool:
-    """Whether changes inside the value are replayed."""
-    return isinstance(value, dict | list | deque | set)
-
-
-def _snapshot(value: Any, depth: int) -> _Snapshot:
-    if isinstance(value, dict) and depth:
-        return _Snapshot(value, {key: _snapshot(item, depth - 1) for key, item in value.items()})
-    if isinstance(value, list | deque):
-        return _Snapshot(value, list(map(_Snapshot, value)))
-    if isinstance(value, set):
-        return _Snapshot(value, set(value))
-    return _Snapshot(value)
-
-
-def _apply_to_dict(live: dict[Any, Any], old: dict[Any, _Snapshot], new: dict[Any, _Snapshot], depth: int) -> None:
+def _apply_to_dict(live: dict[Any, Any], old: dict[Any, Snapshot], new: dict[Any, Snapshot], depth: int) -> None:
     """Make the changes between two snapshots in `live`."""
     for key in old.keys() - new.keys():
         live.pop(key, None)
     for key, after in new.items():
         before = old.get(key)
         if before is None or before.value is not after.value:
-            before = _snapshot(after.value, depth)
+            before = snapshot(after.value, depth)
             live[key] = after.value
         if before == after:
             continue

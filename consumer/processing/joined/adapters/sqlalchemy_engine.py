@@ -192,7 +192,7 @@ class _EngineScope(Scope):
                 self.unflushed.add(session)
             # A Session is inactive after a failed flush, which has already called its rollback listeners.
             if error is not None and tracked.is_joined and session.in_transaction() and session.is_active:
-                tracked.abandon()
+                tracked.defer_rollback(is_recorded=False)
         self.loan.is_closing = True
         try:
             if self._context:
@@ -303,15 +303,30 @@ class _AfterCommit(_ListenerCollection[Session]):
             return
         if self:
             tracked.defer_after_commit(list(self))
+            dispatch = session.dispatch
+            dispatch.after_rollback.for_modify(dispatch).__class__ = _AfterRollback
+            dispatch.after_soft_rollback.for_modify(dispatch).__class__ = _AfterRollback
         if not session.in_nested_transaction():
-            tracked.defer_rollback()
+            tracked.defer_rollback(is_recorded=bool(self))
 
 
-class _AfterTransactionEnd(_ListenerCollection[Session]):
+class _AfterRollback(_ListenerCollection[Session]):
     __slots__ = ()
 
-    def __call__(self, session: Session, transaction: SessionTransaction) -> None:
-        if not (self and (tracked := _joined(session)) and tracked.defer_transaction_end(list(self), transaction)):
+    def __call__(self, session: Session, *transaction: SessionTransaction) -> None:
+        if self and (tracked := _joined(session)) and tracked.pending:
+            tracked.pending.call(self, session, *transaction)
+        else:
+            super().__call__(session, *transaction)
+
+
+class _AfterTransactionEnd(_AfterRollback):
+    __slots__ = ()
+
+    def __call__(self, session: Session, transaction: SessionTransaction) -> None:  # type: ignore[override]  # has one
+        if transaction.parent and not transaction.nested:  # a flush
+            _ListenerCollection.__call__(self, session, transaction)
+        elif not (self and (tracked := _joined(session)) and tracked.defer_transaction_end(list(self), transaction)):
             super().__call__(session, transaction)
 
 

@@ -13,11 +13,20 @@ from weakref import WeakKeyDictionary
 from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
-from consumer.processing.joined.hook_state import AttributeHistory, is_container
+from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Hook, Loan
+from consumer.processing.pending_commits import (
+    SESSION_ATTRIBUTES,
+    Entry,
+    PendingCommits,
+    containers_in,
+    entries,
+    is_unset,
+)
+from consumer.processing.snapshots import is_container
 
-_SESSION_ATTRIBUTES = frozenset({*vars(Session()), *dir(Session)} - {"info"})
+_ABSENT = object()
 Listeners = list[Callable[..., None]]
 
 
@@ -33,6 +42,7 @@ class TrackedSession:
         is_lent: It has used the event's transaction.
         context: Where it last began a transaction.
         rollback_hooks: The calls of its rollback listeners, in case the event fails.
+        pending: Its commits, once the listeners of one have been deferred.
     """
 
     def __init__(
@@ -47,9 +57,10 @@ class TrackedSession:
         self.context: Context | None = None
         self.rollback_hooks: list[Hook] = []
         self._restores: list[Callable[[], None]] = []  # of the commit hooks since the last rollback hook
-        self.history = AttributeHistory(session, lambda name: name not in _SESSION_ATTRIBUTES)
-        self._keys_before_commit: set[object] = set()
+        self.history = AttributeHistory(session, lambda name: name == "info" or name not in SESSION_ATTRIBUTES)
+        self.pending: PendingCommits | None = None
         self._committed: SessionTransaction | None = None
+        self._listener_state = _ListenerState(session)
 
     @property
     def is_ours(self) -> bool:
@@ -62,20 +73,19 @@ class TrackedSession:
         return self.is_lent or not (self.is_separate or self.is_foreign)
 
     def before_commit(self) -> None:
-        self._keys_before_commit = set(self._session.info)
+        if self.pending:
+            self.pending.restore_state()
+        self._listener_state.before_commit()
 
     def defer_after_commit(self, listeners: Listeners) -> None:
         session = self._session
         savepoint = session.get_nested_transaction()
         self._committed = savepoint or session.get_transaction()
         self._defer(listeners, (), savepoint, self._changed_values())
-        # Remove what the commit's listeners have left, or the next commit could not be seen to set it again. After a
-        # savepoint, they may still be filling a container for the transaction's hook.
-        left_by_listeners = session.info.keys() - self._keys_before_commit
-        if removed := [key for key in left_by_listeners if not (savepoint and is_container(session.info[key]))]:
-            for key in removed:
-                del session.info[key]
+        if self._listener_state.unset(is_savepoint=savepoint is not None):
             self.history.skip_changes()
+        self.pending = self.pending or PendingCommits(self._loan.fail, keep_work=False)
+        self.pending.add(session, savepoint and savepoint.parent)
 
     def defer_transaction_end(self, listeners: Listeners, transaction: SessionTransaction) -> bool:
         """Defer the listeners if they follow deferred ones, whose results they often use. Return whether they do."""
@@ -83,11 +93,17 @@ class TrackedSession:
             self._defer(listeners, (transaction,), self._session.get_nested_transaction(), {})
         return transaction is self._committed
 
-    def defer_rollback(self) -> None:
-        """Prepare to tell the listeners that the event's failure has undone the Session's current transaction."""
+    def defer_rollback(self, *, is_recorded: bool) -> None:
+        """Prepare to tell the listeners that the event's failure has undone the Session's current transaction.
+
+        Args:
+            is_recorded: A commit hook has recorded the transaction's state.
+        """
         dispatch = self._session.dispatch
         if not (dispatch.after_rollback or dispatch.after_soft_rollback):
             return
+        if not is_recorded:
+            self._restores.append(self.history.record())
         transaction = self._session.get_transaction()
         soft_listeners = list(dispatch.after_soft_rollback)
 
@@ -98,11 +114,6 @@ class TrackedSession:
         call = partial(self._call, [*dispatch.after_rollback, after_soft_rollback], (), None, self._restores)
         self._restores = []
         self.rollback_hooks.append(Hook(call, self.context or copy_context()))
-
-    def abandon(self) -> None:
-        """Note that the handler has failed while the Session's transaction was open."""
-        self._restores.append(self.history.record())
-        self.defer_rollback()
 
     def release(self) -> None:
         """Return the Session's connections, so that it can be used after the call. Its objects stay loaded."""
@@ -115,6 +126,7 @@ class TrackedSession:
     def finish(self) -> None:
         """Restore the Session's final state, and drop the contexts, whose reference cycles would keep it in memory."""
         self.history.finish()
+        self._listener_state.close()
         self.context = None
         self.rollback_hooks.clear()
 
@@ -156,6 +168,64 @@ class TrackedSession:
             if not all(map(operator.is_, loaded.values(), map(known.get, loaded))):
                 changed[state] = self._values[state] = dict(loaded)
         return changed
+
+
+class _ListenerState:
+    """What listeners have set in a Session while it flushed or committed.
+
+    A commit's listeners would remove it. If it stayed, the next transaction would add its work to the same object, or
+    could not be seen to set the same flag again.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._before_commit: dict[Entry, Any] = {}
+        self._earlier: dict[Entry, Any] = {}  # for each entry that a flush has set, the value that it replaced
+        self._wraps_flush = bool(session.dispatch.after_commit) and "flush" not in vars(session)
+        if self._wraps_flush:  # no event marks the end of every flush
+            vars(session)["flush"] = partial(self._flush, session.flush)
+
+    def before_commit(self) -> None:
+        self._before_commit = entries(self._session)
+
+    def unset(self, *, is_savepoint: bool) -> bool:
+        """Remove what belongs to the commit that has just ended. Return whether there was anything."""
+        self._note_changes(self._before_commit)
+        removed = [entry for entry, value in entries(self._session).items() if self._ends(entry, value, is_savepoint)]
+        for entry in removed:
+            earlier = self._earlier.pop(entry)
+            if earlier is _ABSENT:
+                del entry.owner(self._session)[entry.name]
+            else:
+                entry.owner(self._session)[entry.name] = earlier
+        if not is_savepoint:
+            self._earlier.clear()
+        return bool(removed)
+
+    def close(self) -> None:
+        if self._wraps_flush:
+            vars(self._session).pop("flush", None)
+
+    def _ends(self, entry: Entry, value: object, is_savepoint: bool) -> bool:
+        if entry not in self._earlier:
+            return False
+        is_new_key = not entry.is_attribute and entry not in self._before_commit
+        if is_savepoint:  # listeners may ignore it, and still be collecting work for the transaction
+            return is_new_key and not containers_in(value)
+        return is_new_key or not is_container(value)  # the history can divide a container, so it may stay
+
+    def _flush(self, flush: Callable[..., None], *arguments: Any, **options: Any) -> None:
+        before = entries(self._session)
+        try:
+            flush(*arguments, **options)
+        finally:
+            self._note_changes(before)
+
+    def _note_changes(self, before: dict[Entry, Any]) -> None:
+        for entry, value in entries(self._session).items():
+            earlier = before.get(entry, _ABSENT)
+            if value is not earlier and (earlier is _ABSENT or is_unset(earlier)):
+                self._earlier[entry] = earlier
 
 
 def _restore_values(values: dict[InstanceState[Any], dict[str, Any]]) -> None:

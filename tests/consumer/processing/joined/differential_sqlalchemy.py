@@ -115,7 +115,7 @@ class SessionActor(ConnectionActor):
         session.added = None
 
     def _after_rollback(self, session: Any) -> None:
-        """Log no state, which includes what the deferred hooks have yet to remove."""
+        """Log no state, which includes the work of released savepoints. `test_listener_state` compares it."""
         self._log.steps.append(("after_rollback", self._number))
         if self._forgets_on_rollback:
             self._take(session)
