@@ -91,7 +91,7 @@ class _ObservedInfo(UserDict[Any, Any]):
         self.read.add(key)
         return self.data[key]
 
-    def pop(self, key: Any, *default: Any) -> Any:  # type: ignore[override]  # as dict.pop
+    def pop(self, key: Any, *default: Any) -> Any:
         value = self.data.pop(key, *default)
         if default and key in self._committed:
             self._committed.remove(key)
@@ -172,7 +172,7 @@ class PendingCommits:
         try:
             yield
         finally:
-            if session.info is info:
+            if vars(session)["info"] is info:
                 vars(session)["info"] = info.data
             for entry, old in values.items():
                 is_removed = is_unset(entry.get(session))
