@@ -106,7 +106,8 @@ class EngineDatabase(Database):
             return None
         if self.test_connection or not self._driver_class.is_postgresql:  # a copy would lack the test's data
             return None
-        return type(pool).recreate(pool)  # not that of `DivertedPool`
+        pool_class: type[Pool] = type(pool)
+        return pool_class.recreate(pool)  # not the method that `DivertedPool` has set
 
     def lend(self, loan: Loan) -> Scope:
         pooled, autocommit = self._checked_out[loan.driver]
