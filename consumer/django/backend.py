@@ -23,8 +23,9 @@ from consumer.django.framework import (
     normalize_json,
     signals,
 )
-from outbox.envelope import Job, Priority
-from outbox.errors import OutboxError, SchemaError
+from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, Priority
+from outbox.envelope.lower_bound import is_oversized
+from outbox.errors import InvalidEvent, OutboxError, SchemaError
 from outbox.writer import Writer
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ class TaskBackend(BaseTaskBackend):
         if task.func.__module__ == "__main__" or declared_task(task.module_path).func is not task.func:
             raise InvalidTask(f"A worker cannot import {task.module_path}; declare the task in an importable module.")
         _check_arguments(task, args, kwargs)
+        _refuse_oversized(args, kwargs)
         arguments = {"args": normalize_json(args), "kwargs": normalize_json(kwargs)}
         run_at = task.run_after and task.run_after.astimezone()  # without USE_TZ, it is naive local time
         priority: Priority = "high" if task.priority > 0 else "low" if task.priority < 0 else "normal"
@@ -110,6 +112,13 @@ class TaskBackend(BaseTaskBackend):
         from consumer.django.execution import queue_consumers
 
         return queue_consumers(self.queues, self.options)
+
+
+def _refuse_oversized(args: Any, kwargs: Any) -> None:
+    """Refuse early what the writer would refuse. ``normalize_json`` copies a shared value for each reference to it."""
+    if is_oversized([args, kwargs], DEFAULT_MAX_PAYLOAD_BYTES):
+        rule = f"has more than the limit of {DEFAULT_MAX_PAYLOAD_BYTES} bytes; store the data and pass its ID"
+        raise InvalidEvent("payload", rule)
 
 
 def _check_arguments(task: Task[Any, Any], args: Any, kwargs: Any) -> None:

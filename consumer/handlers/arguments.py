@@ -26,10 +26,12 @@ from pydantic_core import SchemaError
 from consumer.handlers.payloads import Payload, is_pydantic_type, value_converter, value_reader
 from consumer.handlers.pydantic_reader import PydanticReader
 from consumer.handlers.signatures import resolve_annotation, signature_of
-from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, tag, untag
+from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, Tagger, untag
 from outbox.envelope import Job, decode_json, encode_json
+from outbox.envelope.events import encoded_job
+from outbox.envelope.lower_bound import is_oversized
 from outbox.envelope.pydantic_json import is_pydantic
-from outbox.envelope.size import check_size, min_size
+from outbox.envelope.size import check_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
 _TAGGED = "$tagged"
@@ -107,15 +109,19 @@ class Arguments(Payload):
         return job
 
     def _encode(self, given: Mapping[str, Any], max_bytes: int | None, fields: Mapping[str, Any]) -> Job:
+        job = None
         with suppress(InvalidEvent):  # an error that tags do not resolve is raised again below
             job = Job(payload=given, **fields)
             self.check(given, job.data)
             return job
-        check_size(given, "payload")
-        names = [name for name, value in given.items() if not self._is_plain(name, value)]
+        tagger = Tagger(check_size(given, "payload"))
+        plain = _MEMBERS.decode(job.data) if job else _encodable_members(given)
+        names = [name for name, value in given.items() if not self._is_plain(name, value, plain.get(name))]
         _refuse_oversized([given[name] for name in names], max_bytes, MIN_TAG_BYTES)
-        tagged = {name: tag(given[name], f"payload.{name}") for name in names}
-        job = Job(payload={**given, **tagged, _TAGGED: names}, **fields)
+        tagged = {name: tagger.tag(given[name], f"payload.{name}") for name in names}
+        tagged[_TAGGED] = names
+        data = msgspec.json.encode({**given, **plain, **tagged})
+        job = encoded_job({**given, **tagged}, data, **fields)
         self.check(given, job.data)
         return job
 
@@ -141,9 +147,11 @@ class Arguments(Payload):
         bound = inspect.BoundArguments(self._signature, values)
         return function(*bound.args, **bound.kwargs)
 
-    def _is_plain(self, name: str, value: Any) -> bool:
+    def _is_plain(self, name: str, value: Any, encoded: msgspec.Raw | None) -> bool:
+        if encoded is None:
+            return False
         try:
-            return not any(_differences(value, self._readers[name].plain(encode_json(value)), name))
+            return not any(_differences(value, self._readers[name].plain(bytes(encoded)), name))
         except (KeyError, InvalidEvent, PayloadMismatch):
             return False
 
@@ -223,8 +231,17 @@ class _Reader:
             raise PayloadMismatch("payload", "has keys or set members that its annotation cannot restore") from None
 
 
+def _encodable_members(given: Mapping[str, Any]) -> dict[str, msgspec.Raw]:
+    """Return the plain JSON of each argument that has such a form."""
+    members: dict[str, msgspec.Raw] = {}
+    for name, value in given.items():
+        with suppress(InvalidEvent):
+            members |= _MEMBERS.decode(encode_json({name: value}))
+    return members
+
+
 def _refuse_oversized(value: Any, max_bytes: int | None, tag_bytes: int = 0) -> None:
-    if max_bytes is not None and min_size(value, max_bytes, tag_bytes) > max_bytes:
+    if max_bytes is not None and is_oversized(value, max_bytes, tag_bytes):
         raise _too_large(max_bytes)
 
 

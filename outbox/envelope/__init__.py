@@ -29,6 +29,7 @@ Modules:
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
 - `size`: Rejection of oversized payloads before they are encoded.
+- `lower_bound`: The same for a caller that knows the writer's limit.
 - `wire_encoding`: Conversion of outbox rows to stream entries.
 - `wire_decoding`: Conversion of stream entries to envelopes.
 """

@@ -191,6 +191,14 @@ class Job(Event):
         return {**self.headers, **own}
 
 
+def encoded_job(payload: Any, data: bytes, **fields: Any) -> Job:
+    """Return a job for a payload that the caller has already validated, and encoded as `data`."""
+    job = Job(payload=None, **fields)
+    object.__setattr__(job, "payload", payload)
+    object.__setattr__(job, "data", data)
+    return job
+
+
 #: The payload's type; ``Envelope`` alone is ``Envelope[Any]``.
 P_co = TypeVar("P_co", covariant=True, default=Any)
 

@@ -25,6 +25,7 @@ from outbox.errors import InvalidEvent
 
 #: A tuple, because building `a | b` for every event costs more than the `isinstance` call.
 BYTES_TYPES = (bytes, bytearray, memoryview)
+WRITTEN_AS_TEXT: Final = (uuid.UUID, Decimal, datetime, date, time)
 
 
 def encode_json(payload: Any, name: str = "payload", *, allow_naive: bool = False) -> bytes:
@@ -38,11 +39,16 @@ def encode_json(payload: Any, name: str = "payload", *, allow_naive: bool = Fals
         InvalidEvent: A value has no exact JSON form; the error names its path (``payload.items[2]``). Or the result
             would exceed the limits of `outbox.envelope.size`.
     """
+    return _ENCODER.encode(to_json(payload, name, allow_naive=allow_naive))
+
+
+def to_json(payload: Any, name: str, *, allow_naive: bool = False) -> Any:
+    """Return the value that `encode_json` writes, which has only JSON types. Raises as that function does."""
     budget = Budget(payload, name, allow_naive)
     plain = _to_json(payload, name, 0, budget)
-    if budget.converted is not None and budget.has_objects:
+    if budget.repeated_ids is not None and budget.has_objects:
         check_size(plain, name)
-    return _ENCODER.encode(plain)
+    return plain
 
 
 _ENCODER: Final = msgspec.json.Encoder()
@@ -78,7 +84,7 @@ _FALLBACK_DECODER: Final = json.JSONDecoder(parse_constant=_reject_constant, par
 _MAX_DEPTH = 64
 _MAX_INTEGER_BITS = 13_288  #: 4,000 digits; Python's default limit for reading them is 4,300
 #: Types that msgspec passes through, so that `_to_json` validates them and reports their path.
-_LEAVES = (Decimal, datetime, date, time, uuid.UUID, bytes, bytearray, memoryview)
+_LEAVES = (*WRITTEN_AS_TEXT, *BYTES_TYPES)
 
 
 def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
@@ -108,7 +114,10 @@ def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         return value
     if depth > _MAX_DEPTH:
         raise InvalidEvent(path, f"is nested deeper than {_MAX_DEPTH}")
-    if budget.converted is None:
+    if kind in WRITTEN_AS_TEXT:
+        return _to_text(value, path, budget)
+    # The output of serializers has not been measured, so any of it may be repeated.
+    if budget.repeated_ids is None or not (budget.has_objects or id(value) in budget.repeated_ids):
         return _object_to_json(value, path, depth, budget)
     key = id(value), depth
     if key not in budget.converted:
@@ -146,27 +155,19 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         budget.left -= len(value)
         if budget.left < 0:
             budget.measure()
-        return [_to_json(item, f"{path}[{index}]", depth + 1, budget) for index, item in enumerate(value)]
+        items = list(value)
+        for index, item in enumerate(items):
+            if type(item) is not int or item.bit_length() >= 64:  # fast path, as above
+                items[index] = _to_json(item, f"{path}[{index}]", depth + 1, budget)
+        return items
     if isinstance(value, enum.Enum):
         return _to_json(value.value, path, depth + 1, budget)
     if isinstance(value, str):
         return _to_json(str.__str__(value), path, depth + 1, budget)
     if isinstance(value, float):
         return _to_json(float(value), path, depth + 1, budget)
-    if isinstance(value, Decimal):
-        if not value.is_finite():
-            raise InvalidEvent(path, f"is {value}, which JSON cannot represent")
-        return str(value)
-    if isinstance(value, datetime):
-        if value.utcoffset() is None and not budget.allow_naive:
-            raise InvalidEvent(path, "is a naive datetime; give it a time zone")
-        return value.isoformat()
-    if isinstance(value, time) and value.tzinfo is None and not budget.allow_naive:
-        raise InvalidEvent(path, "is a naive time; give it a time zone")
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, uuid.UUID):
-        return str(value)
+    if isinstance(value, WRITTEN_AS_TEXT):
+        return _to_text(value, path, budget)
     if isinstance(value, BYTES_TYPES):
         raise InvalidEvent(
             path, "is bytes, which JSON cannot represent; make the whole payload bytes with a content_type"
@@ -191,6 +192,25 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     if _is_lazy_text(value):
         return _to_json(str(value), path, depth + 1, budget)
     raise InvalidEvent(path, f"is a {kind.__name__}, which cannot be encoded as JSON")
+
+
+def _to_text(value: uuid.UUID | Decimal | date | time, path: str, budget: Budget) -> str:
+    if isinstance(value, uuid.UUID):
+        return uuid_text(value)
+    if isinstance(value, Decimal):
+        if not value.is_finite():
+            raise InvalidEvent(path, f"is {value}, which JSON cannot represent")
+        return str(value)
+    if isinstance(value, datetime) and value.utcoffset() is None and not budget.allow_naive:
+        raise InvalidEvent(path, "is a naive datetime; give it a time zone")
+    if isinstance(value, time) and value.tzinfo is None and not budget.allow_naive:
+        raise InvalidEvent(path, "is a naive time; give it a time zone")
+    return value.isoformat()
+
+
+def uuid_text(value: uuid.UUID) -> str:
+    """Return ``str(value)``. msgspec is five times as fast, but would ignore a subclass's own form."""
+    return str(msgspec.to_builtins(value) if type(value) is uuid.UUID else value)
 
 
 def _is_lazy_text(value: object) -> bool:

@@ -14,7 +14,7 @@ import math
 import uuid
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
-from datetime import date, time
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any, Final
 
@@ -31,13 +31,24 @@ _MAX_EXPANDED_BYTES: Final = 256 << 20
 UNIT: Final = 256
 _FREE_UNITS: Final = 1 << 15
 #: Deeper values are not measured; the encoder rejects them.
-_MAX_DEPTH: Final = 128
+MAX_DEPTH: Final = 128
 #: Characters encoded at a time to measure a string's escapes.
 _SLICE: Final = 1 << 20
 _SCALARS: Final = frozenset([int, float, bool, type(None)])
-_TEXTS: Final = (str, bytes, bytearray)
-_WRITTEN_AS_TEXT: Final = (uuid.UUID, Decimal, date, time)
-_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+#: Remembering a string of up to this many characters would cost more than counting it again.
+_SHORT: Final = 40
+#: The fewest bytes that a value has as JSON, for the types whose size varies little.
+SHORTEST_FORMS: Final = {
+    float: len("0.0"),
+    bool: len("true"),
+    type(None): len("null"),
+    uuid.UUID: len('"00000000-0000-0000-0000-000000000000"'),
+    datetime: len('"2030-01-02T03:04:05"'),
+    date: len('"2030-01-02"'),
+    time: len('"03:04:05"'),
+}
+TEXTS: Final = (str, bytes, bytearray, memoryview)
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
 class Budget:
@@ -45,19 +56,20 @@ class Budget:
 
     Attributes:
         left: The remaining cost, as defined at `UNIT`. Subtract from it, and call `measure` when it is negative.
-        converted: Once the payload is known to be large, (original, JSON value) by ID and depth, so that shared values
-            are converted once. Holding the original keeps its ID unique.
+        repeated_ids: The IDs of the values that the payload has more than once. None until it has been measured.
+        converted: (original, JSON value) by ID and depth, so that shared values are converted once. Holding the
+            original keeps its ID unique.
         has_objects: Serializers were called, whose output the payload's own size does not predict.
         allow_naive: See `encode_json`.
     """
 
-    __slots__ = ("_name", "_payload", "allow_naive", "converted", "has_objects", "left")
+    __slots__ = ("_name", "_payload", "allow_naive", "converted", "has_objects", "left", "repeated_ids")
 
     def __init__(self, payload: Any, name: str, allow_naive: bool) -> None:
         self._payload, self._name, self.has_objects = payload, name, False
         self.allow_naive = allow_naive
         self.left: float = _FREE_UNITS
-        self.converted: dict[tuple[int, int], tuple[Any, Any]] | None = None
+        self.repeated_ids: set[int] | None = None
 
     def measure(self) -> None:
         """Check the whole payload, and stop counting.
@@ -65,102 +77,93 @@ class Budget:
         Raises:
             InvalidEvent: It is too large.
         """
-        check_size(self._payload, self._name)
-        self.left, self.converted = math.inf, {}
+        self.repeated_ids = check_size(self._payload, self._name)
+        self.converted: dict[tuple[int, int], tuple[Any, Any]] = {}
+        self.left = math.inf
 
     def spend_on_object(self, value: Any) -> None:
         """Count the contents of an object before pydantic or msgspec expands it."""
         self.has_objects = True
-        if self.converted is not None:
+        if self.repeated_ids is not None:
             return
-        left, pending = self.left, [value]
-        while pending and left >= 0:
-            value = pending.pop()
-            members = _members_of(value.__class__)(value)
-            left -= len(members)
-            if left >= 0:
-                for item in members:
-                    if type(item) in _SCALARS:
-                        continue
-                    if type(item) in _TEXTS:
-                        left -= len(item) // UNIT
-                    else:
-                        pending.append(item)
-        self.left = left
-        if left < 0:
+        self.left = _units_left(value, self.left)
+        if self.left < 0:
             self.measure()
 
 
-def check_size(payload: Any, name: str) -> None:
-    """Estimate the JSON size, visiting each distinct value once.
+def is_large(value: Any) -> bool:
+    """Return whether a value is worth measuring before it is encoded. The cost does not grow with its size."""
+    return _units_left(value, _FREE_UNITS) < 0
+
+
+def _units_left(value: Any, left: float) -> float:
+    """Subtract the cost of a value's contents from `left`. Counting stops when the result is negative."""
+    pending = [value]
+    while pending:
+        value = pending.pop()
+        members = members_of(value.__class__)(value)
+        left -= len(members)
+        if left < 0:
+            break
+        for item in members:
+            if type(item) in _SCALARS:
+                continue
+            if isinstance(item, TEXTS):
+                left -= len(item) // UNIT
+            else:
+                pending.append(item)
+    return left
+
+
+def check_size(payload: Any, name: str) -> set[int]:
+    """Estimate the JSON size, visiting each distinct container once. Return the IDs of the values that are repeated.
 
     Raises:
         InvalidEvent: It is too large.
     """
-    sizes: dict[int, tuple[Any, int]] = {}
+    sizes: dict[int, int] = {}
+    visited: list[Any] = []  # keeps the IDs unique
+    repeated_ids: set[int] = set()
     repeated = 0
 
-    def size_of(value: Any, depth: int) -> int:
-        nonlocal repeated
-        kind: Any = type(value)
-        if kind in _SCALARS:
-            return value.bit_length() * 3 // 10 + 1 if kind is int else len(repr(value))
-        if known := sizes.get(id(value)):
-            repeated += known[1]
-            return known[1]
-        if isinstance(value, str):
-            size = _string_size(value)
-        elif isinstance(value, _TEXTS):
-            size = len(value)
-        elif isinstance(value, Decimal):
-            size = len(str(value))
-        else:
-            sizes[id(value)] = value, 0  # ends a cycle, which the encoder rejects
-            members = _members_of(kind)(value) if depth < _MAX_DEPTH else ()
-            size = 1 + len(members) + sum([size_of(item, depth + 1) for item in members])
-        sizes[id(value)] = value, size
+    def size_of_all(values: Collection[Any], depth: int) -> int:
+        size = len(values)  # separators
+        for value in values:
+            kind = type(value)
+            if kind is int:
+                size += value.bit_length() * 3 // 10 + 1
+            elif kind is str and len(value) <= _SHORT:
+                size += len(value) + 2
+            elif kind in SHORTEST_FORMS:
+                size += SHORTEST_FORMS[kind]
+            else:
+                size += size_once(value, depth)
         return size
 
-    size = size_of(payload, 0)
+    def size_once(value: Any, depth: int) -> int:
+        nonlocal repeated
+        key = id(value)
+        if key in sizes:
+            repeated += sizes[key]
+            repeated_ids.add(key)
+            return sizes[key]
+        visited.append(value)
+        sizes[key] = 0  # ends a cycle, which the encoder rejects
+        if isinstance(value, str):
+            sizes[key] = _string_size(value)
+        elif isinstance(value, TEXTS):
+            sizes[key] = len(value)
+        elif isinstance(value, Decimal):
+            sizes[key] = len(str(value))
+        elif depth < MAX_DEPTH:
+            sizes[key] = 1 + size_of_all(members_of(value.__class__)(value), depth + 1)
+        return sizes[key]
+
+    size = size_once(payload, 0)
     limit = _MAX_EXPANDED_BYTES if 2 * repeated > size else MAX_BYTES
     if size > limit:
         raise InvalidEvent(name, f"would have about {size} bytes as JSON, more than the limit of {limit}")
-
-
-def min_size(value: Any, limit: int, tag_bytes: int = 0, depth: int = 0) -> int:
-    """Return a lower bound of a value's JSON size in bytes. Counting stops above `limit`, which bounds its cost.
-
-    Args:
-        tag_bytes: Added for each UUID, Decimal, date and time, except inside objects.
-    """
-    if isinstance(value, _TEXTS):
-        return len(value)
-    if isinstance(value, int):
-        return value.bit_length() * 3 // 10
-    if isinstance(value, _WRITTEN_AS_TEXT):
-        text = str(value).partition("+")[0]  # a UTC offset may be written as Z
-        return len(text) + len('""') + tag_bytes
-    if not isinstance(value, (*_COLLECTIONS, Mapping)):
-        tag_bytes = 0
-    elif len(value) > limit:
-        return len(value)
-    kind: Any = type(value)
-    if depth >= _MAX_DEPTH or _may_omit_members(kind):
-        return 0
-    members = [each for each in _members_of(kind)(value) if each is not None and each is not msgspec.UNSET]
-    size = max(len(members) - 1, 0)  # separators
-    for member in members:
-        if size > limit:
-            break
-        size += min_size(member, limit - size, tag_bytes, depth + 1)
-    return size
-
-
-@functools.lru_cache(maxsize=512)
-def _may_omit_members(kind: Any) -> bool:
-    if issubclass(kind, msgspec.Struct):
-        return bool(kind.__struct_config__.omit_defaults)
-    return pydantic_json.is_pydantic(kind) and pydantic_json.has_serializers(kind)
+    return repeated_ids
 
 
 def _string_size(text: str) -> int:
@@ -174,12 +177,12 @@ def _string_size(text: str) -> int:
 
 
 @functools.lru_cache(maxsize=512)
-def _members_of(kind: Any) -> Callable[[Any], Collection[Any]]:
+def members_of(kind: Any) -> Callable[[Any], Collection[Any]]:
     """Return a function that lists the keys and values serialized with an instance of `kind`.
 
     Cached, because inspecting a pydantic class costs more than counting a small model.
     """
-    if issubclass(kind, _COLLECTIONS):
+    if issubclass(kind, COLLECTIONS):
         return lambda value: value
     if issubclass(kind, msgspec.Struct):
         return msgspec.structs.astuple

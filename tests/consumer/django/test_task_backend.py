@@ -326,3 +326,26 @@ def test_periodic_above_a_django_task_names_the_remedy(project):
         """,
     )
     assert "a function that enqueues it" in project.manage("outbox_worker", check=False).stderr
+
+
+def test_oversized_argument_is_refused_before_it_is_copied(project):
+    project.manage("migrate")
+    project.module("tasks", _TASKS)
+    code = """
+        from outbox import InvalidEvent
+        from shop.tasks import echo
+        class Row(list):
+            reads = 0
+            def __iter__(self):
+                Row.reads += 1
+                return super().__iter__()
+        try:
+            echo.enqueue([Row(["x" * 1000] * 100)] * 1000)
+        except InvalidEvent as error:
+            show(error.field, Row.reads)
+        show(len(echo.enqueue(["x" * 20] * 40_000).args[0]))
+    """
+    (field, reads), accepted = project.shell(code)
+    assert field == "payload"
+    assert reads < 200
+    assert accepted == [40_000]

@@ -3,6 +3,7 @@
 import enum
 import functools
 import json
+import pathlib
 import typing
 import uuid
 from collections.abc import Collection, Iterable
@@ -27,7 +28,7 @@ from consumer.handlers import arguments as arguments_module
 from consumer.handlers.arguments import Arguments
 from outbox import Envelope, Event, InvalidEvent, Writer
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES
-from outbox.envelope.size import min_size
+from outbox.envelope.lower_bound import min_size
 from outbox.errors import PayloadMismatch
 
 ID = uuid.UUID("0190a1b2-0000-7000-8000-000000000001")
@@ -143,7 +144,7 @@ def test_unannotated_value_arrives_as_sent(value):
 
     data = job_of(function, value).data
     assert described(run(function, data)) == described(value)
-    assert min_size(value, len(data)) <= len(data)
+    assert min_size(value, len(data)) <= len(data) - len('{"value":}')
 
 
 @pytest.mark.parametrize(
@@ -487,23 +488,83 @@ class CountedId(uuid.UUID):
         return super().__str__()
 
 
-@pytest.mark.parametrize(
-    "build",
-    [
-        lambda item: [item] * 100_000,
-        lambda item: [[item] * 100] * 100_000,
-        lambda item: {"lines": (Line(Decimal(1), [item] * 100_000),)},
-        lambda item: Slot(starts=NAIVE, note=[item] * 100_000),
-        lambda item: [b"x" * 2000, item],
-        lambda item: [Decimal(0)] * 100,  # only its tags exceed the limit
-    ],
-)
+class Serialized(pydantic.BaseModel):
+    id: typing.Annotated[Any, pydantic.PlainSerializer(str)]
+
+
+OVERSIZED = {
+    "list": lambda item: [item] * 100_000,
+    "set": lambda item: [{item}] * 100_000,
+    "shared rows": lambda item: [[item] * 900] * 900,
+    "shared rows of None": lambda item: [[[None] * 900] * 900, [item] * 100],
+    "dataclass": lambda item: {"lines": (Line(Decimal(1), [item] * 100_000),)},
+    "model": lambda item: Slot(starts=NAIVE, note=[item] * 100_000),
+    "models": lambda item: [Slot(starts=NAIVE, note=[item] * 4)] * 200 + [[None] * 40_000],
+    "models with a serializer": lambda item: [[Serialized(id=item)] * 400] * 400,
+    "Struct that omits defaults": lambda item: [[Shift(NAIVE)] * 400, [item] * 40_000],
+    "string": lambda item: [[item] * 20, "x" * 10_000_000],
+    "memoryview": lambda item: [[item] * 20, memoryview(bytes(10_000_000))],
+}
+
+
+@pytest.mark.parametrize("build", OVERSIZED.values(), ids=OVERSIZED)
 def test_oversized_argument_is_refused_after_work_proportional_to_the_limit(build, monkeypatch):
-    monkeypatch.delattr(arguments_module, "tag")
+    monkeypatch.delattr(arguments_module, "Job")
     monkeypatch.setattr(CountedId, "conversions", 0)
     with pytest.raises(InvalidEvent, match="max_payload_bytes"):
         Arguments(taking(Any)).job({"value": build(CountedId(int=1))}, 1000, queue="work", type="task")
-    assert CountedId.conversions <= 1000 // 36
+    assert CountedId.conversions <= 2 * 1000 // 36  # pydantic serializes a model in both of its modes
+
+
+@pytest.fixture
+def all_values_are_large(monkeypatch):
+    monkeypatch.setattr("outbox.envelope.size._FREE_UNITS", 0)
+
+
+@pytest.mark.usefixtures("all_values_are_large")
+def test_argument_whose_tags_exceed_the_limit_is_not_tagged(monkeypatch):
+    monkeypatch.delattr(arguments_module.Tagger, "tag")
+    with pytest.raises(InvalidEvent, match="max_payload_bytes"):
+        Arguments(taking(Any)).job({"value": [Decimal(0)] * 100}, 1000, queue="work", type="task")
+
+
+def test_small_argument_is_not_measured(monkeypatch):
+    monkeypatch.delattr("outbox.envelope.lower_bound.min_size")
+    Arguments(taking(Any)).job({"value": [ID] * 100}, DEFAULT_MAX_PAYLOAD_BYTES, queue="work", type="task")
+
+
+@pytest.mark.usefixtures("all_values_are_large")
+def test_large_argument_reports_the_path_of_an_invalid_value():
+    value = [Slot(starts=NAIVE), Repeated(text=1), pydantic.RootModel[float](float("nan"))]
+    with pytest.raises(InvalidEvent) as caught:
+        Arguments(taking(Any)).job({"value": value}, 1000, queue="work", type="task")
+    assert caught.value.field == "payload.value[2]"
+
+
+def test_job_converts_each_value_once_per_form(monkeypatch):
+    monkeypatch.setattr(CountedId, "conversions", 0)
+    job_of(taking(Any), [CountedId(int=number) for number in range(10)])
+    assert CountedId.conversions == 2 * 10  # plain and tagged
+
+
+@pytest.mark.usefixtures("all_values_are_large")
+def test_job_converts_a_shared_value_once_per_form(monkeypatch):
+    monkeypatch.setattr(CountedId, "conversions", 0)
+    value = [[CountedId(int=1)] * 10] * 10
+    job = job_of(taking(Any), value)
+    assert CountedId.conversions == 2
+    assert run(taking(Any), job.data) == value
+    assert job.payload == json.loads(job.data)
+
+
+def test_tagged_path_with_a_lone_surrogate_is_refused():
+    with pytest.raises(InvalidEvent, match="surrogate"):
+        job_of(taking(Any), [pathlib.PurePath("\udc80")])
+
+
+@pytest.mark.parametrize("text", [str(ID), ID.hex, ID.urn, f"{{{ID}}}"])
+def test_tag_takes_every_form_of_a_uuid(text):
+    assert run(taking(Any), json.dumps({"value": {"$uuid": text}, "$tagged": ["value"]}).encode()) == ID
 
 
 @pytest.mark.parametrize(
@@ -517,9 +578,14 @@ def test_oversized_argument_is_refused_after_work_proportional_to_the_limit(buil
         (list[Slot], [Slot(starts=NAIVE, breaks={time(9): [time(10)] * 50})]),
         (Shift, Shift(NAIVE)),
         (Repeated, Repeated(text=1000)),
+        (list[Repeated], [Repeated(text=1000)] * 50),
+        (list[Line], [Line(Decimal(1))] * 50),
+        (Any, [[], {}, "", 0, 0.0, False, None, timedelta(0)] * 50),
     ],
 )
-def test_limit_is_exact(kind, value):
+@pytest.mark.parametrize("free_units", [0, 20, 10_000])
+def test_limit_is_exact(kind, value, free_units, monkeypatch):
+    monkeypatch.setattr("outbox.envelope.size._FREE_UNITS", free_units)
     size = len(job_of(taking(kind), value).data)
     build = functools.partial(Arguments(taking(kind)).job, {"value": value}, queue="work", type="task")
     assert len(build(size).data) == size

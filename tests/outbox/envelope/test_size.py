@@ -6,6 +6,7 @@ import dataclasses
 import json
 import subprocess
 import sys
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ import pytest
 
 from outbox import Event, InvalidEvent
 from outbox.envelope import encode_json, size
+from outbox.envelope.payload import _to_json
 from tests.support.paths import ROOT
 
 
@@ -51,6 +53,7 @@ LARGE = {
     "keys": lambda: [{"x" * 1_000_000: 1}] * 2000,
     "escapes": lambda: ["\0" * 1_000_000] * 200,
     "lists": lambda: [[[1] * 1000] * 1000] * 1000,
+    "UUIDs": lambda: [[uuid.UUID(int=1)] * 5000] * 5000,
     "integers": lambda: [[10**3999] * 1000] * 500,
 }
 
@@ -79,6 +82,14 @@ def test_expanding_payloads_are_refused_within_a_gigabyte() -> None:
 def test_large_payload_below_the_limit_is_encoded_exactly(kind: str) -> None:
     value = [["é" * 100_000, {"n": 1}]] * 100
     assert json.loads(encode_json(WRAPPERS[kind](value))) == {"value": value}
+
+
+def test_large_payload_keeps_no_copy_of_values_that_occur_once() -> None:
+    rows = [{"number": number} for number in range(100)]
+    payload = ["x" * 10_000_000, rows]
+    budget = size.Budget(payload, "payload", allow_naive=False)
+    assert _to_json(payload, "payload", 0, budget) == payload
+    assert budget.converted == {}
 
 
 def test_excluded_field_does_not_count() -> None:
