@@ -9,7 +9,15 @@ from __future__ import annotations
 from alembic import context
 from sqlalchemy import Connection
 
-from outbox.postgres.schema import Branch, exists_sql, has_tables_sql, is_compatible, missing_revision_error
+from outbox.postgres.schema import (
+    LIMIT_IDLE_TIME,
+    LIMIT_LOCK_WAITS,
+    Branch,
+    exists_sql,
+    has_tables_sql,
+    is_compatible,
+    missing_revision_error,
+)
 
 attributes = context.config.attributes
 schema: str = attributes["schema"]
@@ -31,10 +39,8 @@ else:
     # CREATE SCHEMA IF NOT EXISTS would require the CREATE privilege on the database even if the schema exists.
     if not connection.exec_driver_sql(f"SELECT {exists_sql(schema)}").scalar():
         connection.exec_driver_sql(f"CREATE SCHEMA {quoted}")
-    # Producers queue behind a blocked migration, so wait only briefly. `upgrade` retries.
-    connection.exec_driver_sql("SET LOCAL lock_timeout = '300ms'")
-    # A frozen migration must not keep its table locks.
-    connection.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = '5s'")
+    connection.exec_driver_sql(LIMIT_LOCK_WAITS)
+    connection.exec_driver_sql(LIMIT_IDLE_TIME)
     context.configure(connection=connection, **options)
     revisions = context.get_context().get_current_heads()
     if not revisions and connection.exec_driver_sql(f"SELECT {has_tables_sql(branch, schema)}").scalar():

@@ -13,6 +13,8 @@ from django.db.models.signals import post_migrate, pre_migrate
 
 from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
+from outbox.postgres import drivers
+from outbox.postgres import schema as schemas
 
 
 class OutboxConfig(AppConfig):
@@ -35,15 +37,28 @@ def _migrate_tables(using: str, **_: Any) -> None:
 
     Unlike a Django migration, a signal receiver precedes every data migration that records events, and also runs in
     tests that disable migrations.
-    """
-    from outbox.migrate import migrate  # loads SQLAlchemy, which web processes do not need
 
+    Each branch commits separately. Otherwise the outbox would stay locked while a consumer's index is built.
+    """
     if using == configuration.database():
+        _migrate_branch(using, "outbox", configuration.schema("OUTBOX_SCHEMA"))
+        _migrate_branch(using, "consumer", configuration.schema("CONSUMER_SCHEMA"))
+
+
+def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
+    """Do what `outbox migrate` or `consumer migrate` does, on Django's connection."""
+    # These load SQLAlchemy, which web processes do not need.
+    from outbox.migrate import migrate
+    from outbox.postgres.caller_migration import upgrade_with_timeouts
+
+    def attempt() -> None:
         with transaction.atomic(using):
-            if connections[using].vendor == "postgresql":  # producers queue behind a migration that waits for a lock
-                connections[using].cursor().execute("SET LOCAL lock_timeout = '2s'")
-            migrate(connections[using], "outbox", schema=configuration.schema("OUTBOX_SCHEMA"))
-            migrate(connections[using], "consumer", schema=configuration.schema("CONSUMER_SCHEMA"))
+            if connections[using].vendor == "postgresql":
+                upgrade_with_timeouts(drivers.connection_of(connections[using], "migrate"), branch, schema)
+            else:
+                migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
+
+    schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
 
 
 def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:

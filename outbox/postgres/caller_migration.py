@@ -21,14 +21,34 @@ def upgrade_in_transaction(
     # Earlier releases lock each branch separately, by default in this order.
     for branch in sorted(branches, reverse=True):
         _execute(connection, schemas.migration_lock(branch, schema))
-        if _execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
-            _execute(connection, f'CREATE SCHEMA "{schema}"', rows=False)
-        since = _revision(connection, branch, schema)
-        if since is None and _execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
-            raise schemas.missing_revision_error(branch, schema)
-        if not schemas.is_compatible(since, branch):
-            for statement in schemas.upgrade_statements(branch, schema=schema, since=since):
-                _execute(connection, statement, rows=False)
+        for statement in _prepare(connection, branch, schema):
+            _execute(connection, statement, rows=False)
+
+
+def upgrade_with_timeouts(connection: Any, branch: schemas.Branch, schema: str) -> None:
+    """Make one attempt of `schemas.upgrade`, with its timeouts, in a transaction that was begun for it."""
+    check_server(int(_execute(connection, "SHOW server_version_num")[0][0]))
+    _execute(connection, schemas.migration_lock(branch, schema))
+    _execute(connection, schemas.LIMIT_LOCK_WAITS, rows=False)
+    statements = _prepare(connection, branch, schema)  # may be slow, because it imports Alembic
+    _execute(connection, schemas.LIMIT_IDLE_TIME, rows=False)
+    for statement in statements:
+        _execute(connection, statement, rows=False)
+    # In a test, the transaction is a savepoint, whose settings would outlive it.
+    _execute(connection, "SET LOCAL lock_timeout TO DEFAULT", rows=False)
+    _execute(connection, "SET LOCAL idle_in_transaction_session_timeout TO DEFAULT", rows=False)
+
+
+def _prepare(connection: Connection | psycopg.Connection[Any], branch: schemas.Branch, schema: str) -> list[str]:
+    """Create the schema if it is missing, and return the statements of the missing revisions."""
+    if _execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
+        _execute(connection, f'CREATE SCHEMA "{schema}"', rows=False)
+    since = _revision(connection, branch, schema)
+    if since is None and _execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
+        raise schemas.missing_revision_error(branch, schema)
+    if schemas.is_compatible(since, branch):
+        return []
+    return schemas.upgrade_statements(branch, schema=schema, since=since)
 
 
 #: Above READ COMMITTED, the snapshot hides a migration that committed while this one waited for the lock. A unique

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
@@ -30,6 +30,13 @@ _log = logging.getLogger("outbox.schema")
 Branch = Literal["outbox", "consumer"]
 #: Columns of the outbox that a producer fills, in the order the writer sends them.
 COLUMNS: Final = ("event_id", "topic", "type", "key", "version", "data", "content_type", "time", "source", "headers")
+
+#: Producers queue behind a migration that waits for a table lock, so it waits only briefly and is then retried.
+LIMIT_LOCK_WAITS: Final = "SET LOCAL lock_timeout = '300ms'"
+#: A frozen migration must not keep its table locks.
+LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
+#: How long a migration is retried by default.
+WAIT_SECONDS: Final = 60.0
 
 #: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
 _alembic_lock = threading.RLock()
@@ -53,7 +60,7 @@ def _config(branch: Branch, schema: str) -> Config:
     return config
 
 
-def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: float = 60.0) -> str:
+def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: float = WAIT_SECONDS) -> str:
     """Migrate the outbox or consumer tables and return their revision.
 
     Any migrations may run concurrently. Tables at a newer, compatible revision are left unchanged.
@@ -68,21 +75,11 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
         psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. Nothing was changed.
     """
     import sqlalchemy
-    import tenacity
 
     from outbox.postgres import connections, poolers
 
     config = _config(branch, schema)
     database = connections.engine(url, f"{branch} migrate", poolclass=sqlalchemy.NullPool)
-    retrying = tenacity.Retrying(
-        retry=tenacity.retry_if_exception(_is_lock_timeout),
-        wait=tenacity.wait_random(0.5, 1.0),
-        stop=tenacity.stop_after_delay(wait_seconds),
-        before_sleep=lambda _: _log.warning(
-            "another transaction holds a table lock; retrying the migration", extra={"action": "migrate"}
-        ),
-        reraise=True,
-    )
 
     def migrate() -> None:
         with poolers.refusing_statement_pooling(), database.begin() as connection:
@@ -93,21 +90,39 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
             config.attributes["connection"] = connection
             _upgrade(config, f"{branch}@head")
 
-    try:
-        retrying(migrate)
-    except sqlalchemy.exc.OperationalError as error:
-        if not _is_lock_timeout(error):
-            raise
-        raise SchemaError(
-            f"another transaction held a table lock in schema {schema!r} for {wait_seconds:g} s, blocking the "
-            "migration; find it in pg_stat_activity (oldest xact_start), "
-            f"and run {_migrate_command(branch, schema)} again"
-        ) from error
+    retry_while_locked(migrate, schema, _migrate_command(branch, schema), wait_seconds)
     return str(config.attributes["revision"])
 
 
+def retry_while_locked(migrate: Callable[[], None], schema: str, command: str, wait_seconds: float) -> None:
+    """Repeat a migration's transaction while it ends with a lock timeout.
+
+    Raises:
+        SchemaError: The tables stayed locked for `wait_seconds`. The message says to run `command` again.
+    """
+    import tenacity
+
+    retrying = tenacity.Retrying(
+        retry=tenacity.retry_if_exception(_is_lock_timeout),
+        wait=tenacity.wait_random(0.5, 1.0),
+        stop=tenacity.stop_after_delay(wait_seconds),
+        before_sleep=lambda _: _log.warning(
+            "another transaction holds a table lock; retrying the migration", extra={"action": "migrate"}
+        ),
+    )
+    try:
+        retrying(migrate)
+    except tenacity.RetryError as error:
+        raise SchemaError(
+            f"another transaction held a table lock in schema {schema!r} for {wait_seconds:g} s, blocking the "
+            f"migration; find it in pg_stat_activity (oldest xact_start), and run {command} again"
+        ) from error.last_attempt.exception()
+
+
 def _is_lock_timeout(error: BaseException) -> bool:
-    return isinstance(getattr(error, "orig", None), psycopg.errors.LockNotAvailable)
+    from outbox.postgres import drivers
+
+    return drivers.sqlstate(error) == psycopg.errors.LockNotAvailable.sqlstate
 
 
 def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
@@ -123,7 +138,7 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
     no_revision = sql.quote(str(missing_revision_error(branch, schema)))
     steps = [
         f"{migration_lock(branch, schema)};",
-        "SET LOCAL lock_timeout = '300ms';",
+        f"{LIMIT_LOCK_WAITS};",
         _only_if(
             has_tables_sql(branch, schema),
             f"IF NOT EXISTS (SELECT FROM {table}) THEN RAISE USING MESSAGE = {no_revision}; END IF;",

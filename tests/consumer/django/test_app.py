@@ -6,10 +6,13 @@ import json
 import re
 from contextlib import suppress
 
+import alembic.command
 import psutil
 import psycopg
 import pytest
+from sqlalchemy import NullPool
 
+from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from tests.support.children import command_line
 from tests.support.paths import ROOT
@@ -99,10 +102,77 @@ def test_migrate_explains_tables_without_a_revision(project):
 
 @pytest.mark.any_django
 def test_migrate_gives_up_a_lock_wait(project):
-    project.manage("migrate")
+    schemas.upgrade(project.database_url, "outbox")
+    project.configure("import outbox.postgres.schema; outbox.postgres.schema.WAIT_SECONDS = 0")
     with psycopg.connect(project.database_url) as blocker:
         blocker.execute("LOCK outbox_schema_version")
-        assert "lock timeout" in project.manage("migrate", check=False).stderr
+        assert "run manage.py migrate again" in project.manage("migrate", check=False).stderr
+
+
+def _install_older_tables(url):
+    """Create the tables of 0.4.0. Both branches have changed since."""
+    for branch, revision in ("outbox", "outbox_0014"), ("consumer", "consumer_0017"):
+        config = schemas._config(branch, "public")
+        with connections.engine(url, "test", poolclass=NullPool).begin() as connection:
+            config.attributes["connection"] = connection
+            alembic.command.upgrade(config, revision)
+
+
+#: The tables on which a session holds a lock while it waits for `entity_versions`, by transaction.
+_LOCKS_OF_THE_WAITER = """
+    SELECT waiting.virtualtransaction, array_agg(held.relation::regclass::text)
+    FROM pg_locks waiting JOIN pg_locks held ON held.pid = waiting.pid AND held.granted AND held.locktype = 'relation'
+    WHERE NOT waiting.granted AND waiting.relation = 'entity_versions'::regclass
+        AND waiting.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    GROUP BY 1
+"""
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+def test_migrate_releases_the_outbox_before_it_changes_the_consumers_tables(project, driver):
+    if driver == "psycopg2":
+        project.is_forked = False
+        project.configure(_documented("psycopg2"))
+    _install_older_tables(project.database_url)
+    with psycopg.connect(project.database_url) as handler:
+        handler.execute("SELECT FROM entity_versions")
+        migration = project.start("migrate")
+        [(attempt, locked)] = eventually(lambda: project.sql(_LOCKS_OF_THE_WAITER), 60)
+        assert [table for table in locked if table.startswith("outbox")] == []
+        assert project.sql(_REVISIONS.format("public")) == [(schemas.head("outbox"), "consumer_0017")]
+        eventually(lambda: dict(project.sql(_LOCKS_OF_THE_WAITER)).keys() - {attempt}, message="it is retried")
+    assert migration.wait(60) == 0
+    assert project.sql(_REVISIONS.format("public")) == _HEADS
+
+
+@pytest.mark.any_django
+def test_migrate_continues_after_it_was_killed_between_the_branches(project):
+    project.manage("migrate", "outbox_consumer", "0001")
+    project.configure("OUTBOX['CONSUMER_SCHEMA'] = OUTBOX['OUTBOX_SCHEMA'] = 'later'")
+    project.sql("CREATE SCHEMA later")
+    with psycopg.connect(project.database_url) as blocker:
+        blocker.execute("CREATE TABLE later.entity_versions ()")  # uncommitted, so a concurrent creator blocks
+        migration = project.start("migrate")
+        eventually(lambda: project.sql("SELECT to_regclass('later.outbox')") != [(None,)], 60)
+        migration.kill()
+        migration.wait(60)
+        blocker.rollback()
+    assert "0002_unmanaged" in project.manage("migrate").stdout
+    assert project.sql(_REVISIONS.format("later")) == _HEADS
+
+
+@pytest.mark.any_django
+def test_migrate_leaves_no_timeout_in_an_enclosing_transaction(project):
+    code = """
+        from django.core.management import call_command
+        from django.db import connection, transaction
+        with transaction.atomic(), connection.cursor() as cursor:
+            call_command("migrate", verbosity=0)
+            for name in "lock_timeout", "idle_in_transaction_session_timeout":
+                cursor.execute(f"SHOW {name}")
+                show(*cursor.fetchone())
+    """
+    assert project.shell(code) == [["0"], ["0"]]
 
 
 @pytest.mark.parametrize(
