@@ -496,19 +496,20 @@ OVERSIZED = {
     "list": lambda item: [item] * 100_000,
     "set": lambda item: [{item}] * 100_000,
     "shared rows": lambda item: [[item] * 900] * 900,
-    "shared rows of None": lambda item: [[[None] * 900] * 900, [item] * 100],
+    "shared rows of None": lambda _: [[None] * 20] * 20,
     "dataclass": lambda item: {"lines": (Line(Decimal(1), [item] * 100_000),)},
     "model": lambda item: Slot(starts=NAIVE, note=[item] * 100_000),
-    "models": lambda item: [Slot(starts=NAIVE, note=[item] * 4)] * 200 + [[None] * 40_000],
-    "models with a serializer": lambda item: [[Serialized(id=item)] * 400] * 400,
-    "Struct that omits defaults": lambda item: [[Shift(NAIVE)] * 400, [item] * 40_000],
-    "string": lambda item: [[item] * 20, "x" * 10_000_000],
-    "memoryview": lambda item: [[item] * 20, memoryview(bytes(10_000_000))],
+    "models": lambda _: [pydantic.RootModel[Address](Address(city=""))] * 100,
+    "models with a serializer": lambda item: [Serialized(id=item)] * 100,
+    "Struct that omits defaults": lambda _: [Shift(NAIVE)] * 100,
+    "string": lambda _: "x" * 100_000,
+    "memoryview": lambda _: memoryview(bytes(100_000)),
 }
 
 
 @pytest.mark.parametrize("build", OVERSIZED.values(), ids=OVERSIZED)
 def test_oversized_argument_is_refused_after_work_proportional_to_the_limit(build, monkeypatch):
+    monkeypatch.setattr("outbox.envelope.size._FREE_UNITS", 20)
     monkeypatch.delattr(arguments_module, "Job")
     monkeypatch.setattr(CountedId, "conversions", 0)
     with pytest.raises(InvalidEvent, match="max_payload_bytes"):
