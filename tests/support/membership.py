@@ -44,6 +44,18 @@ class Services:
     def flush(self):
         self.outbox.redis.delete(*self.outbox.redis.scan_iter(f"{self.outbox.prefix}*"))
 
+    def snapshot(self):
+        redis = self.outbox.redis
+        return {key: redis.dump(key) for key in redis.scan_iter(f"{self.outbox.prefix}*")}
+
+    def revert(self, snapshot):
+        """Imitate a restart of Redis from a snapshot, after which no worker has verified the checkpoints."""
+        self.flush()
+        for key, value in snapshot.items():
+            self.outbox.redis.restore(key, 0, value)
+            if b":checkpoints:" in key:
+                self.outbox.redis.hdel(key, "verified")
+
     def run_relay_until(self, condition):
         self.run_until(condition, workers=[])
 

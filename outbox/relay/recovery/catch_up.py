@@ -192,6 +192,10 @@ class CatchUp:
         that the outbox records as acknowledged by every group: that record was written after the effects, so it cannot
         have survived without them.
 
+        A stream that has a marker never continues beyond it. A snapshot may contain a group that was dropped since, and
+        a group may be created at any time. Neither is in that record, and both would read past the omitted batches
+        unawares. A queue has only one group, so its finished batches are always skipped.
+
         Raises:
             StaleRelay: See `EpochTracker.verify`.
         """
@@ -202,9 +206,14 @@ class CatchUp:
         stream = self._streams[name]
         if not self._epochs.is_known(connection, name, marker):
             self._lost_events.report(connection, name, marker)
+            after = stream.needed
         elif marker.epoch == self._epochs.current or not stream.acked:
-            return max(marker.seq, stream.needed)
-        return stream.needed
+            after = marker.seq
+        else:
+            after = stream.needed
+        if is_queue(name):
+            return max(after, stream.needed)
+        return min(after, marker.seq)
 
     def replace_missing(self, name: str, stream: Stream, missing: int, counts: Counts) -> None:
         """Republish unacknowledged events after entries were deleted outside the relay."""

@@ -126,6 +126,48 @@ def test_missed_events_arrive_after_redis_has_lost_its_data(services):
     assert services.settle() == sorted(applied + missed)
 
 
+@pytest.mark.parametrize(
+    ("taken", "topic", "first"),
+    [
+        ("before the first start", None, "relay"),
+        ("before the first start", None, "consumer"),
+        ("before the drop", TOPIC, "relay"),
+        ("before the drop", None, "consumer"),
+        ("before the drop", None, "new epoch"),
+        ("after the drop", None, "relay"),
+    ],
+)
+def test_missed_events_arrive_after_redis_has_reverted_to_a_snapshot(services, taken, topic, first):
+    other = services.start_other()
+    ids = services.outbox.write(2, key="k")
+    drain(services.relay)
+    snapshots = {"before the first start": services.snapshot()}
+    worker = services.start(billing())
+    services.settle()
+    check(worker)
+    services.stop(worker)
+    ids += services.outbox.write(2, key="k")
+    services.settle()
+    snapshots["before the drop"] = services.snapshot()
+    drop_group(services.outbox.settings(), "ledger", topic=topic)
+    snapshots["after the drop"] = services.snapshot()
+    ids += services.outbox.write(3, key="k")
+    services.settle()
+    services.stop(other)
+
+    services.revert(snapshots[taken])
+    ids += services.outbox.write(1, key="k")
+    if first == "new epoch":
+        services.outbox.db.execute("UPDATE outbox_epoch SET timeline = timeline + 1")
+        services.restart_relay()
+    if first != "consumer":
+        services.run_relay_until(lambda: ids[-1] in services.outbox.ids())
+    services.start(billing(), batch_size=1)
+    services.run_relay_until(lambda: ids[-1] in services.outbox.ids())
+    services.settle()
+    assert applied_in_order(services) == ids
+
+
 @pytest.mark.core
 def test_missed_events_arrive_after_a_crash_before_the_gap_is_stored(services, monkeypatch):
     applied, missed = miss_events(services)

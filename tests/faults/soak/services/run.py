@@ -25,6 +25,13 @@ from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
 STARTS = (None, "earliest", "latest")
+_SNAPSHOT = """
+    local snapshot = {}
+    for i, key in ipairs(redis.call('KEYS', '*')) do
+      snapshot[i] = {key, redis.call('PTTL', key), redis.call('DUMP', key)}
+    end
+    return snapshot
+"""
 _OUTBOXES = ("", "eu")
 _LANES = {"accounts": 2, "clicks": 1}
 _ENVIRONMENT = {
@@ -88,8 +95,9 @@ class ServiceSoak:
         deadline = time.monotonic() + seconds
         rng = self._rng
         absences = [self.stopped, self.killed, self.unsubscribed, self.dropped] * 2
+        absences.append(self.dropped_and_reverted)
         changes = [partial(self.add, start) for start in STARTS]
-        changes += [self.flush, self.flow, self.drop_running]
+        changes += [self.flush, self.flow, self.flow, self.drop_running]
         changes += [lambda: self.rename(rng.choice(STARTS)), lambda: self.add_after_flush(rng.choice(STARTS))]
         for start in rng.sample(STARTS, len(STARTS)):
             self.add(start)
@@ -180,6 +188,26 @@ class ServiceSoak:
         with self._absent(service, "dropped", self._rng.choice((signal.SIGTERM, signal.SIGKILL))):
             self._drop_group(service)
             yield
+
+    @contextmanager
+    def dropped_and_reverted(self, service):
+        """Drop the group, and revert Redis to a snapshot that still has it."""
+        with self.stopped(service):
+            yield
+            self.flow()
+            snapshot = self._redis.eval(_SNAPSHOT, 0)
+            self._drop_group(service)
+            self.flow()
+            self._wait_until_trimmed()
+            self._record("Redis reverted")
+            with self._redis.pipeline() as transaction:
+                transaction.flushall()
+                for key, ttl_ms, value in snapshot:
+                    transaction.restore(key, max(ttl_ms, 0), value)
+                    if b":checkpoints:" in key:  # a restart would change the server's run_id
+                        transaction.hdel(key, "verified")
+                transaction.execute()
+            self.flow()
 
     @contextmanager
     def _absent(self, service, change, number):

@@ -129,6 +129,28 @@ def test_catch_up_resumes_from_an_older_marker(harness: RelayHarness) -> None:
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_new_epoch", [False, True])
+def test_reverted_stream_is_complete_for_a_group_that_the_outbox_does_not_know(
+    harness: RelayHarness, is_new_epoch: bool
+) -> None:
+    relay, group = eager_relay(harness), ManualGroup(harness)
+    ids = harness.write(2)
+    relay()
+    snapshot = {key: harness.redis.dump(key) for key in (harness.key(), f"{harness.key()}:relay")}
+    ids += harness.write(2)
+    relay()
+    group.take()
+    relay()
+    for key, value in snapshot.items():
+        harness.redis.restore(key, 0, value, replace=True)
+    if is_new_epoch:
+        harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
+    ids += harness.write()
+    drain(harness.relay())
+    assert ManualGroup(harness, "returning").take() == ids
+
+
 def test_data_loss_is_repaired_during_oversized_batch_backoff(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
