@@ -78,7 +78,7 @@ class Retention(ConsumerQueries):
         oldest: Mapping[str, tuple[int | None, int]],
         has_on_dead: bool | None = None,
         schedules: Sequence[str] = (),
-        start_times: Mapping[str, int] | None = None,
+        start_times: Mapping[str, int | None] | None = None,
     ) -> list[str]:
         """Record this consumer's retention requirements; see `needed_since`.
 
@@ -148,9 +148,13 @@ class Retention(ConsumerQueries):
 
     def start_times(self, connection: Connection) -> dict[str, int]:
         """Return when the consumer first read each topic with ``start="latest"``, in Unix milliseconds."""
+        starts = self.registered_starts(connection)
+        return {topic: start_ms for topic, start_ms in starts.items() if start_ms is not None}
+
+    def registered_starts(self, connection: Connection) -> dict[str, int | None]:
+        """Like `start_times`, but with None for the consumer's other topics. Uses the primary key."""
         statement = """
-            SELECT topic, (extract(epoch FROM start_time) * 1000)::bigint FROM {consumer_retention}
-            WHERE consumer = %s AND start_time IS NOT NULL
+            SELECT topic, (extract(epoch FROM start_time) * 1000)::bigint FROM {consumer_retention} WHERE consumer = %s
         """
         return dict(self._run(connection, statement, (self.consumer,)).fetchall())
 

@@ -149,7 +149,8 @@ class Worker:
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         processor.reporter.advise_on_versions()
         self._state.begin(self._name)
-        self._gaps = gaps = GapTracker(context, subscription)
+        start_times = StartTimes(context, subscription)
+        self._gaps = gaps = GapTracker(context, subscription, start_times.of)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
         self._listing = WorkerListing(context, progress.running_calls, lambda: self._checkpointer.server)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.reporter.commit_lost)
@@ -157,7 +158,6 @@ class Worker:
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
         self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
         self._lost_events = lost = LostEventTracker(context, subscription)
-        start_times = StartTimes(context, subscription)
         self._fetcher = Fetcher(
             context,
             subscription,
@@ -189,7 +189,8 @@ class Worker:
         every(INTERVAL_SECONDS, maintenance.maintain_partitions, Timer(inherited))
         self._next_discovery = every(POLL_SECONDS, self._outboxes.discover, paced(2.5))
         every(0, self._subscription.refresh)  # validates the settings before anything is purged
-        every(INTERVAL_SECONDS, maintenance.apply_retention)  # due at every start, because it registers the topics
+        # Due at every start, because it registers the topics.
+        self._next_registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
         every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
@@ -408,6 +409,7 @@ class Worker:
     def _gap_opened(self) -> None:
         self._pace.wake()
         self._gaps.poll_soon()
+        self._next_registration.trigger()  # either server may have lost the start times
         self._lost_events.rewind()
         self._next_screening.trigger()
 

@@ -4,7 +4,11 @@ The group begins at the first entry like any other, because Redis may lose it an
 for another group. The starting point is a time instead (see `outbox.transport.stream.times`), which the consumer's
 database stores. Redis has a copy, because that database may be restored or replaced.
 
-Invariant: an event whose transaction commits after that time is never skipped.
+Invariants:
+
+* An event whose transaction commits after that time is never skipped.
+* A topic's start time, or the lack of one, is decided once. It is in Redis before the group's first checkpoint is.
+* A worker asks only `StartTimes` for it, because a restore can remove it from the database at any moment.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import claimed
 from consumer.worker.subscription import Subscription
 from outbox import clock
-from outbox.errors import NodeUnavailable, SettingsError, TransportError, UndecodableEntry
+from outbox.errors import AccessDenied, NodeUnavailable, SettingsError, TransportError, UndecodableEntry, WrongKeyType
 from outbox.transport import Delivery, topic_of
+from outbox.transport.redis.checkpoints import StreamCheckpoints
 
 #: An event that its producer recorded this long after the start is new, and needs no lookup. It allows for clock skew.
 _SURELY_NEW_MS = 60_000
@@ -44,41 +49,58 @@ class StartTimes:
         self._store = context.capabilities.checkpoints
         self._subscription = subscription
         self._created_at = clock.monotonic()
-        self._by_topic: dict[str, int] = {}  # Unix milliseconds by the Redis clock
+        self._by_topic: dict[str, int | None] = {}  # Unix milliseconds by the Redis clock
         if self._start == "latest" and self._times is None:
             raise SettingsError(f'start: transport {type(context.transport).__name__} does not support "latest"')
 
-    def propose(self, connection: Connection) -> dict[str, int]:
-        """Return the times to store with the topics that the database does not know, or has lost in a restore."""
+    def of(self, stream: str) -> int | None:
+        """Return the start time of a stream's topic, or None if the consumer skips nothing by time."""
+        return self._by_topic.get(topic_of(stream))
+
+    def propose(self, connection: Connection) -> dict[str, int | None]:
+        """Return the times to store with the topics that the database does not know, or has lost in a restore.
+
+        Raises:
+            TransportError: It is unknown whether a consumer with ``start="latest"`` has started before.
+        """
         proposed = dict(self._by_topic)
-        if self._start != "latest" or self._times is None:
-            return proposed
         for topic in self._ledger.gaps.new_topics(connection, self._topics):
-            streams = self._streams_of(topic)
-            if copies := self._copies(streams):
-                proposed.setdefault(topic, min(copies))
-            elif not self._has_read(connection, streams):
-                now = self._times.now(streams)
-                # The worker may have waited for a server, while producers continued.
-                waited_ms = math.ceil((clock.monotonic() - self._created_at) * 1000)
-                proposed.setdefault(topic, now - waited_ms)
+            if topic not in proposed:
+                proposed[topic] = self._recover_or_choose(connection, self._streams_of(topic))
         return proposed
 
-    def _copies(self, streams: Sequence[str]) -> list[int]:
+    def _recover_or_choose(self, connection: Connection, streams: Sequence[str]) -> int | None:
+        """Return the copy in Redis. Without one, only a consumer that has never read the streams gets a start time."""
+        if self._times is None:
+            return None
         replies = self._store.read(self._ledger.consumer, streams) if self._store else {}
-        return [each.start_ms for each in replies.values() if not isinstance(each, TransportError) and each.start_ms]
+        in_redis = [reply for reply in replies.values() if isinstance(reply, StreamCheckpoints)]
+        if copies := [each.start_ms for each in in_redis if each.start_ms]:
+            return min(copies)
+        if self._start != "latest":
+            return None
+        for reply in replies.values():
+            # A key that Redis rejects has no copy either.
+            if isinstance(reply, TransportError) and not isinstance(reply, AccessDenied | WrongKeyType):
+                raise reply
+        if any(each.checkpoints for each in in_redis) or self._has_position(connection, streams):
+            return None
+        now = self._times.now(streams)
+        # The worker may have waited for a server, while producers continued.
+        waited_ms = math.ceil((clock.monotonic() - self._created_at) * 1000)
+        return now - waited_ms
 
-    def _has_read(self, connection: Connection, streams: Sequence[str]) -> bool:
+    def _has_position(self, connection: Connection, streams: Sequence[str]) -> bool:
         """Whether the consumer is returning. Its positions outlast `consumer forget`."""
         stored = Checkpoints(self._ledger.consumer, self._ledger.schema).load(connection, [])
         return any(stream in stored.positions for stream in streams)
 
     def load(self, connection: Connection) -> None:
         """Adopt the stored times, which may be another worker's, and copy them to Redis."""
-        stored = self._ledger.retention.start_times(connection)
-        self._by_topic = {topic: stored[topic] for topic in self._topics if topic in stored}
-        if self._store:
-            for topic, start_ms in self._by_topic.items():
+        stored = self._ledger.retention.registered_starts(connection)
+        self._by_topic |= {topic: stored[topic] for topic in self._topics if topic in stored}
+        for topic, start_ms in self._by_topic.items():
+            if self._store and start_ms is not None:
                 self._store.save_start(self._ledger.consumer, self._streams_of(topic), start_ms)
 
     def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
@@ -88,7 +110,7 @@ class StartTimes:
             TransportError: Repeat the call before processing the deliveries.
         """
         unchecked = set[str]()
-        if not (self._by_topic and self._times):
+        if not (self._times and any(self._by_topic.values())):
             return unchecked
         candidates = defaultdict[str, list[Delivery]](list)
         for delivery in filter(self._may_be_old, claimed(deliveries)):
@@ -101,12 +123,13 @@ class StartTimes:
             if times is None:
                 unchecked.add(stream)
                 continue
+            start_ms = self.of(stream) or 0
             for entry, published_ms in zip(entries, times, strict=True):
-                entry.precedes_start = published_ms < self._by_topic[topic_of(stream)]
+                entry.precedes_start = published_ms < start_ms
         return unchecked
 
     def _may_be_old(self, delivery: Delivery) -> bool:
-        start_ms = self._by_topic.get(topic_of(delivery.stream))
+        start_ms = self.of(delivery.stream)
         if start_ms is None or delivery.stream not in self._subscription.published:  # a replay is deliberate
             return False
         try:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal
 
@@ -21,7 +21,7 @@ from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
 from outbox.postgres import isolation
-from outbox.transport import Delivery, Marker, is_queue, topic_of
+from outbox.transport import Delivery, Marker, is_queue
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
@@ -48,10 +48,11 @@ def mode_of(gap: Gap) -> Literal["publish", "list", "count"]:
 class Backfiller:
     """Builds the request for a page, checks that the page has been processed, and stores the result."""
 
-    def __init__(self, context: WorkerContext, ledger: Ledger) -> None:
+    def __init__(self, context: WorkerContext, ledger: Ledger, start_time_of: Callable[[str], int | None]) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
         self._ledger = ledger
+        self._start_time_of = start_time_of
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
         """Return the request for a gap's next page."""
@@ -66,11 +67,8 @@ class Backfiller:
             start=start,
             newest_batch=newest_batch,
             absent_seconds=absent_seconds,
-            start_ms=self._start_ms(connection, gap),
+            start_ms=self._start_time_of(gap.stream),
         )
-
-    def _start_ms(self, connection: Connection, gap: Gap) -> int | None:
-        return self._ledger.retention.start_times(connection).get(topic_of(gap.stream))
 
     def apply(self, connection: Connection, gap: Gap, reply: BackfillReply) -> bool:
         """Update or close the gap. Return False if the page is still being processed.
@@ -85,7 +83,7 @@ class Backfiller:
             if gap.through is None and self._has_backlog(gap.stream, reply.through):
                 return False  # the estimate may include events that the group is about to process
             self._store_count(connection, gap, reply)
-            if not reply.honors_start and self._start_ms(connection, gap) is not None:
+            if not reply.honors_start and self._start_time_of(gap.stream) is not None:
                 _log.warning(
                     'the relay of stream %s does not support start="latest", so old events can arrive after a pause, '
                     "a restore or a loss of Redis data. Upgrade that relay",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import psycopg
@@ -82,9 +82,15 @@ class _Request:
 
 
 class GapTracker:
-    """Drives the backfill of a worker's streams."""
+    """Drives the backfill of a worker's streams.
 
-    def __init__(self, context: WorkerContext, subscription: Subscription) -> None:
+    Args:
+        start_time_of: See `StartTimes.of`.
+    """
+
+    def __init__(
+        self, context: WorkerContext, subscription: Subscription, start_time_of: Callable[[str], int | None]
+    ) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
         self._channel = context.capabilities.backfills
@@ -92,7 +98,7 @@ class GapTracker:
         self._subscription = subscription
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
-        self._backfiller = Backfiller(context, self._ledger)
+        self._backfiller = Backfiller(context, self._ledger, start_time_of)
         self._pending_gaps = PendingGapReporter(context)
         self._timer = Timer()
         self._denial_log = Throttle()

@@ -11,17 +11,18 @@ from consumer.ledger import Ledger
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
-from outbox.errors import SettingsError, TransportUnavailable
+from outbox.errors import NodeUnavailable, SettingsError, TransportUnavailable
 from outbox.operations import drop_group
 from outbox.operations.replay import Selection, replay
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.transport import MemoryTransport
+from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.stream.times import PublicationTimes
 from tests.support.membership import Services
 from tests.support.membership import services as services
 from tests.support.relay_harness import TOPIC, drain, note
-from tests.support.restores import actions, check
+from tests.support.restores import RESTORED, actions, check
 
 pytestmark = pytest.mark.long
 
@@ -233,7 +234,8 @@ def test_relay_that_ignores_the_start_is_named_and_asked_for_no_backfill(service
     assert services.settle() == []
 
 
-def test_start_survives_the_loss_of_the_database(services):
+@pytest.mark.parametrize("start", ["latest", None, "earliest"])
+def test_start_survives_the_loss_of_the_database(services, start):
     publish_old(services)
     worker = services.start(mailer())
     new = services.outbox.write(2)
@@ -242,8 +244,77 @@ def test_start_survives_the_loss_of_the_database(services):
     new += services.outbox.write(2)
     drain(services.relay)
     services.database = services.scene.database()
-    services.start(mailer(), services.database)
+    services.start(mailer(start), services.database)
     assert services.settle() == sorted(new)
+
+
+@pytest.fixture
+def early_backup(services, monkeypatch):
+    """A backup that predates the consumer's first start."""
+    monkeypatch.setattr("tests.support.restores.RESTORED", (*RESTORED, "consumer_retention"))
+    return services.database.backup()
+
+
+@pytest.mark.parametrize(("count", "is_flushed"), [(1, False), (2, False), (1, True)])
+def test_start_survives_a_restore_under_running_workers(services, early_backup, count, is_flushed):
+    publish_old(services)
+    workers = [services.start(mailer()) for _ in range(count)]
+    new = services.outbox.write(2)
+    assert services.settle() == sorted(new)
+    services.database.restore(early_backup)
+    if is_flushed:
+        services.flush()
+    new += services.outbox.write(1)
+    assert services.settle() == sorted(new)
+    for worker in workers:
+        check(worker)
+    assert services.settle() == sorted(new)
+
+
+@pytest.mark.parametrize("first", ["database", "Redis"])
+def test_running_worker_replaces_a_lost_start_before_the_other_server_loses_it(services, early_backup, first):
+    publish_old(services)
+    worker = services.start(mailer())
+    new = services.outbox.write(2)
+    services.settle()
+    faults = [lambda: services.database.restore(early_backup), services.flush]
+    if first == "Redis":
+        faults.reverse()
+    faults[0]()
+    worker._next_verification.trigger()
+    services.settle()
+    services.stop(worker)
+    faults[1]()
+    services.start(mailer())
+    assert services.settle() == sorted(new)
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_restore_gives_no_start_to_a_consumer_that_got_the_option_later(services, early_backup, is_running):
+    services.stop(services.start(mailer(None)))
+    ids = publish_old(services)
+    worker = services.start(mailer())
+    assert services.settle() == sorted(ids)
+    if is_running:
+        services.database.restore(early_backup)
+        services.flush()
+        check(worker)
+    else:
+        services.stop(worker)
+        services.database.restore(early_backup)
+        services.start(mailer())
+    assert services.settle() == sorted(ids)
+
+
+def test_start_is_not_chosen_while_its_copy_is_unreadable(services, early_backup, monkeypatch):
+    services.stop(services.start(mailer()))
+    services.database.restore(early_backup)
+    with monkeypatch.context() as patch:
+        error = NodeUnavailable("Redis: timeout", "TimeoutError")
+        patch.setattr(CheckpointStore, "read", lambda _, group, streams: dict.fromkeys(streams, error))
+        with pytest.raises(NodeUnavailable):
+            services.start(mailer())
+    assert Ledger("ledger").retention.start_times(services.database.db) == {}
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
