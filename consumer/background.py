@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -29,6 +28,7 @@ from outbox import clock
 from outbox.doctor import Finding, examine
 from outbox.doctor.preflight import startup_checks
 from outbox.errors import DatabaseUnavailable, OutboxError, SettingsError
+from outbox.loggers import Logger
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.relay import Relay
@@ -42,7 +42,7 @@ from outbox.text.redaction import redact
 
 __all__ = ["BackgroundServices"]
 
-_log = logging.getLogger("consumer.background")
+_log = Logger("consumer.background")
 
 #: Maximum wait on entry for the first iteration of every loop, and the poll interval of that wait.
 _START_SECONDS: Final = 30.0

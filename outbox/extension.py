@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import importlib.metadata
-import logging
 import threading
 import uuid
 from collections.abc import Callable, Iterable, Sequence
@@ -18,10 +17,11 @@ from typing import Any, Protocol
 from psycopg import Connection
 
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import FailureSummary, GapSummary, Pause, ReuseSummary, ScheduleSummary
 
-_log = logging.getLogger("outbox")
+_log = Logger("outbox")
 _loading = threading.Lock()
 
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import logging
-
+from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
 from outbox.postgres.caller_migration import upgrade_in_transaction
 from outbox.postgres.drivers import Caller
 
-_log = logging.getLogger("outbox.schema")
+_log = Logger("outbox.schema")
 
 
 def migrate(session: Caller, *branches: schemas.Branch, schema: str = "public") -> None:

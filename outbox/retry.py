@@ -14,6 +14,7 @@ import psycopg
 import tenacity
 
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.text.formatting import one_line
 
 T = TypeVar("T")
@@ -79,7 +80,7 @@ def retry_until_done(
     max_delay_seconds: float,
     stopping: Stop,
     failed: Callable[[BaseException], None],
-    log: logging.Logger,
+    log: Logger,
     component: str,
 ) -> T | None:
     """Retry `call` until it succeeds and return its result, or None if `stopping` is set first.

@@ -9,7 +9,6 @@ Async SQLAlchemy runs the same code through `run_sync`. Only the async drivers h
 
 from __future__ import annotations
 
-import logging
 import os
 import uuid
 from collections.abc import Mapping
@@ -21,6 +20,7 @@ import psycopg
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
+from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import MissingTablesTranslator, connection_of, interceptors
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from outbox.postgres.drivers import AsyncCaller, SyncCaller
 
-_log = logging.getLogger("outbox.writer")
+_log = Logger("outbox.writer")
 
 _MAX_EVENTS = 1000  # asyncpg allows 32,767 parameters per statement
 #: The schemas that have been compared with OUTBOX_SCHEMA.

@@ -17,9 +17,10 @@ from typing import Final
 from outbox.cli.children import ChildCommand
 from outbox.cli.commands import stop_on_signals
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.retry import Stop
 
-_log = logging.getLogger("consumer.reload")
+_log = Logger("consumer.reload")
 
 #: Interval for checking the child, and the longest that changes are collected before a restart.
 _POLL_MILLISECONDS: Final = 250

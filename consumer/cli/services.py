@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -39,12 +38,13 @@ from outbox.cli.commands import (
 from outbox.cli.interpreter import python_command
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.retry import Stop
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health, Heartbeat
 from outbox.telemetry.logs import LogFormat, anonymous_file, configure_logging, install_console_handler
 
-_log = logging.getLogger("consumer")
+_log = Logger("consumer")
 
 
 def run(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -13,11 +12,12 @@ import psycopg
 
 from outbox import clock
 from outbox.errors import OutboxError
+from outbox.loggers import Logger
 from outbox.text.formatting import one_line
 
 T = TypeVar("T")
 
-_log = logging.getLogger("consumer.dashboard.looks")
+_log = Logger("consumer.dashboard.looks")
 
 #: Time that a page waits for a running query.
 WAIT_SECONDS: Final = 1.5

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hmac
-import logging
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -14,9 +13,10 @@ from flask.sessions import SecureCookieSessionInterface
 from consumer.dashboard.app import add_pages
 from outbox.cli.options import consumer_schema_name
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
 
-_log = logging.getLogger("consumer.dashboard.server")
+_log = Logger("consumer.dashboard.server")
 
 _MIN_KEY_LENGTH: Final = 32
 _ACCESS: Final = "outbox.dashboard.access"

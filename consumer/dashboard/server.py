@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import logging
 import secrets
 import socket
 import sys
@@ -16,9 +15,10 @@ import waitress
 from consumer.dashboard.app import create_app
 from outbox.cli.commands import stop_on_signals
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
 
-_log = logging.getLogger("consumer.dashboard.server")
+_log = Logger("consumer.dashboard.server")
 
 _THREADS = 8
 #: Background poll interval, which prevents sparkline gaps while no page is open.

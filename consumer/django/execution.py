@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
@@ -28,10 +27,11 @@ from consumer.processing.wrapper import Contained
 from consumer.settings import ConsumerSettings
 from outbox.envelope import QUEUE_PREFIX, Envelope
 from outbox.errors import Reject, SettingsError
+from outbox.loggers import Logger
 from outbox.postgres import connections, watchdog
 from outbox.telemetry.repeats import SECONDS, Throttle
 
-_log = logging.getLogger("consumer.django")
+_log = Logger("consumer.django")
 
 _DELETION_ROWS = 1000
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
@@ -17,8 +16,9 @@ from django.utils.module_loading import import_string, module_has_submodule
 
 from consumer.handlers import Consumer
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.django")
+_log = Logger("consumer.django")
 
 _MODULES = ("consumers", "handlers", "tasks")
 

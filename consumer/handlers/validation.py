@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Iterable
 from typing import Any
 
@@ -12,10 +11,11 @@ from consumer.handlers.signatures import check_context_function
 from consumer.handlers.table import CATCH_ALL
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
 from outbox.errors import InvalidEvent, SettingsError
+from outbox.loggers import Logger
 from outbox.postgres.drivers import is_instance
 from outbox.transport import CONSUMER_NAME
 
-_log = logging.getLogger("consumer.handlers")
+_log = Logger("consumer.handlers")
 
 _DATABASE_CLASSES = (
     ("sqlalchemy", "Engine"),

@@ -19,7 +19,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -29,9 +28,10 @@ from consumer.ledger.statements import Connection, ConsumerQueries, qualify
 from outbox.envelope import Envelope, is_queue
 from outbox.envelope.validation import to_utc
 from outbox.errors import InvalidEvent
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import SECONDS, Throttle
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Job headers: the key of a unique call, and the expiry time in RFC 3339.
 UNIQUE: Final = "taskunique"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -11,9 +10,10 @@ from consumer.handlers.table import CATCH_ALL
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from outbox.doctor import Finding
+from outbox.loggers import Logger
 from outbox.transport import queue_of
 
-_log = logging.getLogger("consumer")
+_log = Logger("consumer")
 
 
 def log_handlers(consumers: Sequence[Consumer]) -> None:

@@ -7,7 +7,6 @@ together with the dead letter, so for a consumer that has one, the dead letter i
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -18,10 +17,11 @@ from consumer.ledger.operator.waiting_actions import WaitingRow
 from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, run_pages
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.retry import Stop
 from outbox.transport import Settled, Transport
 
-_log = logging.getLogger("consumer.jobs")
+_log = Logger("consumer.jobs")
 
 
 def without_blocked(selection: Selection) -> Selection:

@@ -7,7 +7,6 @@ connection could abort its transaction. A function that writes when called by SE
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable
 from contextlib import closing
@@ -21,8 +20,9 @@ from sqlalchemy.orm import Session
 
 from consumer.ledger.session import database_identity
 from consumer.processing.errors import brief
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.process")
+_log = Logger("consumer.process")
 _T = TypeVar("_T")
 
 _WRITE = re.compile(

@@ -24,12 +24,13 @@ from consumer.processing.outcomes import (
     Outcome,
     ProcessingLimits,
 )
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count
 from outbox.text.exceptions import SafeError, trim_traceback
 
-_log = logging.getLogger("consumer.process")  # the name is public: applications configure it
-_log.addFilter(trim_traceback)
+_log = Logger("consumer.process")  # the name is public: applications configure it
+_log.logger.addFilter(trim_traceback)
 
 #: Failures per event type and error class that are logged individually. The rest are summarized once per minute.
 _INDIVIDUAL_FAILURES = 3

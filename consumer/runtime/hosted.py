@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 
 from consumer.handlers import Consumer
@@ -11,10 +10,11 @@ from consumer.runtime.shutdown import try_release
 from consumer.runtime.threads import with_unique_name
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox.loggers import Logger
 from outbox.telemetry import Observer
 from outbox.telemetry.health import Heartbeat
 
-_log = logging.getLogger("consumer.background")
+_log = Logger("consumer.background")
 
 
 class HostedWorker:

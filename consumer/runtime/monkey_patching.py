@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import logging
 import select
 import sys
 
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer")
+_log = Logger("consumer")
 
 #: Per library: its patching module, the function that reports a patch, and the patches that break the handler watchdog.
 _PATCHERS = {

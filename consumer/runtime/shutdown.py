@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import logging
 import queue
 import signal
 import socket
@@ -23,8 +22,9 @@ from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.runtime.threads import WorkerPool
 from consumer.worker import Worker
 from outbox import clock
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.drain")
+_log = Logger("consumer.drain")
 
 #: Exit code of a process whose handler did not return in time: EX_TEMPFAIL of sysexits.h.
 EXIT_CODE: Final = 75
@@ -38,7 +38,7 @@ def drain(
     workers: Sequence[Worker],
     seconds: float,
     wait: Callable[[float], bool],
-    log: logging.Logger,
+    log: Logger,
     *,
     exiting: threading.Event | None = None,
 ) -> bool:

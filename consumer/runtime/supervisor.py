@@ -8,7 +8,6 @@ metrics from the workers' shared state and forwarded measurements.
 from __future__ import annotations
 
 import gc
-import logging
 import os
 import signal
 import threading
@@ -25,12 +24,13 @@ from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, rec
 from consumer.settings import ConsumerSettings
 from consumer.worker.crashes.shared_state import WorkerState
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.postgres import schema as schemas
 from outbox.retry import is_supervised
 from outbox.telemetry.endpoint import MetricsRenderer
 from outbox.telemetry.health import Heartbeat
 
-_log = logging.getLogger("consumer.supervisor")
+_log = Logger("consumer.supervisor")
 
 #: Initial and maximum restart delay for a child that exited without making progress.
 _RESTART_SECONDS, _MAX_RESTART_SECONDS = 0.1, 5.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import queue
 import secrets
@@ -17,9 +16,10 @@ from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.telemetry import Observer
 
-_log = logging.getLogger("consumer")
+_log = Logger("consumer")
 
 
 def with_unique_name(settings: ConsumerSettings) -> ConsumerSettings:

@@ -10,7 +10,6 @@ safely finish.
 from __future__ import annotations
 
 import enum
-import logging
 import math
 import threading
 import uuid
@@ -24,10 +23,11 @@ from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.errors import DatabaseUnavailable, TransportError
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.transport import Delivery, Settled
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 
 class State(enum.Enum):

@@ -6,7 +6,6 @@ and retried. If Redis is unavailable, processed deliveries are acknowledged late
 
 from __future__ import annotations
 
-import logging
 import os
 import secrets
 import socket
@@ -52,6 +51,7 @@ from consumer.worker.running.serial import SerialDispatcher
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
+from outbox.loggers import Logger
 from outbox.retry import Stop, is_database_unavailable, retry_until_done
 from outbox.scheduler import Scheduler, Timer
 from outbox.telemetry import Observer, guarded
@@ -59,7 +59,7 @@ from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
 from outbox.transport.capabilities import capabilities_of, warn_if_undeclared
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 
 class Worker:

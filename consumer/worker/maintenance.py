@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterable, Iterator
 
 import psycopg
@@ -21,11 +20,12 @@ from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription, retention_days_needed
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
+from outbox.loggers import Logger
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
 from outbox.transport import topic_of
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval of each task.
 INTERVAL_SECONDS = 60.0

@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -22,13 +21,14 @@ from consumer.worker.restores.gaps import record_start
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.errors import NodeUnavailable, StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import StreamInfo
 from outbox.transport.redis.outboxes import Registration
 from outbox.transport.reports import AbsentOutbox
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval between reads of the registry, which bounds the delay of an outbox's first event on a topic.
 POLL_SECONDS = 2.0

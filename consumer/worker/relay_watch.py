@@ -5,7 +5,6 @@ The first check is optional: the database may have no outbox, and the worker's r
 
 from __future__ import annotations
 
-import logging
 import math
 
 from consumer.handlers import Consumer
@@ -14,10 +13,11 @@ from consumer.ledger import Connection
 from consumer.processing.gateway import Gateway
 from consumer.worker.subscription import Subscription
 from outbox.errors import OutboxError, TransportError
+from outbox.loggers import Logger
 from outbox.store import Store, is_readable, read_only_transaction
 from outbox.transport.naming import topic_of
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval between checks. Together with the confirmations, it must stay below a minute.
 WATCH_SECONDS = 25.0

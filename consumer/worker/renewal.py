@@ -5,7 +5,6 @@ The threads need the GIL, so a C extension that holds it for too long lets them 
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 
@@ -15,9 +14,10 @@ from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
+from outbox.loggers import Logger
 from outbox.scheduler import Scheduler
 
-_log = logging.getLogger("consumer.claims")
+_log = Logger("consumer.claims")
 
 #: Renewals per claim period.
 _RENEWALS = 3

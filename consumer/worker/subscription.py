@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -11,14 +10,15 @@ from consumer.handlers.options import DAY_SECONDS
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.context import WorkerContext
 from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.telemetry import Claimed
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.replies import is_refusal
 
-_log = logging.getLogger("consumer.worker")
-_claims_log = logging.getLogger("consumer.claims")
+_log = Logger("consumer.worker")
+_claims_log = Logger("consumer.claims")
 
 _LANES_SECONDS = 10.0
 #: Interval for repeating the warning about an unreadable stream.

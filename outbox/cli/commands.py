@@ -9,7 +9,6 @@ import importlib.metadata
 import importlib.util
 import inspect
 import json
-import logging
 import os
 import signal
 import sys
@@ -25,6 +24,7 @@ import typer
 
 from outbox import clock
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
+from outbox.loggers import Logger
 from outbox.settings import check_schema
 from outbox.settings.env_file import load_environment
 from outbox.telemetry.logs import print_error, print_exception, redact_standard_error
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from outbox.postgres.roles import Role
     from outbox.settings import Settings
 
-_log = logging.getLogger("outbox")
+_log = Logger("outbox")
 #: Interval between progress lines.
 _LINE_SECONDS = 10.0
 _Step = TypeVar("_Step")

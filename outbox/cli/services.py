@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Annotated, Any
 
 import typer
@@ -16,6 +15,7 @@ from outbox.cli.commands import (
     warn_of_unknown_variables,
 )
 from outbox.cli.options import RelayLogFormat, Schema, consumer_schema_name, relay_settings
+from outbox.loggers import Logger
 from outbox.telemetry.logs import LogFormat, configure_logging
 
 
@@ -52,9 +52,9 @@ def relay(
             running.stop, lambda: examine(settings, None, consumer_schema_name()), strict=settings.strict
         ),
     ):
-        logging.getLogger("outbox").info("relay started", extra={"action": "relay_started"})
+        Logger("outbox").info("relay started", extra={"action": "relay_started"})
         running.run()
-    logging.getLogger("outbox").info("relay stopped", extra={"action": "relay_stopped"})
+    Logger("outbox").info("relay stopped", extra={"action": "relay_stopped"})
 
 
 def dashboard(

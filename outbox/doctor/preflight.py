@@ -7,16 +7,16 @@ With ``strict``, the command starts only after the checks pass.
 from __future__ import annotations
 
 import contextlib
-import logging
 import threading
 from collections.abc import Callable, Iterator
 
 from outbox.doctor import Finding, dangerous, is_outage
 from outbox.doctor.findings import is_advisory
 from outbox.errors import NotStarted
+from outbox.loggers import Logger
 from outbox.retry import Stop
 
-_log = logging.getLogger("outbox.startup")
+_log = Logger("outbox.startup")
 
 #: Retry delays while a server is unavailable: initial, maximum in the background, and maximum in strict mode.
 _INITIAL_DELAY_SECONDS, _MAX_DELAY_SECONDS, _MAX_STRICT_DELAY_SECONDS = 0.5, 30.0, 2.0

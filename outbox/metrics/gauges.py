@@ -7,7 +7,6 @@ with very many streams, the previous result is served.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -18,12 +17,13 @@ import psycopg
 from outbox import clock, operations
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
+from outbox.loggers import Logger
 from outbox.operations.failures import describe_pause
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
 from outbox.transport import topic_of
 
-_log = logging.getLogger("outbox.gauges")
+_log = Logger("outbox.gauges")
 
 CACHE_SECONDS: Final = 5.0
 SCRAPE_WAIT_SECONDS: Final = 2.0

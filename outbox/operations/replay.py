@@ -11,7 +11,6 @@ because the relay does not restore them.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import uuid
 from collections.abc import Callable, Iterable, Iterator
@@ -23,6 +22,7 @@ from outbox import clock
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
 from outbox.envelope import is_queue, wire
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.relay.recovery.lease import refusal_reason
 from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
@@ -32,7 +32,7 @@ from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stre
 from outbox.transport.capabilities import memory_share_of
 from outbox.transport.types import or_raise
 
-_log = logging.getLogger("outbox.replay")
+_log = Logger("outbox.replay")
 
 #: Maximum events per step.
 _STEP = 500

@@ -7,18 +7,19 @@ In a handler, the server's locks are those of the whole event, so the handler's 
 
 from __future__ import annotations
 
-import logging
 import weakref
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
+
+from outbox.loggers import Logger
 
 if TYPE_CHECKING:
     import psycopg
     from sqlalchemy import Connection
     from sqlalchemy.orm import Session
 
-_log = logging.getLogger("outbox.writer")
+_log = Logger("outbox.writer")
 
 #: Whether the transaction has written to our tables, and whether only to those. Both are NULL without a write.
 _WRITES = """

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 from outbox.text.formatting import one_line
 
-_log = logging.getLogger("outbox.partitions")
+_log = Logger("outbox.partitions")
 
 _REMIND_SECONDS = 600.0
 #: Lock failures after which the log level becomes WARNING.

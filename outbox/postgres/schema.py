@@ -5,7 +5,6 @@ The writer imports this module, so slow imports are inside the functions that ne
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -19,13 +18,14 @@ import psycopg
 from psycopg import sql
 
 from outbox.errors import SchemaError
+from outbox.loggers import Logger
 from outbox.postgres import isolation
 from outbox.settings import check_schema
 
 if TYPE_CHECKING:
     from alembic.config import Config
 
-_log = logging.getLogger("outbox.schema")
+_log = Logger("outbox.schema")
 
 Branch = Literal["outbox", "consumer"]
 #: Columns of the outbox that a producer fills, in the order the writer sends them.

@@ -13,7 +13,6 @@ Durations are counted in ticks of the watchdog's thread, so that a pause of this
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import select
@@ -30,13 +29,14 @@ from psycopg.conninfo import make_conninfo
 from psycopg.pq import TransactionStatus
 
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.postgres.connections import connect, response_timeout
 from outbox.postgres.poolers import is_pooled
 from outbox.postgres.traffic import Traffic, read_traffic
 from outbox.settings.credentials import ConnectionUrl, source_of
 
-_log = logging.getLogger("outbox.postgres")
+_log = Logger("outbox.postgres")
 
 TICK_SECONDS = 1.0
 #: The interval between questions to the server.

@@ -6,9 +6,9 @@ immediately and, until it is persisted, is written before any other work.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 
+from outbox.loggers import Logger
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.memory_limits import MemoryLimits
 from outbox.relay.streams import Stream, Streams
@@ -17,7 +17,7 @@ from outbox.store import Connection
 from outbox.telemetry import StreamPaused
 from outbox.transport import Part
 
-_log = logging.getLogger("outbox.streams")
+_log = Logger("outbox.streams")
 
 #: A consumer that drains a backlog soon frees memory again. For this long after a resumption, check more often.
 _DRAINING_SECONDS = 3.0

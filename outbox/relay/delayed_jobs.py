@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import secrets
 import uuid
 from collections.abc import Collection
@@ -23,6 +22,7 @@ from contextlib import suppress
 import psycopg
 
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
@@ -35,7 +35,7 @@ from outbox.transport import is_queue
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.queue.delays import DelayScan, QueueDelays
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Remaining delay from which a job is copied, and at which its copy is released. Both are by the Redis clock.
 _COPY_SECONDS = 3600.0

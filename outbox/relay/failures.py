@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection
 
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.telemetry import StreamFailed
 from outbox.telemetry.repeats import Throttle
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Interval between repeated warnings about a failing stream.
 _REMIND_SECONDS = 30.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import psycopg
@@ -17,6 +16,7 @@ from outbox.errors import (
     TransportError,
     TransportUnavailable,
 )
+from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
@@ -41,7 +41,7 @@ from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
 from outbox.transport.capabilities import warn_if_undeclared
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Batches sealed while the previous ones are being published. They are then sent together.
 _SEAL_AHEAD = 2

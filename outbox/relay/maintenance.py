@@ -5,12 +5,12 @@ Each task resets its timer before it starts, so a task that keeps failing does n
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 
 import psycopg
 
 from outbox.errors import StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.pending_gaps import PendingGaps
 from outbox.relay.retention import purge_expired
@@ -23,7 +23,7 @@ from outbox.text.formatting import one_line
 from outbox.transport import Marker
 from outbox.transport.capabilities import capabilities_of
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 _PARTITION_SECONDS = 5.0
 _RETENTION_SECONDS = 60.0

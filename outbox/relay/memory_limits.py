@@ -12,13 +12,13 @@ knowledge of other outboxes or applications.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from outbox.errors import StreamUnusable
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
 from outbox.telemetry import Trimmed
@@ -27,7 +27,7 @@ from outbox.transport import is_queue, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.usage import MemoryUsage, NodeMemory
 
-_log = logging.getLogger("outbox.streams")
+_log = Logger("outbox.streams")
 
 #: Hysteresis: a full node resumes when its memory fraction is this far below the limit.
 _RESUME_BELOW = 0.05

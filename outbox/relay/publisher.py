@@ -5,11 +5,11 @@ This runs while the sealing thread uses the PostgreSQL connection, so it must no
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from outbox import clock
 from outbox.errors import TransportError, TransportUnavailable
+from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.failures import StreamFailures
@@ -19,7 +19,7 @@ from outbox.relay.streams import Stream, Streams
 from outbox.telemetry import Published
 from outbox.transport import Marker, Part
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 
 class Publisher:

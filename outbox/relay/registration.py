@@ -11,10 +11,10 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 from contextlib import suppress
 
 from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
@@ -26,7 +26,7 @@ from outbox.transport.naming import Namespace
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.types import or_raise
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Interval between registrations.
 _REGISTER_SECONDS = 5.0

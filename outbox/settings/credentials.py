@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import pkgutil
 import sys
@@ -12,10 +11,11 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.settings.values import clean, decode
 from outbox.text.redaction import redact, remember
 
-_log = logging.getLogger("outbox")
+_log = Logger("outbox")
 
 #: Returns a password, or a user name and a password.
 PasswordCallback: TypeAlias = Callable[[], str | tuple[str, str]]

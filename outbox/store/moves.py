@@ -17,7 +17,6 @@ See docs/explanation/decisions.md#batches-reveal-a-move-to-another-cluster.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
@@ -28,8 +27,9 @@ import psycopg
 from psycopg import sql
 
 from outbox.errors import AlreadySealed
+from outbox.loggers import Logger
 
-_log = logging.getLogger("outbox.relay")  # the name is public: applications configure it
+_log = Logger("outbox.relay")  # the name is public: applications configure it
 
 #: Longest time for which a frozen relay can hold the adoption lock.
 _IDLE_TIMEOUT_SECONDS = 2

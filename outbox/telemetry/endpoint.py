@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import socket
 import threading
 import time
@@ -30,12 +29,13 @@ from io import BufferedIOBase
 from socketserver import ThreadingTCPServer
 from typing import Any, Final, Protocol
 
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.settings import Settings
 from outbox.telemetry.health import Health
 from outbox.telemetry.measurements import Measurement
 
-_log = logging.getLogger("outbox.monitor")
+_log = Logger("outbox.monitor")
 
 
 class MetricsRenderer(Protocol):

@@ -22,12 +22,13 @@ import typer
 
 from outbox import clock
 from outbox.envelope import rfc3339
+from outbox.loggers import Logger
 from outbox.posix import fcntl
 from outbox.text.exceptions import SafeError, shorten, trim_traceback
 from outbox.text.formatting import plain
 from outbox.text.redaction import redact
 
-_log = logging.getLogger("outbox")
+_log = Logger("outbox")
 _PACKAGES: Final = ("outbox", "consumer")
 
 

@@ -6,7 +6,6 @@ once per minute. Measurements contain names and numbers, never payloads, event I
 
 from __future__ import annotations
 
-import logging
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -14,9 +13,10 @@ from itertools import pairwise
 from operator import add
 from typing import Final, Self
 
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 
-_log = logging.getLogger("outbox.telemetry")
+_log = Logger("outbox.telemetry")
 
 #: Upper bounds of the `Durations.within` buckets, in seconds. A final bucket counts longer durations.
 LIMITS_SECONDS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0)

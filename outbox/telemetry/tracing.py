@@ -9,7 +9,6 @@ OpenTelemetry is used only if the application has imported it. Tracing failures 
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from outbox.envelope import MAX_HEADER_BYTES, MAX_HEADERS, Envelope, Run
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 from outbox.text.redaction import redact
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     _Context = tuple[str | None, str | None]  # traceparent and tracestate
 
-_log = logging.getLogger("outbox.otel")
+_log = Logger("outbox.otel")
 
 TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"

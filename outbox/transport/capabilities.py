@@ -5,10 +5,11 @@ A transport declares them in its `capabilities` attribute. A wrapper forwards th
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
+
+from outbox.loggers import Logger
 
 if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.errors import TransportError
@@ -89,7 +90,7 @@ def memory_share_of(transport: Transport, stream: str) -> float:
     return node.share if node else 0.0
 
 
-def warn_if_undeclared(transport: Transport, log: logging.Logger) -> None:
+def warn_if_undeclared(transport: Transport, log: Logger) -> None:
     """Log a warning if the transport declares no capabilities. Call once, when a relay or worker starts."""
     if _declared(transport) is None:
         log.warning(

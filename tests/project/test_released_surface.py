@@ -93,11 +93,11 @@ def test_renamed_class_keeps_its_released_name(module, released, current):
 
 
 def test_released_loggers_exist(sources):
-    assert set(NAMES["loggers"]) <= set(re.findall(r'getLogger\("([\w.]+)"\)', "".join(sources)))
+    assert set(NAMES["loggers"]) <= set(re.findall(r'Logger\("([\w.]+)"\)', "".join(sources)))
 
 
 def test_logger_names_do_not_depend_on_the_module_layout(sources):
-    assert not any("getLogger(__name__)" in source for source in sources)
+    assert not any("Logger(__name__)" in source for source in sources)
 
 
 def action_expressions(source):

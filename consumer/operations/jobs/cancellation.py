@@ -11,7 +11,6 @@ then reads the ledger. A job that is unclaimed once the cancellation has begun t
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -27,9 +26,10 @@ from consumer.operations.jobs.lookup import JobDetails
 from consumer.processing.outcomes import JOB_STATUS
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.transport import ListTransport, Settled, Transport
 
-_log = logging.getLogger("consumer.jobs")
+_log = Logger("consumer.jobs")
 
 #: Maximum wait for a worker that is running the job.
 _LOCK_TIMEOUT_SECONDS = 2.0

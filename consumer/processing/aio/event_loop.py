@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import queue
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -16,9 +15,10 @@ from typing import Any, Protocol, TypeVar
 from consumer.handlers.enqueueing import running_loop
 from consumer.processing.containment.child_processes import call_processes
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 _T = TypeVar("_T")
 
 #: Threads for `asyncio.to_thread` and name resolution, started on demand. asyncio's default, CPUs + 4, would limit the

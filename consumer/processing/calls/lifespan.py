@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -16,11 +15,12 @@ from consumer.handlers import Consumer
 from consumer.processing.aio.event_loop import handler_loop
 from consumer.processing.errors import brief
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.text.exceptions import SafeError, trim_traceback
 
-_log = logging.getLogger("consumer.worker")
-_log.addFilter(trim_traceback)
+_log = Logger("consumer.worker")
+_log.logger.addFilter(trim_traceback)
 
 
 class LifespanUser:

@@ -6,7 +6,6 @@ it executes the call. The main thread also gains the children of threads that en
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
@@ -18,8 +17,9 @@ from typing import Any, NoReturn, TypeVar
 import psutil
 
 from outbox import clock
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.timeouts")
+_log = Logger("consumer.timeouts")
 _T = TypeVar("_T")
 
 #: psutil derives a start time from the boot time, which it has in whole seconds.

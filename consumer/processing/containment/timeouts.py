@@ -45,11 +45,12 @@ from consumer.processing.containment.child_processes import ChildProcesses, call
 from consumer.processing.errors import chain
 from outbox import clock
 from outbox.errors import HandlerTimeout
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
 
-_log = logging.getLogger("consumer.timeouts")
+_log = Logger("consumer.timeouts")
 T = TypeVar("T")
 
 #: Interval between attempts to interrupt the handler.

@@ -7,7 +7,6 @@ after the session's commit. The transaction is then rolled back, and no hook run
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -25,8 +24,9 @@ from consumer.processing.joined.database import Database, active_scope
 from consumer.processing.joined.transactions import JoinedTransactions
 from outbox.envelope import Envelope
 from outbox.errors import SettingsError
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.process")
+_log = Logger("consumer.process")
 
 _LIBRARIES = (
     "SQLAlchemy",

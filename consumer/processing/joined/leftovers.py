@@ -11,7 +11,6 @@ thread cannot be cancelled. If a task or thread carries the attempt's context, t
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -25,9 +24,10 @@ from consumer.processing.joined.database import Scope
 from consumer.processing.joined.loan import is_separate
 from outbox import clock
 from outbox.errors import HandlerMisuse
+from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 
-_log = logging.getLogger("consumer.process")
+_log = Logger("consumer.process")
 
 #: The longest wait for an outcome. The event's commit may itself be waiting for a lock that the leftover holds.
 _OUTCOME_SECONDS = 30.0

@@ -7,7 +7,6 @@ Django is imported only if the application has configured it.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -24,8 +23,9 @@ from consumer.processing.errors import brief
 from consumer.processing.own.guard import guarded_cursor
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.django")
+_log = Logger("consumer.django")
 
 #: Interval between attempts to identify an unreachable alias.
 _RETRY_SECONDS = 30.0

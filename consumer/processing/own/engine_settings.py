@@ -7,7 +7,6 @@ URL, connect_args or listeners, so they are read from a real connection.
 from __future__ import annotations
 
 import asyncio
-import logging
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
@@ -22,8 +21,9 @@ from consumer.ledger.session import inherited_settings
 from consumer.processing.errors import brief
 from consumer.processing.other_connections import read_separately
 from outbox.errors import DatabaseUnavailable
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.process")
+_log = Logger("consumer.process")
 
 #: Engines whose driver has been reported. Every handler thread reads the settings; only the one whose token
 #: setdefault() stores logs the warning.

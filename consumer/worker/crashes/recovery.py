@@ -7,7 +7,6 @@ worker has since finished, claimed or leased are left alone.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import replace
@@ -22,9 +21,10 @@ from consumer.worker.deliveries import FETCHED, SUSPECT, Deliveries, State
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, StreamUnusable
+from outbox.loggers import Logger
 from outbox.transport import Delivery
 
-_log = logging.getLogger("consumer.inheritance")
+_log = Logger("consumer.inheritance")
 
 #: Maximum deliveries recovered per stream. The rest follow in the next pass, or when their claims expire.
 _MAX_RECOVERED = 10_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 import threading
 from collections import Counter, deque
@@ -14,10 +13,11 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import PREFETCHED, Deliveries
 from consumer.worker.subscription import Subscription
 from outbox.errors import GroupLost, NodeUnavailable, StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.transport import Delivery, decode_ahead
 from outbox.transport.types import READ_BYTES, bytes_of
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Prefetch only while processing a fetch larger than this.
 _PREFETCH_ABOVE = 100

@@ -6,7 +6,6 @@ Like a claim, ownership only avoids wasted work. A worker that has lost a lane c
 
 from __future__ import annotations
 
-import logging
 import threading
 import uuid
 from collections import Counter
@@ -16,8 +15,9 @@ from consumer.ledger.lanes import LaneLeases, Member
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import DatabaseUnavailable
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Minimum number of renewals per lease period.
 _RENEWALS = 3

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 
 from consumer.handlers import Consumer
 from consumer.worker.context import WorkerContext
 from consumer.worker.pausing.operator import PausePoller
 from consumer.worker.pausing.status_report import StatusReporter
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import OperatorPause, Paused
 from outbox.telemetry.repeats import Throttle
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval for counting dead letters and retries.
 LIMITS_SECONDS = 5.0

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import logging
-
 import psycopg
 
 from consumer.ledger.pauses import Pauses
 from consumer.worker.context import WorkerContext
 from outbox.errors import DatabaseUnavailable
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval between polls.
 POLL_SECONDS = 0.5

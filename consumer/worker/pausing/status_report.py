@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import logging
-
 from consumer.handlers import Order
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval between reports. A report also shows that the worker's loop is running.
 _REPORT_SECONDS = 4.0

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -20,12 +19,13 @@ from consumer.ledger.dead_letters import RESTORED, pending_retry
 from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
+from outbox.loggers import Logger
 from outbox.postgres import isolation
 from outbox.transport import Delivery, Marker, is_queue
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 _JOB_ERROR = (
     "the job finished earlier, but the restored database has no record of it; "

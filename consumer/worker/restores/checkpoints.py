@@ -15,7 +15,6 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import uuid
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -30,6 +29,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.restores.takeover import Comparison, ForeignActivity
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, DatabaseUnavailable, StaleConsumer, StreamUnusable, TransportError, WrongKeyType
+from outbox.loggers import Logger
 from outbox.postgres.connections import response_timeout
 from outbox.scheduler import Timer
 from outbox.telemetry import Paused
@@ -37,7 +37,7 @@ from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, batch_number
 from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Checks per takeover period.
 CHECKS_PER_TAKEOVER = 3

@@ -22,13 +22,14 @@ from consumer.worker.restores.pending_gaps import PendingGapReporter
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.errors import NodeUnavailable, StreamUnusable
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import OpenGaps
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import streams_of
 from outbox.transport.redis.backfill import BackfillChannel
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Poll interval without a gap in progress, and the longest interval with one.
 _IDLE_SECONDS = 5.0

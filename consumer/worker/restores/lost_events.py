@@ -11,7 +11,6 @@ periodically, and records each entry before it processes anything else:
 
 from __future__ import annotations
 
-import logging
 import time
 import uuid
 from collections.abc import Iterator, Sequence
@@ -26,6 +25,7 @@ from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType
+from outbox.loggers import Logger
 from outbox.postgres import isolation
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery
@@ -33,7 +33,7 @@ from outbox.transport.reports import LOST, LOST_APPLIED
 from outbox.transport.stream.lost import LostEntries, LostEntry
 from outbox.transport.stream.replies import entry_order
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 _CAUSE = "the event was published, but its transaction was lost in a failover or restore of the outbox's database"
 _ERRORS = {

@@ -5,7 +5,6 @@ A worker fetches only what it can start soon, and leaves the rest to others.
 
 from __future__ import annotations
 
-import logging
 import math
 import uuid
 from collections import Counter
@@ -18,10 +17,11 @@ from consumer.worker.running.base import Dispatcher
 from consumer.worker.running.pool import HandlerPool
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
+from outbox.loggers import Logger
 from outbox.transport import Delivery
 from outbox.transport.types import READ_BYTES, bytes_of
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Deliveries are fetched ahead for this much of the pool's time.
 _PREFETCH_SECONDS = 0.1

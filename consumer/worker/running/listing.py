@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import threading
@@ -14,10 +13,11 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall
 from outbox import clock
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.transport.workers import IDLE_REPORT_SECONDS, RunningCall, WorkerRegistry, WorkerReport, sum_by_type
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Interval between samples of the running calls.
 _SAMPLE_SECONDS = 1.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import Counter
@@ -13,11 +12,12 @@ from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.running.slow_handlers import HandlerCall, SlowHandlerLog
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
 from outbox.transport import Delivery
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 
 class ProgressReporter:

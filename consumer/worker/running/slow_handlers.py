@@ -12,8 +12,9 @@ from consumer.handlers import Registered
 from consumer.processing.outcomes import Item
 from outbox import clock
 from outbox.envelope import Envelope
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 #: Time after a handler's ``timeout_seconds`` before it should have ended.
 _INTERRUPTED_SECONDS = 5.0

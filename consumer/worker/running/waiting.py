@@ -10,7 +10,6 @@ Invariants:
 from __future__ import annotations
 
 import heapq
-import logging
 from collections import deque
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
@@ -19,9 +18,10 @@ from itertools import count, takewhile
 from consumer.processing.key_order import set_aside
 from consumer.processing.outcomes import LOCKED, PARKED, Item
 from outbox import clock
+from outbox.loggers import Logger
 from outbox.telemetry.repeats import Throttle
 
-_log = logging.getLogger("consumer.worker")
+_log = Logger("consumer.worker")
 
 _REMIND_SECONDS = 60.0
 

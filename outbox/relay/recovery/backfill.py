@@ -6,12 +6,12 @@ the next page when it has processed this one. That bounds the replay stream and 
 
 from __future__ import annotations
 
-import logging
 import secrets
 
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.recovery.backfill_range import BackfillRange
@@ -26,7 +26,7 @@ from outbox.transport.capabilities import capabilities_of, memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
 from outbox.transport.types import or_raise
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: A page ends with the batch that reaches this many events, or this multiple of a batch's payload limit.
 _PAGE_EVENTS = 5000

@@ -7,12 +7,12 @@ were sealed but never published. Consumers deduplicate by event ID.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 
 from outbox import clock
 from outbox.envelope import wire
 from outbox.errors import TooLarge, TransportError, TransportUnavailable
+from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.failures import StreamFailures
@@ -24,7 +24,7 @@ from outbox.store import Connection
 from outbox.telemetry import Published, StreamBehind
 from outbox.transport import Marker, Part, is_queue, topic_of
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Backoff after an event that is too large for Redis: a multiple of the attempt's duration, and its upper limit.
 _BACKOFF_FACTOR = 10

@@ -5,17 +5,17 @@ Every marker carries an epoch. A database never publishes to a stream that is in
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 
 from outbox.envelope import Run
 from outbox.errors import AlreadySealed, StaleRelay, TransportError
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams, check_marker_owners
 from outbox.store import Batch, Connection, StreamPart, moves
 from outbox.transport import Marker, Part
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Stall timeout for adoption, which rewrites every outbox row and starts over after a restart.
 _ADOPTION_SECONDS = 3600.0

@@ -11,13 +11,13 @@ renewals.
 from __future__ import annotations
 
 import hashlib
-import logging
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import psycopg
 
 from outbox.errors import AlreadySealed, OutboxError, RelayRefused, StaleRelay, StreamUnusable, TransportError
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.recovery import succession
 from outbox.relay.recovery.succession import Refusal
@@ -32,7 +32,7 @@ from outbox.transport import Marker, Transport
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.lease import Lease, Leases
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: Interval between renewals, and its factor while the relay rests. The product must be below the lease's expiry.
 RENEW_SECONDS = 1.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 import uuid
 from dataclasses import dataclass, field
@@ -10,6 +9,7 @@ from dataclasses import dataclass, field
 import psycopg
 
 from outbox.errors import TransportError, TransportUnavailable
+from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.failures import StreamFailures
 from outbox.relay.streams import Streams
@@ -21,7 +21,7 @@ from outbox.transport.capabilities import capabilities_of
 from outbox.transport.stream.lookup import id_of, label_of
 from outbox.transport.stream.replies import entry_order
 
-_log = logging.getLogger("outbox.relay")
+_log = Logger("outbox.relay")
 
 #: After a failover or restore: maximum stream entries compared with the outbox, and maximum lost IDs logged.
 _MAX_COMPARED = 100_000

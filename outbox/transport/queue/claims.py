@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.transport.queue.codec import (
     decode_text,
     parse_deliveries,
@@ -17,7 +18,7 @@ from outbox.transport.queue.scripts import CLAIM, HOLD, QueueScripts, log_lost
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.types import Claim, Delivery
 
-_log = logging.getLogger("outbox.transport.list")
+_log = Logger("outbox.transport.list")
 
 #: Maximum jobs per queue that one `ListTransport.reclaim` call requeues.
 RECLAIM_LIMIT = 128

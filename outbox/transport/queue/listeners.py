@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import time
 from collections.abc import Sequence
 
 from outbox import clock
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.transport.redis.servers import Listener, Servers
 
-_log = logging.getLogger("outbox.transport.list")
+_log = Logger("outbox.transport.list")
 
 
 class ListenerPool:

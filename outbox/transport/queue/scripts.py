@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any
 
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import TransportError
+from outbox.loggers import Logger
 from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.types import or_raise
 
-_log = logging.getLogger("outbox.transport.list")
+_log = Logger("outbox.transport.list")
 
 CLAIM = Script.of("queue/queue", "queue/queue_claim", flags="allow-oom")
 HOLD = Script.of("queue/queue", "queue/queue_hold", flags="allow-oom")

@@ -39,6 +39,7 @@ import redis
 from outbox import clock
 from outbox.envelope import QUEUE_PREFIX, Event, wire
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
+from outbox.loggers import Logger
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace, qualified
 from outbox.transport.queue.bulk import BulkJobs
@@ -64,7 +65,7 @@ from outbox.transport.reports import ConsumerReports
 from outbox.transport.types import Claim, Delivery, JobState, QueueState, Settled, StreamState, Wait, or_raise
 from outbox.transport.workers import WorkerRegistry
 
-_log = logging.getLogger("outbox.transport.list")
+_log = Logger("outbox.transport.list")
 
 #: Job IDs retained per queue in each of its two histories: completed, and all other outcomes.
 KEPT: Final = 1000

@@ -10,7 +10,6 @@ logged, because it may be another program's.
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -26,8 +25,9 @@ from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.loan import Loan, current_loan, is_separate
 from outbox import clock
 from outbox.envelope import Envelope
+from outbox.loggers import Logger
 
-_log = logging.getLogger("consumer.process")
+_log = Logger("consumer.process")
 
 _WAIT_SECONDS = 3.0
 _POLL_SECONDS = 0.5
