@@ -7,7 +7,7 @@ database stores. Redis has a copy, because that database may be restored or repl
 Invariants:
 
 * An event whose transaction commits after that time is never skipped.
-* A topic's start time, or the lack of one, is decided once. It is in Redis before the group's first checkpoint is.
+* A topic's start time, or the lack of one, is decided once for a consumer's database.
 * A worker asks only `StartTimes` for it, because a restore can remove it from the database at any moment.
 """
 
@@ -70,20 +70,18 @@ class StartTimes:
         return proposed
 
     def _recover_or_choose(self, connection: Connection, streams: Sequence[str]) -> int | None:
-        """Return the copy in Redis. Without one, only a consumer that has never read the streams gets a start time."""
-        if self._times is None:
+        """Return the copy in Redis or, for a consumer that has never read the streams, the current time."""
+        if self._start != "latest" or self._times is None:
             return None
         replies = self._store.read(self._ledger.consumer, streams) if self._store else {}
         in_redis = [reply for reply in replies.values() if isinstance(reply, StreamCheckpoints)]
         if copies := [each.start_ms for each in in_redis if each.start_ms]:
             return min(copies)
-        if self._start != "latest":
-            return None
         for reply in replies.values():
             # A key that Redis rejects has no copy either.
             if isinstance(reply, TransportError) and not isinstance(reply, AccessDenied | WrongKeyType):
                 raise reply
-        if any(each.checkpoints for each in in_redis) or self._has_position(connection, streams):
+        if self._has_position(connection, streams):
             return None
         now = self._times.now(streams)
         # The worker may have waited for a server, while producers continued.

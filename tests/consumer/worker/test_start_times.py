@@ -234,8 +234,7 @@ def test_relay_that_ignores_the_start_is_named_and_asked_for_no_backfill(service
     assert services.settle() == []
 
 
-@pytest.mark.parametrize("start", ["latest", None, "earliest"])
-def test_start_survives_the_loss_of_the_database(services, start):
+def test_start_survives_the_loss_of_the_database(services):
     publish_old(services)
     worker = services.start(mailer())
     new = services.outbox.write(2)
@@ -244,8 +243,20 @@ def test_start_survives_the_loss_of_the_database(services, start):
     new += services.outbox.write(2)
     drain(services.relay)
     services.database = services.scene.database()
-    services.start(mailer(start), services.database)
+    services.start(mailer(), services.database)
     assert services.settle() == sorted(new)
+
+
+@pytest.mark.parametrize(("before", "after"), [("latest", "earliest"), ("earliest", "latest")])
+def test_new_database_follows_a_changed_option(services, before, after):
+    old = publish_old(services)
+    worker = services.start(mailer(before))
+    services.settle()
+    services.stop(worker)
+    services.database = services.scene.database()
+    services.start(mailer(after), services.database)
+    new = services.outbox.write(1)
+    assert services.settle() == sorted(old + new if after == "earliest" else new)
 
 
 @pytest.fixture
@@ -289,20 +300,14 @@ def test_running_worker_replaces_a_lost_start_before_the_other_server_loses_it(s
     assert services.settle() == sorted(new)
 
 
-@pytest.mark.parametrize("is_running", [False, True])
-def test_restore_gives_no_start_to_a_consumer_that_got_the_option_later(services, early_backup, is_running):
+def test_restore_gives_no_start_to_a_running_consumer_that_got_the_option_later(services, early_backup):
     services.stop(services.start(mailer(None)))
     ids = publish_old(services)
     worker = services.start(mailer())
     assert services.settle() == sorted(ids)
-    if is_running:
-        services.database.restore(early_backup)
-        services.flush()
-        check(worker)
-    else:
-        services.stop(worker)
-        services.database.restore(early_backup)
-        services.start(mailer())
+    services.database.restore(early_backup)
+    services.flush()
+    check(worker)
     assert services.settle() == sorted(ids)
 
 
