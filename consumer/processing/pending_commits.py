@@ -3,13 +3,12 @@
 In a direct call, a commit's listeners remove their work from ``session.info`` and the Session's attributes. In a
 handler they wait for the event's commit, so that work is still there when a later transaction is rolled back or closed.
 The listeners for that end cannot wait too, because the next transaction relies on what they discard. They therefore get
-stand-ins for the containers, without the committed items. Other values may be settings, so they stay, and the event
-fails if the listeners are seen to take them as their own work.
+stand-ins for the containers, without the committed items. Other values may be settings, so they stay. The event fails
+if a listener treats a stand-in's items as settings, or takes an object that holds the work of both transactions.
 """
 
 from __future__ import annotations
 
-from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -59,8 +58,6 @@ class _Value:
     def __init__(self, value: object) -> None:
         self.value = value
         self._items = _items(value)
-        #: Flags and empty objects identify nothing that a listener could undo.
-        self.may_be_work = bool(self._items) or not (isinstance(value, bool | None) or containers_in(value))
 
     @property
     def has_changed(self) -> bool:
@@ -73,37 +70,6 @@ class _Commit:
 
     containers: dict[Entry, Snapshot]
     values: dict[Entry, _Value]
-
-
-class _ObservedInfo(UserDict[Any, Any]):
-    """``session.info`` for listeners that may take a commit's values.
-
-    Args:
-        committed: The keys of those values. Popping one gives the default, because that access is never to a setting.
-    """
-
-    def __init__(self, info: dict[Any, Any], committed: set[Any]) -> None:
-        self.data = info
-        self.read: set[Any] = set()
-        self._committed = committed
-
-    def __getitem__(self, key: Any) -> Any:
-        self.read.add(key)
-        return self.data[key]
-
-    def pop(self, key: Any, *default: Any) -> Any:
-        value = self.data.pop(key, *default)
-        if default and key in self._committed:
-            self._committed.remove(key)
-            return default[0]
-        self.read.add(key)
-        return value
-
-    def clear(self) -> None:
-        self.data.clear()
-
-    def copy(self) -> dict[Any, Any]:  # type: ignore[override]  # as dict.copy
-        return dict(self)
 
 
 class PendingCommits:
@@ -157,28 +123,27 @@ class PendingCommits:
             yield
         finally:
             state = entries(session)
+            for entry in substitution.read_and_left(state):
+                self._fail(
+                    f"at a rollback or close, a listener went through {entry} without emptying it. It did not see the "
+                    "items that were there at an earlier commit, whose after_commit listeners wait for the event's "
+                    "commit: keep settings in a tuple or another class, or use a new Session after the commit"
+                )
             substitution.end(state, keep_hidden=self._keep_work)
             _write(session, state)
 
     @contextmanager
     def _observe(self, session: Session, commit: _Commit) -> Iterator[None]:
-        """Fail the event if a listener takes a value of the commit."""
+        """Fail the event if a listener takes an object that has collected the work of both transactions."""
         values = {entry: old for entry, old in commit.values.items() if entry.get(session) is old.value}
         items = {entry: _items(old.value) for entry, old in values.items()}
-        work = {entry for entry, old in values.items() if old.may_be_work and not old.has_changed}
-        info = _ObservedInfo(session.info, {entry.name for entry in work if not entry.is_attribute})
-        if work:
-            vars(session)["info"] = info
         try:
             yield
         finally:
-            if vars(session)["info"] is info:
-                vars(session)["info"] = info.data
             for entry, old in values.items():
                 is_removed = is_unset(entry.get(session))
                 is_emptied = not items[entry].keys() <= _items(old.value).keys()
-                was_read = entry in work and not entry.is_attribute and entry.name in info.read
-                if (is_removed and was_read) or ((is_removed or is_emptied) and old.has_changed):
+                if (is_removed or is_emptied) and old.has_changed:
                     self._refuse(entry, old.value)
                 if is_removed and self._keep_work:
                     _write(session, {entry: old.value})

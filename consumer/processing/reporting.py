@@ -54,7 +54,7 @@ class Reporter:
         self._locked_log = Throttle(_REMINDER_SECONDS)
 
     def committed(self, items: Iterable[Item]) -> None:
-        """Log the outcomes of a unit that `has_log_records`."""
+        """Log the outcomes of a unit. It is called only if `has_log_records`, which must cover each case here."""
         for item in items:
             if item.pending_dead_letter:  # logged when it was decided
                 if item.failure and item.outcome in (DEAD, RETRY):

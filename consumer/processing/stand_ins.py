@@ -16,7 +16,12 @@ class _StandIn:
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self.hidden: Any = {}
+        self.was_listed = False
         super().__init__(*arguments, **options)
+
+    def __iter__(self) -> Any:
+        self.was_listed = True
+        return super().__iter__()  # type: ignore[misc]  # the container's
 
     def clear(self: Any) -> None:
         self.hidden.clear()
@@ -24,7 +29,19 @@ class _StandIn:
 
 
 class _DictStandIn(_StandIn, dict[Any, Any]):
-    """Still finds a hidden entry by its key, because listeners iterate over work but look up settings."""
+    """Still finds a hidden entry by its key, because the dictionary may hold settings."""
+
+    def items(self) -> Any:
+        self.was_listed = True
+        return super().items()
+
+    def values(self) -> Any:
+        self.was_listed = True
+        return super().values()
+
+    def keys(self) -> Any:
+        self.was_listed = True
+        return super().keys()
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key) or key in self.hidden
@@ -80,6 +97,10 @@ class Substitution:
                 self._splits[key] = _Split(old)
                 entries[key] = self._splits[key].stand_in
 
+    def read_and_left(self, entries: dict[Any, Any]) -> list[Any]:
+        """Return the keys whose stand-ins were iterated over but not emptied, so their hidden items were missed."""
+        return [key for key, split in self._splits.items() if entries.get(key) is split.stand_in and split.was_missed]
+
     def end(self, entries: dict[Any, Any], *, keep_hidden: bool) -> None:
         """Put the originals back, with the changes to their stand-ins.
 
@@ -115,6 +136,12 @@ class _Split:
             self._split_sequence(earlier.content)
         self.stand_in.hidden = self._hidden.copy()
         self._initial = snapshot(self.stand_in, 1)
+        self.stand_in.was_listed = False
+
+    @property
+    def was_missed(self) -> bool:
+        is_emptied = bool(self._initial.content) and not self.stand_in
+        return bool(self.stand_in.was_listed and self.stand_in.hidden and not is_emptied)
 
     def merge(self, *, keep_hidden: bool) -> None:
         hidden = self._hidden if keep_hidden else self.stand_in.hidden

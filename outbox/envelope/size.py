@@ -70,6 +70,7 @@ class Budget:
         self.allow_naive = allow_naive
         self.left: float = _FREE_UNITS
         self.repeated_ids: set[int] | None = None
+        self.converted: dict[tuple[int, int], tuple[Any, Any]] = {}
 
     def measure(self) -> None:
         """Check the whole payload, and stop counting.
@@ -78,7 +79,6 @@ class Budget:
             InvalidEvent: It is too large.
         """
         self.repeated_ids = check_size(self._payload, self._name)
-        self.converted: dict[tuple[int, int], tuple[Any, Any]] = {}
         self.left = math.inf
 
     def spend_on_object(self, value: Any) -> None:

@@ -2,7 +2,7 @@
 
 Applications keep work for a hook in attributes of a Session or connection, and the hook usually removes what it has
 done. Deferred hooks remove nothing while the handler runs, so the work accumulates. Each hook therefore gets what the
-previous hook left, plus the changes between their two commits. Other objects than containers are shared, so every hook
+previous hook left, plus the changes between their two commits. Other objects than containers are not copied, so a hook
 sees their final state.
 """
 

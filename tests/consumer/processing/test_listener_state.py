@@ -1,5 +1,6 @@
 """The listeners of each commit and rollback find the state that they find in a direct call."""
 
+import json
 import random
 from collections import OrderedDict, defaultdict, deque
 from contextlib import suppress
@@ -265,35 +266,35 @@ def commit_then_roll_back(app, info, **listeners):
     return app.run(work)
 
 
-def test_value_is_popped_by_the_listener_of_its_commit(app):
-    kept, undone = [], []
-    outcomes = commit_then_roll_back(
-        app,
-        {"upload": "a.pdf"},
-        after_commit=lambda session: kept.append(session.info.pop("upload", None)),
-        after_rollback=lambda session: undone.append(session.info.pop("upload", None)),
-    )
-    assert (outcomes, kept, undone) == (["applied"], ["a.pdf", None], [None, None])
-
-
-def test_value_that_a_rollback_reads_and_removes_fails_the_event(app, bank):
-    def take(session):
-        if session.info.get("upload"):
-            del session.info["upload"]
-
-    assert commit_then_roll_back(app, {"upload": "a.pdf"}, after_commit=take, after_rollback=take) == ["retry"]
-    assert "session.info['upload']" in error(bank)
-
-
-def test_flag_of_each_flush_reaches_its_commit(app):
+def test_rollback_listener_reads_and_removes_a_single_value(app):
     seen = []
-    commit_then_roll_back(
-        app,
-        {},
-        after_flush=lambda session, _: session.info.update(is_dirty=True),
-        after_commit=lambda session: seen.append(session.info.pop("is_dirty", False)),
-    )
-    assert seen == [True, True]
+
+    def after_rollback(session):
+        seen.append((json.dumps(session.info), session.info.pop("actor", None)))
+
+    outcomes = commit_then_roll_back(app, {"actor": "ada"}, after_commit=lambda _: None, after_rollback=after_rollback)
+    assert (outcomes, seen) == (["applied"], [('{"actor": "ada"}', "ada"), ("{}", None)])
+
+
+def test_counter_of_a_flush_outlasts_its_commit(app):
+    numbers = []
+
+    def after_flush(session, _):
+        session.info["flushes"] = session.info.get("flushes", 0) + 1
+        numbers.append(session.info["flushes"])
+
+    assert commit_then_roll_back(app, {}, after_commit=lambda _: None, after_flush=after_flush) == ["applied"]
+    assert numbers == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("read", [list, lambda caches: list(caches.values())], ids=["keys", "values"])
+def test_settings_that_a_rollback_listener_misses_fail_the_event(app, bank, read):
+    def after_rollback(session):
+        read(session.info["caches"])
+
+    info = {"caches": {"prices": object()}}
+    assert commit_then_roll_back(app, info, after_commit=lambda _: None, after_rollback=after_rollback) == ["retry"]
+    assert "session.info['caches']" in error(bank)
 
 
 def test_rollback_listener_uses_the_sessions_settings(app):

@@ -174,7 +174,7 @@ class _ListenerState:
     """What listeners have set in a Session while it flushed or committed.
 
     A commit's listeners would remove it. If it stayed, the next transaction would add its work to the same object, or
-    could not be seen to set the same flag again.
+    its commit could not be seen to set the same key again.
     """
 
     def __init__(self, session: Session) -> None:
@@ -212,7 +212,8 @@ class _ListenerState:
         is_new_key = not entry.is_attribute and entry not in self._before_commit
         if is_savepoint:  # listeners may ignore it, and still be collecting work for the transaction
             return is_new_key and not containers_in(value)
-        return is_new_key or not is_container(value)  # the history can divide a container, so it may stay
+        # The history can divide a container, and a counter or flag may be meant to outlast the transaction.
+        return is_new_key or (not is_container(value) and bool(containers_in(value)))
 
     def _flush(self, flush: Callable[..., None], *arguments: Any, **options: Any) -> None:
         before = entries(self._session)
