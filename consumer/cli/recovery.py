@@ -226,9 +226,9 @@ def _lines(report: Report, name: str) -> Iterator[str]:
             "consumer name (docs/how-to/rebuild.md)"
         )
     if report.reused_ids:
-        yield from _listed("reused IDs: only one event with each ID is processed", report.reused_ids)
+        yield from _listed("reused: different events have the ID, and only one is processed", report.reused_ids)
         yield (
-            "--repair cannot apply the other events; record them again with new IDs "
+            "--repair cannot apply the other events; unless they repeat the same fact, record them again with new IDs "
             "(docs/operations/replay.md#reused-ids)"
         )
     if report.before_start:

@@ -24,7 +24,6 @@ Both engines use:
 
 * `wrapper`, `containment`, `aio`, `django_requests`: the context of a call, its timeout, and async calls.
 * `django_atomic`, `django_thread`: show the event's transaction to Django's add-ons, such as query caches.
-* `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
 * `other_connections`: reports writes that are outside the transaction.
 * `sql_lexer`, `sql_text`: divide SQL into statements, and recognize transaction control.
 * `pipeline`: sends several statements per round trip.

@@ -10,17 +10,16 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import sqlalchemy
 from sqlalchemy.event.attr import _ListenerCollection
-from sqlalchemy.orm import Session, SessionTransaction, scoped_session
+from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.exc import FlushError
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.own.guard import ABORTED, ROLLED_BACK
-from consumer.processing.pending_commits import PendingCommits
 from outbox.errors import HandlerMisuse
 
 #: As in Session.commit(): flush hooks may create more changes, but not indefinitely.
@@ -34,9 +33,6 @@ class HandlerSession(Session):
     #: Since the start or the last commit(), the connection was used for something other than a SELECT.
     _may_have_written = False
     _work_discarded = False
-    _withheld_commits: PendingCommits | None = None
-    #: Why the event fails, if a rollback listener has discarded the work of a commit.
-    _listener_failure = ""
 
     def begin(self, nested: bool = False) -> Any:
         return super().begin(nested=True) if nested else _BeginBlock(self)
@@ -46,8 +42,6 @@ class HandlerSession(Session):
         _prepare_commit(self)
         self._commit_called = True
         self._may_have_written = False
-        if self.dispatch.after_commit:
-            _note_commit(self, None)
         if self.expire_on_commit:
             self.expire_all()
 
@@ -113,33 +107,8 @@ class _WithheldListeners(_ListenerCollection[Session]):
 
     __slots__ = ()
 
-    def __call__(self, session: HandlerSession) -> None:
-        if self and (savepoint := session.get_nested_transaction()):
-            _note_commit(session, savepoint.parent)
-
-
-class _RollbackListeners(_ListenerCollection[Session]):
-    """A Session's rollback listeners, which must leave the work of its earlier commits to `close_session`."""
-
-    __slots__ = ()
-
-    def __call__(self, session: HandlerSession, *transaction: SessionTransaction) -> None:
-        # The rollback of more than a savepoint fails the event, and so undoes the commits too.
-        is_savepoint = session.in_nested_transaction() or any(each.nested for each in transaction)
-        if self and is_savepoint and session._withheld_commits:
-            session._withheld_commits.call(self, session, *transaction)
-        else:
-            super().__call__(session, *transaction)
-
-
-def _note_commit(session: HandlerSession, parent: SessionTransaction | None) -> None:
-    if session._withheld_commits is None:
-        session._withheld_commits = PendingCommits(partial(setattr, session, "_listener_failure"), keep_work=True)
-        dispatch = session.dispatch
-        dispatch.after_rollback.for_modify(dispatch).__class__ = _RollbackListeners
-        dispatch.after_soft_rollback.for_modify(dispatch).__class__ = _RollbackListeners
-    session._withheld_commits.restore_state()
-    session._withheld_commits.add(session, parent)
+    def __call__(self, *_: object, **__: object) -> None:
+        pass
 
 
 class ScopedBinding:
@@ -207,8 +176,6 @@ def before_commit(session: HandlerSession) -> None:
         raise HandlerMisuse(ROLLED_BACK)
     if not session.is_active:
         raise HandlerMisuse(ABORTED)
-    if session._listener_failure:
-        raise HandlerMisuse(session._listener_failure)
 
 
 def mark_committed(session: HandlerSession) -> None:
@@ -224,7 +191,6 @@ def has_after_commit_hooks(session: Session) -> bool:
 def close_session(session: HandlerSession, *, committed: bool | None) -> None:
     """Run the hooks that follow a COMMIT or ROLLBACK (neither if `committed` is None), and close the Session."""
     hooks = session.dispatch
-    session._withheld_commits = None
     try:
         if committed and hooks.after_commit:
             with session.hook_context():
