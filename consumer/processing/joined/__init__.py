@@ -13,6 +13,7 @@ The view is a DB-API connection, below both ORMs, so their sessions and atomic b
 
 * `cursor`, `proxy`: a view's cursor, and the base class of both.
 * `pipelines`: a view's substitute for psycopg's pipeline mode.
+* `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
 * `database`: the interface to the application's database. `adapters` implements it for each library.
 * `startup`: selects the adapter, and checks the database against the consumer's own connection.
 * `join_check`: proves at startup that a handler's session joins the transaction.

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from consumer.processing.snapshots import DEPTH, Snapshot, snapshot
+from consumer.processing.joined.snapshots import DEPTH, Snapshot, snapshot
 
 
 class AttributeHistory:

@@ -3,8 +3,8 @@
 In a direct call, a commit's listeners remove their work from ``session.info`` and the Session's attributes. In a
 handler they wait for the event's commit, so that work is still there when a later transaction is rolled back or closed.
 The listeners for that end cannot wait too, because the next transaction relies on what they discard. They therefore get
-stand-ins for the containers, without the committed items. Other values may be settings, so they stay. The event fails
-if a listener treats a stand-in's items as settings, or takes an object that holds the work of both transactions.
+stand-ins for the containers, without the items that committed transactions have added. Older items and other values may
+be settings, so they stay. The event fails if a listener shows that to be wrong.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Any
 
 from sqlalchemy.orm import Session, SessionTransaction
 
-from consumer.processing.snapshots import Snapshot, is_container, snapshot
-from consumer.processing.stand_ins import Substitution, has_stand_in
+from consumer.processing.joined.snapshots import Snapshot, is_container, snapshot
+from consumer.processing.joined.stand_ins import Substitution, has_stand_in
 
 #: SQLAlchemy's own attributes of a Session.
 SESSION_ATTRIBUTES = frozenset({*vars(Session()), *dir(Session)})
@@ -46,6 +46,10 @@ def entries(session: Session) -> dict[Entry, Any]:
         if name not in SESSION_ATTRIBUTES:
             state[Entry(name, is_attribute=True)] = value
     return state
+
+
+def containers_of(session: Session) -> dict[Entry, Snapshot]:
+    return {entry: snapshot(value) for entry, value in entries(session).items() if has_stand_in(value)}
 
 
 def is_unset(value: object) -> bool:
@@ -77,12 +81,12 @@ class PendingCommits:
 
     Args:
         fail: Fails the event with a message.
-        keep_work: The commits' listeners will read the Session's final state, so their work must stay in it.
+        initial: The Session's `containers_of` when its first transaction began. Their items belong to no commit.
     """
 
-    def __init__(self, fail: Callable[[str], object], *, keep_work: bool) -> None:
+    def __init__(self, fail: Callable[[str], object], initial: dict[Entry, Snapshot]) -> None:
         self._fail = fail
-        self._keep_work = keep_work
+        self._initial = initial
         #: The last commit directly inside each transaction, and under None the last of a whole transaction.
         self._commits: dict[SessionTransaction | None, _Commit] = {}
         self._running: list[ExitStack] = []  # ends the substitutions for each running listener
@@ -93,7 +97,7 @@ class PendingCommits:
         open_transactions = _outwards(parent)
         self._commits = {each: commit for each, commit in self._commits.items() if each in open_transactions}
         self._commits[parent] = _Commit(
-            containers={entry: snapshot(value) for entry, value in state.items() if has_stand_in(value)},
+            containers=containers_of(session),
             values={entry: _Value(value) for entry, value in state.items() if not has_stand_in(value)},
         )
 
@@ -117,19 +121,19 @@ class PendingCommits:
     @contextmanager
     def _substitute(self, session: Session, commit: _Commit) -> Iterator[None]:
         state = entries(session)
-        substitution = Substitution(state, commit.containers)
+        substitution = Substitution(state, commit.containers, self._initial)
         _write(session, state)
         try:
             yield
         finally:
             state = entries(session)
-            for entry in substitution.read_and_left(state):
+            for entry in substitution.misjudged(state):
                 self._fail(
-                    f"at a rollback or close, a listener went through {entry} without emptying it. It did not see the "
-                    "items that were there at an earlier commit, whose after_commit listeners wait for the event's "
-                    "commit: keep settings in a tuple or another class, or use a new Session after the commit"
+                    f"at a rollback or close, a listener read {entry}, whose items may be the work of an earlier "
+                    "commit or the Session's settings: store settings before the Session's first transaction begins, "
+                    "and work after that, or use a new Session after the commit"
                 )
-            substitution.end(state, keep_hidden=self._keep_work)
+            substitution.end(state)
             _write(session, state)
 
     @contextmanager
@@ -145,8 +149,6 @@ class PendingCommits:
                 is_emptied = not items[entry].keys() <= _items(old.value).keys()
                 if (is_removed or is_emptied) and old.has_changed:
                     self._refuse(entry, old.value)
-                if is_removed and self._keep_work:
-                    _write(session, {entry: old.value})
 
     def _last_outside(self, ended: SessionTransaction | None) -> _Commit | None:
         while ended and ended.parent and not ended.nested:  # a failed flush rolls back the transaction around it

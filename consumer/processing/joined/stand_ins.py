@@ -1,4 +1,4 @@
-"""Replace containers for a while with stand-ins that hold only the items added since a snapshot.
+"""Replace containers for a while with stand-ins that lack some of their items.
 
 The originals change only if their stand-ins do, because other threads may be reading them.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, defaultdict, deque
 from typing import Any
 
-from consumer.processing.snapshots import Snapshot, snapshot
+from consumer.processing.joined.snapshots import Snapshot, snapshot
 
 
 class _StandIn:
@@ -16,12 +16,16 @@ class _StandIn:
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self.hidden: Any = {}
-        self.was_listed = False
+        self.was_read = False
         super().__init__(*arguments, **options)
 
     def __iter__(self) -> Any:
-        self.was_listed = True
+        self.was_read = True
         return super().__iter__()  # type: ignore[misc]  # the container's
+
+    def __repr__(self) -> str:
+        self.was_read = True
+        return super().__repr__()
 
     def clear(self: Any) -> None:
         self.hidden.clear()
@@ -32,15 +36,15 @@ class _DictStandIn(_StandIn, dict[Any, Any]):
     """Still finds a hidden entry by its key, because the dictionary may hold settings."""
 
     def items(self) -> Any:
-        self.was_listed = True
+        self.was_read = True
         return super().items()
 
     def values(self) -> Any:
-        self.was_listed = True
+        self.was_read = True
         return super().values()
 
     def keys(self) -> Any:
-        self.was_listed = True
+        self.was_read = True
         return super().keys()
 
     def __contains__(self, key: object) -> bool:
@@ -88,86 +92,88 @@ def has_stand_in(value: object) -> bool:
 
 
 class Substitution:
-    """Puts stand-ins into `entries` for the containers that are also in `earlier`."""
+    """Puts stand-ins into `entries`, which hide the items that are in `earlier` but not in `initial`."""
 
-    def __init__(self, entries: dict[Any, Any], earlier: dict[Any, Snapshot]) -> None:
+    def __init__(self, entries: dict[Any, Any], earlier: dict[Any, Snapshot], initial: dict[Any, Snapshot]) -> None:
         self._splits: dict[Any, _Split] = {}
         for key, old in earlier.items():
             if old.content and entries.get(key) is old.value and has_stand_in(old.value):
-                self._splits[key] = _Split(old)
+                self._splits[key] = _Split(old, initial.get(key))
                 entries[key] = self._splits[key].stand_in
 
-    def read_and_left(self, entries: dict[Any, Any]) -> list[Any]:
-        """Return the keys whose stand-ins were iterated over but not emptied, so their hidden items were missed."""
-        return [key for key, split in self._splits.items() if entries.get(key) is split.stand_in and split.was_missed]
+    def misjudged(self, entries: dict[Any, Any]) -> list[Any]:
+        """Return the keys whose hidden items were wanted as settings, or whose initial items were taken as work."""
+        return [key for key, split in self._splits.items() if split.is_misjudged(entries.get(key))]
 
-    def end(self, entries: dict[Any, Any], *, keep_hidden: bool) -> None:
-        """Put the originals back, with the changes to their stand-ins.
-
-        Args:
-            keep_hidden: Keep the hidden items even if their container was cleared, replaced or removed.
-        """
+    def end(self, entries: dict[Any, Any]) -> None:
+        """Put the originals back, with the changes to their stand-ins."""
         for key, split in self._splits.items():
-            current = entries.get(key)
-            if current is not split.stand_in:
-                if not keep_hidden:
-                    continue
-                split.stand_in.clear()
-                if isinstance(current, type(split.original)):
-                    _fill(split.stand_in, current)
-            split.merge(keep_hidden=keep_hidden)
-            entries[key] = split.original
+            if entries.get(key) is split.stand_in:
+                split.merge()
+                entries[key] = split.original
 
 
 class _Split:
-    """A container, divided into the items that are in a snapshot and a stand-in with the others."""
+    """A container, divided into the items that were added between two snapshots, and a stand-in with the others."""
 
-    def __init__(self, earlier: Snapshot) -> None:
+    def __init__(self, earlier: Snapshot, initial: Snapshot | None) -> None:
         self.original = earlier.value
         self.stand_in = _CLASSES[type(self.original)]()
         self._nested: Substitution | None = None
         self._hidden: Any
+        initial_items: Any = initial.content if initial and initial.value is self.original else None
+        self._initial_count = len(initial_items or ())
         if isinstance(self.original, dict):
-            self._split_dict(earlier.content)
+            self._split_dict(earlier.content, initial_items or {})
         elif isinstance(self.original, set):
-            self._hidden = self.original & earlier.content
-            self.stand_in.update(self.original - earlier.content)
+            added = earlier.content - (initial_items or set())
+            self._hidden = self.original & added
+            self.stand_in.update(self.original - added)
         else:
-            self._split_sequence(earlier.content)
+            self._split_sequence(earlier.content, initial_items or [])
         self.stand_in.hidden = self._hidden.copy()
-        self._initial = snapshot(self.stand_in, 1)
-        self.stand_in.was_listed = False
+        self._shown = snapshot(self.stand_in, 1)
+        self.stand_in.was_read = False
 
-    @property
-    def was_missed(self) -> bool:
-        is_emptied = bool(self._initial.content) and not self.stand_in
-        return bool(self.stand_in.was_listed and self.stand_in.hidden and not is_emptied)
+    def is_misjudged(self, current: Any) -> bool:
+        """Work is read and then removed, whereas settings are read and left. `current` is what the listener left."""
+        if not self.stand_in.was_read:
+            return False
+        is_emptied = not self.stand_in and (self._shown.content or not self.stand_in.hidden)
+        if current is not self.stand_in or is_emptied:
+            return self._initial_count > 0
+        return bool(self.stand_in.hidden)
 
-    def merge(self, *, keep_hidden: bool) -> None:
-        hidden = self._hidden if keep_hidden else self.stand_in.hidden
-        is_changed = len(hidden) < len(self._hidden) or snapshot(self.stand_in, 1) != self._initial
-        merged = hidden.copy()
-        _fill(merged, self.stand_in)
+    def merge(self) -> None:
+        hidden = self.stand_in.hidden
+        is_changed = len(hidden) < len(self._hidden) or snapshot(self.stand_in, 1) != self._shown
+        if isinstance(hidden, list):
+            merged: Any = list(self.stand_in)
+            merged[self._initial_count : self._initial_count] = hidden
+        else:
+            merged = hidden.copy()
+            _fill(merged, self.stand_in)
         if self._nested:
-            self._nested.end(merged, keep_hidden=keep_hidden)
+            self._nested.end(merged)
         if is_changed:
             self.original.clear()
             _fill(self.original, merged)
 
-    def _split_dict(self, earlier: dict[Any, Snapshot]) -> None:
+    def _split_dict(self, earlier: dict[Any, Snapshot], initial: dict[Any, Snapshot]) -> None:
         entries = dict(self.original)
-        self._nested = Substitution(entries, earlier)
+        self._nested = Substitution(entries, earlier, initial)
         self._hidden = {}
         if isinstance(self.original, defaultdict):
             self.stand_in.default_factory = self.original.default_factory
         for key, value in entries.items():
-            if _is_old(value, earlier.get(key)):
+            if key not in initial and _is_old(value, earlier.get(key)):
                 self._hidden[key] = value
             else:
                 self.stand_in[key] = value
 
-    def _split_sequence(self, earlier: list[Snapshot]) -> None:
+    def _split_sequence(self, earlier: list[Snapshot], initial: list[Snapshot]) -> None:
         remaining = Counter(id(item.value) for item in earlier)
+        remaining -= Counter(id(item.value) for item in initial)
         self._hidden = []
         for item in list(self.original):
             if remaining[id(item)]:

@@ -333,7 +333,7 @@ class _AfterTransactionEnd(_AfterRollback):
 
 def _on_transaction_create(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None and (scope := _scope()):
-        scope.track(session)
+        scope.track(session).begin()
 
 
 def _on_begin(session: Session, _transaction: SessionTransaction, connection: Connection) -> None:

@@ -16,15 +16,16 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Hook, Loan
-from consumer.processing.pending_commits import (
+from consumer.processing.joined.pending_commits import (
     SESSION_ATTRIBUTES,
     Entry,
     PendingCommits,
     containers_in,
+    containers_of,
     entries,
     is_unset,
 )
-from consumer.processing.snapshots import is_container
+from consumer.processing.joined.snapshots import Snapshot, is_container
 
 _ABSENT = object()
 Listeners = list[Callable[..., None]]
@@ -59,6 +60,7 @@ class TrackedSession:
         self._restores: list[Callable[[], None]] = []  # of the commit hooks since the last rollback hook
         self.history = AttributeHistory(session, lambda name: name == "info" or name not in SESSION_ATTRIBUTES)
         self.pending: PendingCommits | None = None
+        self._initial: dict[Entry, Snapshot] | None = None  # see `PendingCommits`
         self._committed: SessionTransaction | None = None
         self._listener_state = _ListenerState(session)
 
@@ -72,6 +74,10 @@ class TrackedSession:
         """Whether its commits belong to the event's transaction."""
         return self.is_lent or not (self.is_separate or self.is_foreign)
 
+    def begin(self) -> None:
+        if self._initial is None and self._session.dispatch.after_commit:
+            self._initial = containers_of(self._session)
+
     def before_commit(self) -> None:
         if self.pending:
             self.pending.restore_state()
@@ -84,7 +90,7 @@ class TrackedSession:
         self._defer(listeners, (), savepoint, self._changed_values())
         if self._listener_state.unset(is_savepoint=savepoint is not None):
             self.history.skip_changes()
-        self.pending = self.pending or PendingCommits(self._loan.fail, keep_work=False)
+        self.pending = self.pending or PendingCommits(self._loan.fail, self._initial or {})
         self.pending.add(session, savepoint and savepoint.parent)
 
     def defer_transaction_end(self, listeners: Listeners, transaction: SessionTransaction) -> bool:

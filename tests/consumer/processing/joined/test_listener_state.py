@@ -10,8 +10,7 @@ from sqlalchemy import exc
 from sqlalchemy.event import listen
 from sqlalchemy.orm import sessionmaker
 
-from consumer import Consumer
-from tests.consumer.processing.application import Application, error, run
+from tests.consumer.processing.application import Application, error
 from tests.support.bank import Note, Wallet
 
 
@@ -110,6 +109,7 @@ class Files:
 def perform(session, files, steps):
     files.listen(session)
     session.info["request"] = {"user": "ada"}
+    session.begin()
     for number, step in enumerate(steps):
         savepoint = session.get_nested_transaction()
         match step:
@@ -287,14 +287,41 @@ def test_counter_of_a_flush_outlasts_its_commit(app):
     assert numbers == [1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("read", [list, lambda caches: list(caches.values())], ids=["keys", "values"])
-def test_settings_that_a_rollback_listener_misses_fail_the_event(app, bank, read):
-    def after_rollback(session):
-        read(session.info["caches"])
+def test_rollback_listener_reads_the_sessions_context(app):
+    info = {"roles": ["admin"], "groups": {"staff"}, "request": {"ip": "x", "path": ["a"]}}
+    seen = []
 
-    info = {"caches": {"prices": object()}}
-    assert commit_then_roll_back(app, info, after_commit=lambda _: None, after_rollback=after_rollback) == ["retry"]
+    def after_rollback(session):
+        seen.append((json.dumps(session.info, default=list), session.info["roles"][0]))
+
+    assert commit_then_roll_back(app, info, after_commit=lambda _: None, after_rollback=after_rollback) == ["applied"]
+    assert seen == [(json.dumps(info, default=list), "admin")] * 2
+
+
+@pytest.mark.parametrize("read", [list, repr, lambda caches: caches.values()], ids=["keys", "repr", "values"])
+def test_settings_that_a_rollback_listener_misses_fail_the_event(app, bank, read):
+    outcomes = commit_then_roll_back(
+        app,
+        {},
+        after_flush=lambda session, _: session.info.setdefault("caches", {"prices": object()}),
+        after_commit=lambda _: None,
+        after_rollback=lambda session: read(session.info["caches"]),
+    )
+    assert outcomes == ["retry"]
     assert "session.info['caches']" in error(bank)
+
+
+@pytest.mark.parametrize(("discard", "outcome"), [(list, "retry"), (bool, "applied")], ids=["read", "unread"])
+def test_work_from_before_the_first_transaction_must_not_be_read_by_a_rollback(app, discard, outcome):
+    kept = []
+    outcomes = commit_then_roll_back(
+        app,
+        {"files": ["a.pdf"]},
+        after_commit=lambda session: kept.extend(session.info.pop("files", [])),
+        after_rollback=lambda session: discard(session.info.pop("files", [])),
+    )
+    assert outcomes == [outcome]
+    assert kept == (["a.pdf"] if outcome == "applied" else [])
 
 
 def test_rollback_listener_uses_the_sessions_settings(app):
@@ -399,41 +426,3 @@ def test_listener_that_ignores_savepoints_gets_their_work(app):
 
     assert app.run(work) == ["applied"]
     assert kept == ["a", "b"]
-
-
-# --- without `database` ---
-
-
-def handle_on_own_connection(bank, cases):
-    seen = [Files(**options) for options, _ in cases]
-
-    def handler(files, steps):
-        return lambda event, session: perform(session, files, steps)
-
-    handlers = [handler(files, steps) for files, (_, steps) in zip(seen, cases, strict=True)]
-    return run(bank, Consumer("bank", topics=["bank"]), *handlers), seen
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("numbers", seeds(20))
-def test_one_commit_hook_gets_the_work_of_all_commits(bank, oracle, numbers):
-    cases = [generate(seed, ["duplicate", "duplicate", "savepoint", "release"]) for seed in numbers]
-    cases = [case for case in cases if case[0]["rollback"] != "after_transaction_end"]
-    outcomes, seen = handle_on_own_connection(bank, cases)
-    assert set(outcomes) == {"applied"}
-    for case, files in zip(cases, seen, strict=True):
-        expected = oracle(*case)
-        assert files.kept == [sorted(name for names in expected.kept for name in names)], case
-        assert files.undone == expected.undone, case
-
-
-def test_rolled_back_savepoint_takes_only_the_work_inside_it(bank):
-    steps = ["add", "commit", "savepoint", "savepoint", "add", "release", "rollback_to"]
-    outcomes, [files] = handle_on_own_connection(bank, [({"kind": "list"}, steps)])
-    assert (outcomes, files.kept, files.undone) == (["applied"], [["n0"]], [("n4", "ada")])
-
-
-def test_object_that_a_savepoint_takes_from_a_commit_fails_the_event(bank):
-    outcomes, [files] = handle_on_own_connection(bank, [({"kind": "tracker"}, ["add", "commit", "duplicate"])])
-    assert (outcomes, files.kept) == (["retry"], [])
-    assert "session.info['files']" in error(bank)
