@@ -60,6 +60,7 @@ class LentConnection(Proxy):
     _state: _TransactionState
     _is_set_read_only = False  # by the attribute of either driver
     _is_in_pipeline = False  # autocommit waits for the next `_sync`
+    _postponed: psycopg.Error | None = None  # the first error in a pipeline, until the application waits for a result
 
     def __init__(self, loan: Loan, *, autocommit: bool = False) -> None:
         self.__dict__.update(_real=loan.driver.connection, loan=loan, autocommit=autocommit, _state=_TransactionState())
@@ -108,6 +109,7 @@ class LentConnection(Proxy):
         return LentCursor(self, self._real.cursor(*arguments, **options), is_named=is_named)
 
     def commit(self) -> None:
+        self.raise_postponed()
         if self in self.loan.unfinished:
             with self.loan.driver.lock:
                 self.loan.check()
@@ -161,11 +163,13 @@ class LentConnection(Proxy):
         self.execute(f"SAVEPOINT {name}" if name else "BEGIN")
         try:
             yield block
+            self.raise_postponed()
         except BaseException as error:
             block.force_rollback = True
             if not (isinstance(error, psycopg.Rollback) and (error.transaction or block) is block):
                 raise
         finally:
+            self.__dict__["_postponed"] = None
             if not name and block.force_rollback:
                 self.rollback()
             elif not name:
@@ -190,6 +194,7 @@ class LentConnection(Proxy):
         try:
             yield ImmediatePipeline(self._sync)
         except BaseException:
+            self.__dict__["_postponed"] = None
             if self._is_implicit:
                 self.rollback()  # which keeps the statements unless one has failed, as the block's last sync would
             raise
@@ -200,8 +205,25 @@ class LentConnection(Proxy):
 
     def _sync(self) -> None:
         """In autocommit mode, a pipeline's statements since the last sync are one transaction."""
+        self.raise_postponed()
         if self._is_in_pipeline and self._is_implicit:
             self.commit()
+
+    def postpone(self, error: psycopg.Error) -> bool:
+        """In a pipeline, keep the server's error for the next sync or fetch. Return whether it is kept."""
+        if not (self._is_in_pipeline and self._state.is_aborted):
+            return False
+        self.__dict__["_postponed"] = self._postponed or error
+        return True
+
+    def raise_postponed(self) -> None:
+        error = self._postponed
+        if error is None:
+            return
+        self.__dict__["_postponed"] = None
+        if self._is_implicit:
+            self.rollback()
+        raise error
 
     #: A psycopg cursor holds this during `wait`. The real connection's lock would block the view's own statements.
     lock = nullcontext()

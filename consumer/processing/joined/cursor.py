@@ -8,6 +8,8 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
+import psycopg
+
 from consumer.processing.joined.proxy import Proxy
 from consumer.processing.sql_text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
 
@@ -39,6 +41,8 @@ class LentCursor(Proxy):
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._real, name)
+        if name in _FETCHING_METHODS:
+            self.connection.raise_postponed()
         if self._effect and name in _FETCHING_METHODS:
             return partial(self._fetch, value)
         if name == "callproc":
@@ -48,6 +52,7 @@ class LentCursor(Proxy):
         return value
 
     def __iter__(self) -> Iterator[Any]:
+        self.connection.raise_postponed()
         if not self._effect:
             yield from self._real
             return
@@ -55,6 +60,7 @@ class LentCursor(Proxy):
             yield from rows
 
     def __next__(self) -> Any:
+        self.connection.raise_postponed()
         return self._fetch(next, self._real) if self._effect else next(self._real)
 
     def __enter__(self) -> Self:
@@ -162,6 +168,10 @@ class LentCursor(Proxy):
         try:
             with self.connection.executing(statement, self._effect), self.connection.loan.driver.handler_watch:
                 return execute()
+        except psycopg.Error as error:
+            if not self.connection.postpone(error):
+                raise
+            return self
         except NeedsTurn:
             pass
         return self._repeatable(replace(statement, effect=Effect.WRITE), execute)

@@ -119,6 +119,27 @@ def test_pipeline_gives_the_direct_result(bank, autocommit):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("autocommit", [False, True])
+@pytest.mark.parametrize("wait", ["sync", "fetchall", "iteration"])
+def test_error_is_raised_where_the_application_waits(bank, wait, autocommit):
+    """A direct call cannot be the oracle, because its ``execute`` also raises an error that has already arrived."""
+
+    def work(event, connection):
+        connection.autocommit = autocommit
+        with connection.pipeline() as pipeline:
+            connection.execute(INSERT, ["undone"])
+            cursor = connection.execute(FAIL)
+            waits = {"sync": pipeline.sync, "fetchall": lambda: cursor.fetchall(), "iteration": lambda: list(cursor)}
+            with pytest.raises(DivisionByZero):
+                waits[wait]()
+            connection.rollback()
+            connection.execute(INSERT, ["a"])
+
+    assert run(bank, Application(bank, "psycopg").consumer(), work, raw=True) == ["applied"]
+    assert bank.notes == ["a"]
+
+
+@pytest.mark.long
 def test_other_session_during_a_pipeline(bank):
     app = Application(bank, "psycopg")
 
@@ -169,7 +190,7 @@ def test_async_pipeline_gives_the_direct_result(bank):
 
 @pytest.mark.long
 def test_caught_error_does_not_silently_discard_a_pipelines_writes(bank):
-    """In a direct call, the error would arrive at the end of the block, where nothing catches it."""
+    """As in a direct call, the error arrives at the end of the block, where nothing catches it."""
 
     def work(event, connection):
         connection.autocommit = True
@@ -179,4 +200,4 @@ def test_caught_error_does_not_silently_discard_a_pipelines_writes(bank):
                 connection.execute(FAIL)
 
     assert run(bank, Application(bank, "psycopg").consumer(), work, raw=True) == ["retry"]
-    assert bank.failures == [("HandlerMisuse", 1)]
+    assert bank.failures == [("DivisionByZero", 1)]
