@@ -33,7 +33,10 @@ options = {
 quoted = '"' + schema.replace('"', '""') + '"'
 
 if connection is None:
-    context.configure(dialect_name="postgresql", literal_binds=True, as_sql=True, **options)
+    # With the driver's parameter style, percent signs would be doubled.
+    context.configure(
+        dialect_name="postgresql", dialect_opts={"paramstyle": "named"}, literal_binds=True, as_sql=True, **options
+    )
     context.run_migrations(schema=quoted)
 else:
     # CREATE SCHEMA IF NOT EXISTS would require the CREATE privilege on the database even if the schema exists.
