@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import typer
 
-from outbox.cli import development, monitoring, recovery, services, setup, trace
+from outbox.cli import development, monitoring, record_rows, recovery, services, setup, trace
 from outbox.cli.commands import EnvFiles, Version, run_app
 from outbox.cli.other_program import Program
 
@@ -26,7 +26,7 @@ def _options(version: Version = False, env_file: EnvFiles = None) -> None:
 
 #: Sections of ``--help``, in display order.
 _GROUPS: dict[str, list[Callable[..., None]]] = {
-    "Setup": [development.dev, setup.migrate, setup.roles, setup.acl],
+    "Setup": [development.dev, setup.migrate, setup.roles, setup.acl, record_rows.record_rows],
     "Services": [services.relay, services.dashboard],
     "Monitoring": [monitoring.status, monitoring.top, monitoring.queues, trace.trace, monitoring.doctor],
     "Recovery": [recovery.replay, recovery.drop_group, recovery.retire, recovery.new_epoch],

@@ -10,6 +10,7 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `redis_checks`: checks of Redis settings, persistence, replication and ACL permissions.
 - `clock_checks`: the check for clock skew.
 - `outbox_checks`: checks of the outbox tables, retention, consumer groups and publishing.
+- `table_checks`: checks of the tables that record their own changes.
 - `relay`: the sequence of checks for a relay.
 - `preflight`: running the checks at startup.
 """

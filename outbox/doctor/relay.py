@@ -18,6 +18,7 @@ from outbox.doctor.outbox_checks import (
 )
 from outbox.doctor.postgres_checks import check_grants, check_publications, database, tables, transactions
 from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, check_wait_settings, query_servers
+from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres.roles import PUBLISHING, ROLES
 from outbox.settings import RelaySettings
 from outbox.store import (
@@ -78,6 +79,7 @@ def _check_database(
     examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
+    examination.add(check_recorded_tables(connection, settings.schema_name))
     examination.add(
         check_retention(connection, store, settings, {topic_of(stream) for stream in known.streams}, consumer_schema)
     )

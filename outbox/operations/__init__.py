@@ -16,6 +16,7 @@
 - `schedules`, `stream_problems`: the problems of periodic jobs, and of paused or unusable streams.
 - `trace`, `trace_report`: locating one event, and describing its progress.
 - `replay`: republishing retained events.
+- `record_rows`: recording a table's existing rows.
 """
 
 from outbox.operations.admin import drop_group, new_epoch

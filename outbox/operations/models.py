@@ -158,6 +158,7 @@ class Status:
         outbox: The outbox's name, if it has one.
         outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
         queues: The unfinished jobs of each queue, or None if Redis is unavailable.
+        unrecorded_tables: By name, why the changes of a table that `outbox_record_changes` records can be missed.
     """
 
     relays: int | None
@@ -176,6 +177,7 @@ class Status:
     outbox: str | None = None
     outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
     queues: list[QueueBacklog] | None = None
+    unrecorded_tables: dict[str, str] = field(default_factory=dict)
 
     @property
     def unpublished(self) -> int:

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
+from outbox.doctor.table_checks import table_unrecorded
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import failures
 from outbox.operations.failures import causes, describe, in_state, total
@@ -44,7 +45,7 @@ BY_HARM: Final = (
     # Publishing has stopped, which affects every consumer. Causes come before their symptoms.
     *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old"),
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
-    *("events-lost", "database-copy", "consumer-gap", "doctor"),
+    *("events-lost", "table-unrecorded", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
     *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
     *("operator-pause", "stream-paused"),
@@ -438,6 +439,11 @@ def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
         ).about(topics=[topic])
 
 
+def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:
+    for name, fault in found.status.unrecorded_tables.items():
+        yield table_unrecorded(name, fault)
+
+
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
     if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
         yield warning(
@@ -459,5 +465,6 @@ _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = 
     _cleanup,
     _unknown_topics,
     _unread_topics,
+    _unrecorded_tables,
     _transactions,
 )

@@ -31,6 +31,7 @@ from outbox.relay.recovery.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store, StoredPause, StreamHead, groups_by_stream, moves
+from outbox.store.recorded_tables import recorded_tables
 from outbox.transport import GroupState, Marker, Router, StreamState, queue_of, replay_stream, topic_of
 from outbox.transport.reports import ConsumerStatus
 from outbox.transport.types import or_raise
@@ -151,6 +152,7 @@ def collect_status(
     )
     candidate = None if redis_error else with_timeout(lambda: Candidate.read(store, connection))
     refused = candidate.refusal(transport) if candidate else None
+    tables = with_timeout(lambda: recorded_tables(connection, store.schema))
     return Status(
         relays,
         epoch,
@@ -168,6 +170,7 @@ def collect_status(
         namespace.outbox,
         outdated,
         None if redis_error else _queues(transport, heads, listed),
+        unrecorded_tables={table.name: table.fault for table in tables if table.fault},
     ), stored
 
 

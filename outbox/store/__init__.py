@@ -9,6 +9,7 @@
 * `epochs`, `leases`, `moves`: failovers, restores, copies and moves to another cluster.
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
+* `recorded_tables`, `existing_rows`: tables that record their own changes, and the rows that they had before.
 * `events`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.

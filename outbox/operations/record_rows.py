@@ -1,0 +1,181 @@
+"""Record a table's existing rows while the application writes, at a pace that leaves room for other events."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Final, TypeVar
+
+import psycopg
+
+from outbox import clock
+from outbox.errors import SettingsError
+from outbox.loggers import Logger
+from outbox.retry import Stop
+from outbox.store import Connection, Store
+from outbox.store.existing_rows import ExistingRows, PrimaryKey, table_oid
+from outbox.store.recorded_tables import recorded_tables
+from outbox.telemetry.repeats import Throttle
+from outbox.transport import topic_of
+
+_log = Logger("outbox.record_rows")
+_T = TypeVar("_T")
+
+#: Rows per transaction. The application's writes to them wait until it ends.
+_PAGE_ROWS: Final = 1000
+#: The relay publishes in order, so this is the most events that another topic's event has to wait for.
+_MAX_UNSEALED: Final = 5000
+_POLL_SECONDS: Final = 0.05
+#: Shorter waits are routine, and are not logged.
+_QUIET_SECONDS: Final = 2.0
+#: A lock timed out, the row moved to another partition, or a low deadlock_timeout chose this transaction.
+_CONFLICTS: Final = (
+    psycopg.errors.LockNotAvailable,
+    psycopg.errors.SerializationFailure,
+    psycopg.errors.DeadlockDetected,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The rows that a run has recorded and refused, and the key after which another run can resume."""
+
+    recorded: int = 0
+    refused: int = 0
+    after: PrimaryKey | None = None
+
+
+class Stopped(Exception):  # noqa: N818 - not an error
+    """The run was asked to stop."""
+
+
+def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
+    """Return the rows of a recorded table.
+
+    Raises:
+        SettingsError: The table does not exist, its changes are not being recorded, or the role lacks a privilege.
+    """
+    tables = {table.oid: table for table in recorded_tables(connection, schema)}
+    oid = table_oid(connection, name)
+    if oid is None or oid not in tables:
+        problem = "does not exist" if oid is None else "is not recorded; call outbox_record_changes for it first"
+        names = ", ".join(table.name for table in tables.values()) or "none"
+        raise SettingsError(f"table {name!r} {problem} (recorded tables: {names})")
+    table = tables[oid]
+    if table.fault:
+        raise SettingsError(f"cannot record table {table.name}: {table.fault}; call outbox_record_changes again first")
+    return ExistingRows(connection, schema, table)
+
+
+class RowRecorder:
+    """One run over a table. Repeating any part of it is harmless, because each event has a new version.
+
+    Args:
+        rows_per_second: 0 for no limit.
+    """
+
+    def __init__(
+        self, store: Store, connection: Connection, rows: ExistingRows, rows_per_second: float, stopping: Stop
+    ) -> None:
+        self._store = store
+        self._connection = connection
+        self._rows = rows
+        self._rate = rows_per_second
+        self._stopping = stopping
+
+    def wait_for_writers(self) -> None:
+        """Wait for the open transactions that have written to the table.
+
+        The rows that they insert are not visible yet, and would keep versions that are older than this run. A copy
+        would then take those rows for deleted ones.
+
+        Raises:
+            Stopped: A stop was requested.
+        """
+        earlier = self._rows.writers()
+        pause = _Pause(self._stopping)
+        while remaining := earlier & self._rows.writers():
+            pause.wait(f"transaction {min(remaining)}, which has written to the table")
+
+    def run(self, after: PrimaryKey | None) -> Iterator[Progress]:
+        """Record the rows after a key, and yield after each page.
+
+        Raises:
+            Stopped: A stop was requested.
+        """
+        # Rows that are added later have their own events, and could keep the run from finishing.
+        up_to = self._repeat_while_locked(self._rows.last_key, "a lock on the table")
+        progress = Progress(after=after)
+        limit = max(1, int(min(_PAGE_ROWS, self._rate or _PAGE_ROWS)))
+        due = clock.monotonic()
+        while up_to is not None:
+            if self._stopping.wait(max(0.0, due - clock.monotonic())):
+                raise Stopped
+            self._wait_for_relay()
+            if self._rate:
+                due = clock.monotonic() + limit / self._rate
+            advanced = self._record_page(progress, up_to, limit)
+            if advanced is None:
+                return
+            progress = advanced
+            yield progress
+            if progress.after == up_to:
+                return
+
+    def _record_page(self, progress: Progress, up_to: PrimaryKey, limit: int) -> Progress | None:
+        """Record the next page, and then each row that it has skipped. Return None if no rows are left."""
+        after = progress.after
+        page = self._repeat_while_locked(lambda: self._rows.record_page(after, up_to, limit), "a table lock")
+        if page.last is None:
+            return None
+        progress = replace(progress, recorded=progress.recorded + page.recorded, after=page.last)
+        for key in page.skipped:
+            progress = self._record_one(progress, key)
+        return progress
+
+    def _record_one(self, progress: Progress, key: PrimaryKey) -> Progress:
+        shown = ", ".join(map(repr, key))
+        try:
+            recorded = self._repeat_while_locked(lambda: self._rows.record_one(key), f"the lock on row {shown}")
+        except psycopg.errors.CheckViolation as error:
+            _log.error("cannot record row %s: %s", shown, error.diag.message_primary, extra={"action": "row_refused"})
+            return replace(progress, refused=progress.refused + 1)
+        return replace(progress, recorded=progress.recorded + recorded)
+
+    def _repeat_while_locked(self, call: Callable[[], _T], lock: str) -> _T:
+        pause = _Pause(self._stopping)
+        while True:
+            try:
+                return call()
+            except _CONFLICTS:
+                pause.wait(lock)
+
+    def _wait_for_relay(self) -> None:
+        pause = _Pause(self._stopping)
+        while reason := self._relay_delay():
+            pause.wait(reason)
+
+    def _relay_delay(self) -> str | None:
+        """Return what the run must wait for, if anything. The relay's pauses protect Redis."""
+        for stream, stored in self._store.pauses.all(self._connection).items():
+            if topic_of(stream) == self._rows.topic:
+                return f"the consumers of stream {stream}, which the relay has paused ({stored.reason})"
+        unsealed = self._store.status.unsealed(self._connection, _MAX_UNSEALED)
+        if sum(count for count, _ in unsealed.values()) >= _MAX_UNSEALED:
+            return "the relay to publish earlier events; check that it is running"
+        return None
+
+
+class _Pause:
+    """The intervals of one wait, which is logged once it is long."""
+
+    def __init__(self, stopping: Stop) -> None:
+        self._stopping = stopping
+        self._quiet_until = clock.monotonic() + _QUIET_SECONDS
+        self._log = Throttle()
+
+    def wait(self, reason: str) -> None:
+        if clock.monotonic() >= self._quiet_until and self._log.allows():
+            _log.warning("waiting for %s", reason, extra={"action": "record_rows_waits"})
+        if self._stopping.wait(_POLL_SECONDS):
+            raise Stopped

@@ -1,0 +1,217 @@
+"""The statements of `outbox record-rows`.
+
+Invariants:
+
+* A row's version is taken while the row is locked, so a concurrent change gets a higher one.
+* No statement waits for a row while it holds another, and each transaction is one request. A slow or frozen client
+  therefore holds no locks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, LiteralString
+
+import psycopg
+from psycopg import sql
+
+from outbox.errors import SettingsError
+from outbox.postgres.isolation import READ_COMMITTED
+from outbox.store.recorded_tables import KEY_FUNCTION, PAYLOAD_FUNCTION, RecordedTable
+from outbox.store.statements import Connection
+
+#: The values of a row's primary key, as text.
+PrimaryKey = Sequence[str]
+
+#: A page leaves larger payloads to `record_one`. That bounds its size, and `outbox_record` enforces the site's limit.
+_PAGE_PAYLOAD_BYTES: Final = 16_384
+
+#: The trigger's settings give the same keys and payloads. The search path finds the operators of the key's index.
+#: The lock timeout is below the default deadlock_timeout, so this transaction gives way before the application's fails.
+_SETTINGS: Final = """
+    SELECT set_config(split_part(setting, '=', 1), split_part(setting, '=', 2), true)
+    FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {trigger_logic}::regproc;
+    SELECT set_config('search_path', {search_path}, true), set_config('lock_timeout', '500ms', true);
+"""
+
+#: Reads the primary key's index. The ID is a UUIDv7: a UUIDv4 with the time in front, and two more version bits.
+_RECORD_PAGE: Final = """
+    WITH page AS MATERIALIZED (
+        SELECT row_number() OVER (ORDER BY {columns}) AS place, {values} AS primary_key, locked.key, locked.payload
+        FROM (SELECT {columns} FROM {table} r WHERE {range} ORDER BY {columns} LIMIT {limit}) r
+        LEFT JOIN LATERAL (
+            SELECT {key}(same.*) AS key, {payload}(same.*) AS payload
+            FROM {table} same WHERE ({same_columns}) = ({columns}) FOR SHARE SKIP LOCKED
+        ) locked ON length(locked.key) BETWEEN 1 AND 200 AND octet_length(locked.payload) <= {payload_bytes}
+    ), recorded AS (
+        INSERT INTO {outbox} (event_id, topic, type, key, version, data)
+        SELECT encode(set_bit(set_bit(overlay(uuid_send(gen_random_uuid()) PLACING substring(
+                   int8send(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6),
+                   52, 1), 53, 1), 'hex')::uuid,
+               {topic}, {type}, key, {next_version}(), convert_to(payload, 'UTF8')
+        FROM page WHERE key IS NOT NULL
+    )
+    SELECT count(key),
+           (SELECT primary_key FROM page ORDER BY place DESC LIMIT 1),
+           array_agg(primary_key) FILTER (WHERE key IS NULL)
+    FROM page
+"""
+
+_RECORD_ONE: Final = """
+    WITH locked AS MATERIALIZED (
+        SELECT {key}(r.*) AS key, {payload}(r.*) AS payload FROM {table} r WHERE ({columns}) = ({wanted}) FOR SHARE
+    )
+    SELECT count({record}({topic}, {type}, payload::json, key, {next_version}())) FROM locked
+"""
+
+#: The trigger's arguments are its topic and type, each followed by a zero byte.
+_DEFINITION: Final = """
+    SELECT convert_from(substring(tgargs FOR position(zero IN tgargs) - 1), getdatabaseencoding()),
+           convert_from(btrim(substring(tgargs FROM position(zero IN tgargs)), zero), getdatabaseencoding()),
+           key.columns, key.search_path,
+           has_table_privilege(tgrelid, 'SELECT') AND has_any_column_privilege(tgrelid, 'UPDATE'),
+           row_security_active(tgrelid)
+    FROM pg_catalog.pg_trigger, decode('00', 'hex') AS zero, LATERAL (
+        SELECT array_agg(attname::text ORDER BY place) AS columns,
+               'pg_catalog, ' || string_agg(opcnamespace::regnamespace::text, ', ') || ', pg_temp' AS search_path
+        FROM pg_catalog.pg_index,
+             unnest(indkey::smallint[], indclass::oid[]) WITH ORDINALITY AS part (attnum, opclass, place)
+        JOIN pg_catalog.pg_attribute a ON a.attrelid = tgrelid AND a.attnum = part.attnum
+        JOIN pg_catalog.pg_opclass c ON c.oid = opclass
+        WHERE indrelid = tgrelid AND indisprimary
+    ) key
+    WHERE tgrelid = %s AND tgname = 'outbox_changes'
+"""
+
+#: The transactions that hold a write lock on the table or a partition, including prepared ones.
+_WRITERS: Final = """
+    WITH locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
+    SELECT DISTINCT own.transactionid::text FROM locks own JOIN locks written USING (virtualtransaction)
+    WHERE own.locktype = 'transactionid' AND written.mode = 'RowExclusiveLock' AND written.relation = ANY (%s::oid[])
+        AND written.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """The result of recording a range of rows.
+
+    Attributes:
+        recorded: The number of events.
+        last: The end of the range, or None if it had no rows.
+        skipped: The rows that were locked, deleted, large or had an invalid key.
+    """
+
+    recorded: int
+    last: PrimaryKey | None
+    skipped: Sequence[PrimaryKey]
+
+
+def table_oid(connection: Connection, name: str) -> int | None:
+    """Return the OID of the table that `name` denotes in SQL, or None."""
+    try:
+        [(oid,)] = connection.execute("SELECT to_regclass(%s)::oid", (name,))
+    except (psycopg.errors.InvalidName, psycopg.errors.SyntaxError):
+        return None
+    return int(oid) if oid else None
+
+
+class ExistingRows:
+    """Records the rows of one table. The connection is in autocommit mode.
+
+    Raises:
+        SettingsError: The role cannot read and lock all the rows.
+    """
+
+    def __init__(self, connection: Connection, schema: str, table: RecordedTable) -> None:
+        [(topic, event_type, columns, search_path, has_privileges, hides_rows)] = connection.execute(
+            _DEFINITION, (table.oid,)
+        )
+        if not has_privileges:
+            raise SettingsError(f"the role in DATABASE_URL needs SELECT and UPDATE on {table.name}, to lock its rows")
+        if hides_rows:
+            raise SettingsError(
+                f"row-level security hides rows of {table.name} from the role in DATABASE_URL; use the role that "
+                "called outbox_record_changes"
+            )
+        self.table = table
+        self.topic: str = topic
+        self.key_columns: list[str] = columns
+        self._connection = connection
+        own_columns = [sql.Identifier("r", column) for column in columns]
+        self._columns = sql.SQL(", ").join(own_columns)
+        self._names: dict[str, Any] = {
+            "table": sql.SQL(table.name),  # quoted by PostgreSQL
+            "topic": topic,
+            "type": f"{event_type}.saved",
+            "columns": self._columns,
+            "descending": sql.SQL(", ").join(column + sql.SQL(" DESC") for column in own_columns),
+            "same_columns": sql.SQL(", ").join(sql.Identifier("same", column) for column in columns),
+            "values": sql.SQL("ARRAY[{}::text]").format(sql.SQL("::text, ").join(own_columns)),
+            "search_path": search_path,
+            "trigger_logic": sql.Identifier(schema, "_outbox_record_change").as_string(None),
+            "outbox": sql.Identifier(schema, "outbox"),
+            "record": sql.Identifier(schema, "outbox_record"),
+            "next_version": sql.Identifier(schema, "_outbox_next_version"),
+            "key": sql.Identifier(schema, KEY_FUNCTION),
+            "payload": sql.Identifier(schema, PAYLOAD_FUNCTION),
+        }
+
+    def count(self, after: PrimaryKey | None) -> int:
+        """Count the rows after a key. Scans them."""
+        [(count,)] = self._execute("SELECT count(*) FROM {table} r WHERE {range}", range=self._range(after, None))
+        return int(count)
+
+    def last_key(self) -> PrimaryKey | None:
+        """Return the highest primary key, or None if the table is empty."""
+        rows = self._execute("SELECT {values} FROM {table} r ORDER BY {descending} LIMIT 1")
+        return rows[0][0] if rows else None
+
+    def next_version(self) -> int:
+        """Return a version that is below all those taken later."""
+        [(version,)] = self._execute("SELECT {next_version}()")
+        return int(version)
+
+    def writers(self) -> set[str]:
+        """Return the IDs of the open transactions that have written to the table."""
+        return {xid for (xid,) in self._connection.execute(_WRITERS, (self.table.members,))}
+
+    def record_page(self, after: PrimaryKey | None, up_to: PrimaryKey, limit: int) -> Page:
+        """Record up to `limit` rows in key order. Waits for no row."""
+        [(recorded, last, skipped)] = self._execute(
+            _RECORD_PAGE, range=self._range(after, up_to), limit=limit, payload_bytes=_PAGE_PAYLOAD_BYTES
+        )
+        return Page(recorded, last, skipped or [])
+
+    def record_one(self, key: PrimaryKey) -> int:
+        """Record a row if it still exists, and return the number of events. Queues for its lock, so it cannot starve.
+
+        Raises:
+            psycopg.errors.LockNotAvailable: The row stayed locked.
+            psycopg.errors.CheckViolation: The outbox refuses its key or payload.
+        """
+        [(recorded,)] = self._execute(_RECORD_ONE, wanted=_literals(key))
+        return int(recorded)
+
+    def _range(self, after: PrimaryKey | None, up_to: PrimaryKey | None) -> sql.Composable:
+        conditions: list[sql.Composable] = [sql.SQL("TRUE")]
+        if after is not None:
+            conditions.append(sql.SQL("({}) > ({})").format(self._columns, _literals(after)))
+        if up_to is not None:
+            conditions.append(sql.SQL("({}) <= ({})").format(self._columns, _literals(up_to)))
+        return sql.SQL(" AND ").join(conditions)
+
+    def _execute(self, statement: LiteralString, **values: Any) -> list[Any]:
+        """Send the settings and the statement as one request, which is one transaction, and return its rows."""
+        request = sql.SQL(f"{READ_COMMITTED}; {_SETTINGS} {statement}").format(**self._names, **values)
+        with psycopg.Cursor(self._connection) as cursor:
+            cursor.execute(request)
+            while cursor.nextset():
+                pass
+            return cursor.fetchall()
+
+
+def _literals(key: PrimaryKey) -> sql.Composable:
+    """Return untyped literals, which take the types of the columns that they are compared with."""
+    return sql.SQL(", ").join(map(sql.Literal, key))
