@@ -27,6 +27,62 @@ NAMES = {
     "{current}": "{s}._outbox_current__call_outbox_stop_recording_first",
 }
 
+#: A UUIDv7 with the fraction of the millisecond after the version (RFC 9562, method 3). Consumers take the order of a
+#: key's events from their IDs, so random bits there would make two quick changes look like a reused version.
+ID = """encode(
+    int8send(microseconds / 1000 << 16 | 7 * 4096 | mod(microseconds, 1000) * 4096 / 1000)
+    || substring(uuid_send(gen_random_uuid()) FROM 9), 'hex')::uuid"""
+
+NEW_ID = """
+    CREATE FUNCTION {s}._outbox_new_id() RETURNS uuid LANGUAGE plpgsql AS $$
+    DECLARE
+        microseconds bigint := date_part('epoch', clock_timestamp()) * 1000000;
+    BEGIN
+        RETURN {id};
+    END
+    $$
+"""
+
+#: As in outbox_0009, except for the ID, so a downgrade keeps it. It calls no other function, because a producer may
+#: have EXECUTE on this one alone. CREATE OR REPLACE would reset a SECURITY DEFINER that a DBA has set.
+REPLACE_RECORD = """
+    DO $replace$
+    DECLARE
+        definer boolean := (SELECT prosecdef FROM pg_catalog.pg_proc WHERE oid = pg_catalog.to_regprocedure(
+            '{s}.outbox_record(text, text, json, text, bigint, uuid, jsonb, text)'));
+    BEGIN
+        CREATE OR REPLACE FUNCTION {s}.outbox_record(
+            p_topic text, p_type text, p_payload json, p_key text DEFAULT NULL, p_version bigint DEFAULT NULL,
+            p_id uuid DEFAULT NULL, p_headers jsonb DEFAULT NULL, p_source text DEFAULT NULL
+        ) RETURNS uuid LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog AS $$
+        DECLARE
+            encoded bytea := convert_to(p_payload::text, 'UTF8');
+            -- After the transaction of a SET LOCAL, the setting is empty instead of missing.
+            max_bytes bigint := coalesce(
+                pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576);
+            microseconds bigint := date_part('epoch', clock_timestamp()) * 1000000;
+            new_id uuid := coalesce(p_id, {id});
+        BEGIN
+            IF octet_length(encoded) > max_bytes THEN
+                RAISE check_violation USING
+                    MESSAGE = 'the payload has ' || octet_length(encoded) || ' bytes, '
+                        || 'more than the limit of ' || max_bytes,
+                    HINT = 'Record a reference instead, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
+                    CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
+            END IF;
+            INSERT INTO {s}.outbox (event_id, topic, type, key, version, data, headers, source)
+            VALUES (new_id, p_topic, p_type, p_key, p_version, encoded, p_headers, p_source)
+            RETURNING event_id INTO new_id;
+            RETURN new_id;
+        END
+        $$;
+        IF definer THEN
+            ALTER FUNCTION {s}.outbox_record(text, text, json, text, bigint, uuid, jsonb, text) SECURITY DEFINER;
+        END IF;
+    END
+    $replace$
+"""
+
 SEQUENCE = "CREATE SEQUENCE {s}.outbox_version"
 
 #: The sequence keeps versions increasing if the clock goes back. The clock keeps them increasing if the sequence goes
@@ -413,6 +469,7 @@ DROP_RECORDERS = """
 """
 
 FUNCTIONS = {
+    "_outbox_new_id": NEW_ID,
     "_outbox_next_version": NEXT_VERSION,
     "_outbox_record_row": RECORD_ROW,
     "_outbox_record_truncate": RECORD_TRUNCATE,
@@ -428,10 +485,10 @@ FUNCTIONS = {
 
 def upgrade(schema: str) -> None:
     """`schema` is already quoted."""
-    for statement in (SEQUENCE, *FUNCTIONS.values(), *COMMENTS):
+    for statement in (REPLACE_RECORD, SEQUENCE, *FUNCTIONS.values(), *COMMENTS):
         for placeholder, name in NAMES.items():
             statement = statement.replace(placeholder, name)
-        op.execute(statement.replace("{s}", schema))
+        op.execute(statement.replace("{id}", ID).replace("{s}", schema))
 
 
 def downgrade(schema: str) -> None:

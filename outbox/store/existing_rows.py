@@ -35,7 +35,7 @@ _SETTINGS: Final = """
     SELECT set_config('search_path', {search_path}, true), set_config('lock_timeout', '500ms', true);
 """
 
-#: Reads the primary key's index. The ID is a UUIDv7: a UUIDv4 with the time in front, and two more version bits.
+#: Reads the primary key's index.
 _RECORD_PAGE: Final = """
     WITH page AS MATERIALIZED (
         SELECT row_number() OVER (ORDER BY {columns}) AS place, {values} AS primary_key, locked.key, locked.payload
@@ -46,10 +46,7 @@ _RECORD_PAGE: Final = """
         ) locked ON length(locked.key) BETWEEN 1 AND 200 AND octet_length(locked.payload) <= {payload_bytes}
     ), recorded AS (
         INSERT INTO {outbox} (event_id, topic, type, key, version, data)
-        SELECT encode(set_bit(set_bit(overlay(uuid_send(gen_random_uuid()) PLACING substring(
-                   int8send(floor(date_part('epoch', clock_timestamp()) * 1000)::bigint) FROM 3) FROM 1 FOR 6),
-                   52, 1), 53, 1), 'hex')::uuid,
-               {topic}, {type}, key, {next_version}(), convert_to(payload, 'UTF8')
+        SELECT {new_id}(), {topic}, {type}, key, {next_version}(), convert_to(payload, 'UTF8')
         FROM page WHERE key IS NOT NULL
     )
     SELECT count(key),
@@ -153,6 +150,7 @@ class ExistingRows:
             "trigger_logic": sql.Identifier(schema, "_outbox_record_change").as_string(None),
             "outbox": sql.Identifier(schema, "outbox"),
             "record": sql.Identifier(schema, "outbox_record"),
+            "new_id": sql.Identifier(schema, "_outbox_new_id"),
             "next_version": sql.Identifier(schema, "_outbox_next_version"),
             "key": sql.Identifier(schema, KEY_FUNCTION),
             "payload": sql.Identifier(schema, PAYLOAD_FUNCTION),
