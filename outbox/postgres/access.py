@@ -16,7 +16,8 @@ from psycopg import sql
 
 from outbox.postgres.schema import Branch, do_block
 
-#: Partitions and sequences are found through their tables.
+#: Partitions and their sequences are found through their tables.
+_SEQUENCES: Final = {"outbox": ["outbox_version"], "consumer": []}
 _FUNCTIONS: Final = {"outbox": ["outbox_record", "outbox_json", "outbox_rules", "outbox_wake"], "consumer": []}
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
@@ -148,4 +149,5 @@ def _grantee(role: str) -> sql.Identifier:
 
 
 def _grants(branch: Branch, schema: str, tables: Collection[str]) -> sql.Composed:
-    return sql.SQL(_GRANTS).format(schema=schema, tables=sorted(tables), functions=_FUNCTIONS[branch])
+    names = sorted({*tables, *_SEQUENCES[branch]})
+    return sql.SQL(_GRANTS).format(schema=schema, tables=names, functions=_FUNCTIONS[branch])

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
+from outbox.postgres.isolation import READ_COMMITTED
 from outbox.postgres.schema import include_object
 
 #: Tables and partitioned tables in each schema that holds one of our version tables.
@@ -44,7 +45,12 @@ def _extend(operations: Any) -> None:
     original = operations.execute_sql_flush
 
     def execute_sql_flush(self: Any, sql_list: Sequence[str]) -> None:
-        original(self, [*sql_list, *(_deletions(self.connection) if _is_testing() else ())])
+        statements = list(sql_list)
+        if _is_testing():
+            if self.connection.get_autocommit():
+                statements.insert(0, READ_COMMITTED)  # a recorded table refuses TRUNCATE at other levels
+            statements += _deletions(self.connection)
+        original(self, statements)
 
     operations.execute_sql_flush = execute_sql_flush
 

@@ -531,3 +531,27 @@ def test_calls_do_not_outlive_a_transaction_test_case(project, migrates):
         """,
     )
     assert "Ran 2 tests" in project.manage("test").stderr
+
+
+@pytest.mark.long
+def test_flush_empties_a_recorded_table_above_read_committed(project):
+    project.configure("import psycopg")
+    project.configure("DATABASES['default']['OPTIONS']['isolation_level'] = psycopg.IsolationLevel.REPEATABLE_READ")
+    project.module("models", "from django.db import models\nclass Product(models.Model): ...")
+    project.write(
+        "test_shop.py",
+        """
+        from django.db import connection
+        from django.test import TransactionTestCase
+        from shop.models import Product
+        class ShopTest(TransactionTestCase):
+            def test_first(self):
+                cursor = connection.cursor()
+                cursor.execute("SELECT outbox_record_changes('shop_product', 'products', 'product', '{}')")
+                Product.objects.create()
+                cursor.execute("SELECT type FROM outbox")
+                self.assertEqual(cursor.fetchall(), [("product.saved",)])
+            test_second = test_first
+        """,
+    )
+    assert "Ran 2 tests" in project.manage("test").stderr
