@@ -45,7 +45,7 @@ class Progress:
     after: PrimaryKey | None = None
 
 
-class Stopped(Exception):  # noqa: N818 - not an error
+class Stopped(Exception):
     """The run was asked to stop."""
 
 

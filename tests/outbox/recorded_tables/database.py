@@ -1,0 +1,62 @@
+"""A producer's database with recorded tables."""
+
+from __future__ import annotations
+
+import json
+
+import psycopg
+
+from outbox.store.recorded_tables import recorded_tables
+
+PRODUCTS = "CREATE TABLE products (id int PRIMARY KEY, cents int, note text)"
+PARTITIONED = """
+    CREATE TABLE products (id int PRIMARY KEY, cents int, note text) PARTITION BY RANGE (id);
+    CREATE TABLE low PARTITION OF products FOR VALUES FROM (0) TO (10);
+    CREATE TABLE high (note text, dropped int, cents int, id int NOT NULL);
+    ALTER TABLE high DROP dropped;
+    ALTER TABLE products ATTACH PARTITION high FOR VALUES FROM (10) TO (20)
+"""
+
+
+class Database(psycopg.Connection):
+    url = ""
+
+    def record(self, table="products", columns=("cents",), topic="products", type="product"):
+        self.execute("SELECT outbox_record_changes(%s, %s, %s, %s)", (table, topic, type, list(columns)))
+
+    def value(self, query, parameters=None):
+        return self.execute(query, parameters).fetchone()[0]
+
+    def take_events(self):
+        """Return and delete the events, as (action, key, payload) in the order of their versions."""
+        rows = self.execute(
+            "WITH taken AS (DELETE FROM outbox RETURNING *) SELECT type, key, data FROM taken ORDER BY version"
+        )
+        return [(type.rpartition(".")[2], key, json.loads(data)) for type, key, data in rows]
+
+    def copy_of(self, field="cents"):
+        """Return what a consumer with Order.LATEST would hold."""
+        rows = self.execute("SELECT DISTINCT ON (key) key, type, data FROM outbox ORDER BY key, version DESC")
+        return {key: json.loads(data)[field] for key, type, data in rows if type.endswith(".saved")}
+
+    def faults(self):
+        return {table.name: table.fault for table in recorded_tables(self, "public")}
+
+    def is_blocking(self):
+        return self.value(
+            "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))"
+        )
+
+
+def connect(url, **options):
+    database = Database.connect(url, **options)
+    database.url = url
+    return database
+
+
+def saved(key, cents):
+    return "saved", str(key), {"cents": cents}
+
+
+def deleted(key):
+    return "deleted", str(key), {}

@@ -1,0 +1,208 @@
+"""Starting, changing and stopping a recording, and changes of the table's schema and privileges."""
+
+# ruff: noqa: S608 - the statements are composed of constants
+
+import psycopg
+import pytest
+
+from outbox.postgres import schema
+from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
+
+OBJECTS = "SELECT (SELECT count(*) FROM pg_proc) + (SELECT count(*) FROM pg_trigger)"
+
+
+@pytest.mark.parametrize(
+    ("table", "arguments", "message"),
+    [
+        ("CREATE TABLE products (id int UNIQUE, cents int)", {}, "public.products: it has no primary key"),
+        ("CREATE VIEW products AS SELECT 1 AS cents", {}, "not a table"),
+        ("CREATE UNLOGGED TABLE products (cents int PRIMARY KEY)", {}, "unlogged"),
+        (f"{PRODUCTS}; CREATE TABLE child () INHERITS (products)", {}, "inherit"),
+        (PARTITIONED, {"table": "low"}, "record public.products instead"),
+        (PRODUCTS, {"table": "product"}, '"product" does not exist'),
+        (PRODUCTS, {"columns": ["Cents"]}, "no column 'Cents'"),
+        (PRODUCTS, {"columns": ["xmin"]}, "no column 'xmin'"),
+        (PRODUCTS, {"columns": [None]}, "no column NULL"),
+        (PRODUCTS, {"columns": ["cents", "note AS cents"]}, "'cents' is listed twice"),
+        (PRODUCTS, {"topic": "my products"}, "topic 'my products' must be"),
+        (PRODUCTS, {"topic": "queue/mail"}, "is a job queue"),
+        (PRODUCTS, {"topic": None}, "must not be NULL"),
+        (PRODUCTS, {"type": ""}, "type '' must have"),
+        (PRODUCTS, {"type": "x" * 193}, "1 to 192 characters"),
+    ],
+)
+def test_invalid_call_is_refused_by_name(db, table, arguments, message):
+    db.execute(table)
+    with pytest.raises(psycopg.Error, match=message):
+        db.record(**arguments)
+
+
+def test_virtual_column_is_refused(db):
+    if db.info.server_version < 180_000:
+        pytest.skip("needs PostgreSQL 18")
+    db.execute("CREATE TABLE products (id int PRIMARY KEY, cents int GENERATED ALWAYS AS (id) VIRTUAL)")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="virtual column 'cents'"):
+        db.record()
+
+
+def test_two_tables_cannot_share_a_topic(db):
+    db.execute(f"{PRODUCTS}; CREATE TABLE others (LIKE products INCLUDING ALL)")
+    db.record()
+    db.record("others", topic="product")
+    with pytest.raises(psycopg.Error, match=r"public\.products already uses topic"):
+        db.record("others")
+
+
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_another_call_replaces_the_columns_and_stopping_leaves_nothing(db, table):
+    db.execute(table)
+    objects = db.value(OBJECTS)
+    db.record()
+    db.execute("INSERT INTO products VALUES (1, 1, 'a'); ALTER TABLE products RENAME cents TO price")
+    db.record(columns=["price AS cents", "note"])
+    db.execute("UPDATE products SET note = 'b'")
+    for _ in range(2):
+        db.execute("SELECT outbox_stop_recording('products')")
+    db.execute("UPDATE products SET note = 'c'; TRUNCATE products")
+    assert db.take_events() == [saved(1, 1), ("saved", "1", {"cents": 1, "note": "b"})]
+    assert db.value(OBJECTS) == objects
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ("ALTER TABLE shop.products RENAME cents TO price; ALTER TABLE shop.products RENAME id TO r", "shop.products"),
+        ("ALTER TABLE shop.products ADD other int DEFAULT 1, DROP note", "shop.products"),
+        ("ALTER TABLE shop.products ALTER note TYPE int USING 1", "shop.products"),
+        ("ALTER TABLE shop.products RENAME TO items", "shop.items"),
+        ("ALTER TABLE shop.products SET SCHEMA public", "public.products"),
+        ("ALTER SCHEMA shop RENAME TO store", "store.products"),
+        ("ALTER TABLE shop.products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (id)", "shop.products"),
+    ],
+)
+def test_schema_change_alters_no_payload(db, change, name):
+    db.execute(f"CREATE SCHEMA shop; {PRODUCTS}; ALTER TABLE products SET SCHEMA shop")
+    db.record("shop.products")
+    db.execute("INSERT INTO shop.products VALUES (1, 1)")
+    db.execute(change)
+    db.execute(f"INSERT INTO {name} VALUES (2, 2); TRUNCATE {name}")
+    assert db.take_events() == [saved(1, 1), saved(2, 2), deleted(1), deleted(2)]
+    assert db.faults() == {name: None}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE products ALTER cents TYPE bigint",
+        "ALTER TABLE products ALTER id TYPE bigint",
+        "ALTER TABLE products DROP cents",
+        "DROP TABLE products",
+    ],
+)
+def test_breaking_change_fails_with_its_remedy(db, change):
+    db.execute(PRODUCTS)
+    db.record()
+    with pytest.raises(psycopg.Error, match="call_outbox_stop_recording_first"), db.transaction():
+        db.execute(change)
+    db.execute(f"SELECT outbox_stop_recording('products'); {change}")
+
+
+@pytest.mark.parametrize(
+    ("table", "change", "fault"),
+    [
+        (PRODUCTS, "ALTER TABLE products DROP note CASCADE", "dropped"),
+        (PRODUCTS, "ALTER TABLE products DROP id CASCADE, ADD id serial PRIMARY KEY", "dropped"),
+        (PARTITIONED, "ALTER TABLE products DROP note CASCADE", "dropped"),
+        (PRODUCTS, f"DROP TABLE products CASCADE; {PRODUCTS}", "dropped"),
+        (PRODUCTS, "DROP TRIGGER outbox_truncate ON products", "dropped"),
+        (PRODUCTS, "ALTER TABLE products DISABLE TRIGGER USER", "disabled"),
+        (PRODUCTS, "ALTER TABLE products DISABLE TRIGGER outbox_truncate", "disabled"),
+        (PRODUCTS, "ALTER TABLE products ENABLE REPLICA TRIGGER outbox_changes", "disabled"),
+        (PARTITIONED, "ALTER TABLE low DISABLE TRIGGER outbox_changes", "disabled"),
+        (PRODUCTS, "ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (id, cents)", "primary key"),
+    ],
+)
+def test_broken_recording_is_reported_and_fails_no_write(db, table, change, fault):
+    db.execute(table)
+    db.record(columns=["cents", "note"])
+    writes = "INSERT INTO products (id, cents) VALUES (1, 1); TRUNCATE products"
+    db.execute(writes)
+    db.execute(change)
+    db.execute(writes)
+    assert fault in db.faults()["public.products"]
+    db.take_events()
+    db.record()
+    db.execute(writes)
+    assert [action for action, _, _ in db.take_events()] == ["saved", "deleted"]
+    assert db.faults() == {"public.products": None}
+
+
+def test_dropped_table_is_not_reported(db):
+    db.execute(PRODUCTS)
+    db.record()
+    db.execute("DROP TABLE products CASCADE")
+    assert db.faults() == {}
+
+
+def test_writer_needs_no_privilege_on_the_outbox_and_row_security_hides_nothing(db, roles):
+    owner, app = roles
+    db.execute(f"SET ROLE {owner}; {PRODUCTS}")
+    db.record()
+    db.execute(f"""
+        GRANT INSERT ON products TO {app};
+        ALTER TABLE products ENABLE ROW LEVEL SECURITY;
+        CREATE POLICY blind ON products FOR INSERT WITH CHECK (true);
+        SET ROLE {app};
+        INSERT INTO products VALUES (1, 1)
+    """)
+    assert db.faults() == {"public.products": None}
+    assert not db.value("SELECT has_function_privilege('_outbox_changes_1()', 'EXECUTE')")
+    db.execute("RESET ROLE")
+    assert db.take_events() == [saved(1, 1)]
+
+
+def test_owner_can_add_a_partition_after_another_role_started_the_recording(db, roles):
+    owner, _ = roles
+    db.execute(f"SET ROLE {owner}; {PARTITIONED}; RESET ROLE")
+    db.record()
+    db.execute(f"SET ROLE {owner}; CREATE TABLE later PARTITION OF products DEFAULT")
+    db.execute("INSERT INTO later VALUES (30, 1); RESET ROLE")
+    assert db.take_events() == [saved(30, 1)]
+
+
+@pytest.mark.parametrize("change", ["ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "OWNER TO CURRENT_USER"])
+def test_writes_are_recorded_after_the_role_has_lost_sight_of_the_rows(db, roles, change):
+    db.execute(f"SET ROLE {roles[0]}; {PRODUCTS}")
+    db.record()
+    db.execute(f"RESET ROLE; ALTER TABLE products {change}")
+    db.execute("INSERT INTO products VALUES (1, 1); UPDATE products SET id = 2")
+    assert db.take_events() == [saved(1, 1), deleted(1), saved(2, 1)]
+    assert "cannot read" in db.faults()["public.products"]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        db.execute("TRUNCATE products")
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("REVOKE ALL ON outbox FROM {owner}", "grant it the role outbox_writer"),
+        ("REVOKE EXECUTE ON FUNCTION _outbox_record_row FROM PUBLIC", "lacks EXECUTE on public._outbox_record_row"),
+        ("REVOKE CREATE ON SCHEMA public FROM {owner}, PUBLIC", "lacks CREATE on schema"),
+        ("ALTER TABLE products OWNER TO CURRENT_USER", "does not own it"),
+        ("ALTER TABLE products ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "BYPASSRLS"),
+    ],
+)
+def test_missing_privilege_is_refused_by_name(db, roles, change, message):
+    owner, _ = roles
+    db.execute(f"SET ROLE {owner}; {PRODUCTS}; RESET ROLE; {change.format(owner=owner)}; SET ROLE {owner}")
+    with pytest.raises(psycopg.Error, match=message):
+        db.record()
+
+
+@pytest.mark.long
+def test_outbox_in_another_schema_from_the_printed_script(empty_database_url):
+    with connect(empty_database_url, autocommit=True) as db:
+        db.execute(schema.upgrade_sql("outbox", schema="Our out.box"))
+        db.execute(f"""{PRODUCTS}; SELECT "Our out.box".outbox_record_changes('products', 't', 'p', '{{cents}}')""")
+        db.execute('INSERT INTO products VALUES (1, 1); TRUNCATE products; SET search_path = "Our out.box"')
+        assert db.take_events() == [saved(1, 1), deleted(1)]
