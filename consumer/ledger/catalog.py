@@ -24,6 +24,7 @@ _FROM_WRITING_FUNCTIONS = """
     WHERE provolatile = 'v' AND lanname NOT IN ('c', 'internal') AND pronamespace <> 'pg_catalog'::regnamespace
         AND prorettype NOT IN ('pg_catalog.trigger'::regtype, 'pg_catalog.event_trigger'::regtype)
 """
+_OUTBOX_FUNCTIONS = "^(_outbox_.*|outbox_record|outbox_record_changes|outbox_stop_recording)$"
 #: Runs each pending check once. Afterwards every deferrable constraint is deferred.
 _CHECK_AND_DEFER = ("SET CONSTRAINTS ALL IMMEDIATE", "SET CONSTRAINTS ALL DEFERRED")
 #: Keeps each constraint's mode, but leaves the checks pending, so that every later check repeats them.
@@ -70,7 +71,7 @@ def write_evidence(schema: str) -> str:
     """Return a query for two conditions, both of which hold if a query of this transaction has written to a table.
 
     The transaction holds a write lock outside the ledger in `schema`, and the application has a function that can
-    write. Every outbox has ``outbox_record``, so it counts only if a view or another object depends on it. The query
+    write. Every outbox has such functions, so they count only if a view or another object depends on them. The query
     reads pg_locks and scans pg_proc.
     """
     query = f"""
@@ -82,7 +83,7 @@ def write_evidence(schema: str) -> str:
                     WHERE c.oid = coalesce(pg_catalog.pg_partition_root(relation), relation)
                         AND (relkind IN ('i', 'I', 't', 'S') OR nspname = %s AND relname = ANY (%s::name[])))
         ), EXISTS (
-            SELECT {_FROM_WRITING_FUNCTIONS} AND (proname <> 'outbox_record' OR EXISTS (
+            SELECT {_FROM_WRITING_FUNCTIONS} AND (proname !~ '{_OUTBOX_FUNCTIONS}' OR EXISTS (
                 SELECT FROM pg_catalog.pg_depend WHERE refclassid = p.tableoid AND refobjid = p.oid)))
     """  # noqa: S608 - a constant
     return with_literals(query, [schema, list(TABLES)])

@@ -5,6 +5,7 @@ Each command imports what it uses when it runs, so that ``--help`` loads neither
 - `options`: options and settings shared by the ``outbox`` commands.
 - `status_text`: text output of ``status`` and ``queues``.
 - `setup`: the commands ``migrate``, ``roles`` and ``acl``.
+- `record_rows`: the ``record-rows`` command.
 - `development`: the ``dev`` command.
 - `services`: the commands ``relay`` and ``dashboard``.
 - `monitoring`: the commands ``status``, ``top``, ``queues`` and ``doctor``.
