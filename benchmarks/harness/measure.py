@@ -132,8 +132,8 @@ class Bench:
 
         Args:
             label: The variant's name, identical in every round.
-            role: "baseline" (the denominator of ratios), "peer" (an alternative implementation), or empty for this
-                project.
+            role: "baseline" (the denominator of ratios), "peer" (an alternative implementation), empty for this
+                project, or "alone" for a measurement that is compared with nothing.
             table: The table whose dead rows are counted, including its partitions.
             flush: Write earlier changes to disk first, which takes up to a second.
         """

@@ -34,17 +34,19 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         return
     found = results["suites"][suite]
     variants = [_with_one_range(variant) for variant in found["sides"]]
+    extent = "One run" if suite == "idle" else _extent(found)
     if suite == "flushes":
-        rows = _flushes_table(found["sides"])
+        yield from _format(_three_way_table(found["sides"], baseline="no relay", peer="control", ours="relay"))
+    elif suite == "tables":
+        yield from _recorded_tables(found["sides"])
+        extent = f"{found['rounds']} rounds of the writes and one seed"
     elif suite in _CROSS_TABULATED:
-        rows = _cross_table(variants)
+        yield from _format(_cross_table(variants))
     else:
-        rows = _plain_table(variants, suite)
-    yield from _format(rows)
+        yield from _format(_plain_table(variants, suite))
     common = _setting_items(results)
     differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
     environment = f" with {differences}" if differences else ""
-    extent = "One run" if suite == "idle" else _extent(found)
     yield f"\n{extent}, measured on {found['date'][:10]}{environment}."
 
 
@@ -78,20 +80,48 @@ def _cross_table(variants: list[dict[str, Any]]) -> list[list[str]]:
     return [["", *tasks], *([library, *(cells.get((task, library), "") for task in tasks)] for library in libraries)]
 
 
-def _flushes_table(variants: list[dict[str, Any]]) -> list[list[str]]:
-    """Return one row per load, which compares the relay with both the baseline and the control."""
+def _three_way_table(variants: list[dict[str, Any]], *, baseline: str, peer: str, ours: str) -> list[list[str]]:
+    """Return one row per load, which compares our variant with both the baseline and the peer, under these names."""
     loads: dict[str, dict[str, Any]] = {}
     for variant in variants:
         load, _, _ = variant["what"].partition(": ")
         loads.setdefault(load, {})[variant["role"]] = variant
-    rows = [["", "per second, no relay", "control ÷ no relay", "relay ÷ no relay", "relay ÷ control"]]
+    rows = [["", f"per second, {baseline}", f"{peer} ÷ {baseline}", f"{ours} ÷ {baseline}", f"{ours} ÷ {peer}"]]
     for load, by_role in loads.items():
         rate = by_role["baseline"]["events_per_second"]["median"]
-        control = by_role["peer"]["ratio"]
-        relay = by_role[""]["ratio"]
-        to_control = spread([ours / other for ours, other in zip(relay["rounds"], control["rounds"], strict=True)])
-        rows.append([load, f"{rate:,.0f}", *map(_headline_ratio, (control, relay, to_control))])
+        peer_ratio = by_role["peer"]["ratio"]
+        our_ratio = by_role[""]["ratio"]
+        to_peer = spread([own / other for own, other in zip(our_ratio["rounds"], peer_ratio["rounds"], strict=True)])
+        rows.append([load, f"{rate:,.0f}", *map(_headline_ratio, (peer_ratio, our_ratio, to_peer))])
     return rows
+
+
+def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
+    """Yield a table each for the one-row transactions, the bulk UPDATE and the seed."""
+    *transactions, without_trigger, with_trigger, seed = variants
+    yield from _format(_three_way_table(transactions, baseline="no event", peer="`record`", ours="trigger"))
+    yield ""
+    bulk = [[f"UPDATE of {with_trigger['events']:,} rows", "time", "time per row", "WAL per row", "time ÷ no event"]]
+    slowdown = _headline_ratio(spread([1 / ratio for ratio in with_trigger["ratio"]["rounds"]]))
+    for name, variant, ratio in [("no event", without_trigger, "1"), ("trigger", with_trigger, slowdown)]:
+        rate = variant["events_per_second"]["median"]
+        times = [f"{variant['events'] / rate:.2f} s", f"{1e6 / rate:.0f} µs"]
+        bulk.append([name, *times, f"{variant['wal_bytes']:,} B", ratio])
+    yield from _format(bulk)
+    yield ""
+    cpu = ", ".join(
+        f"{name} {seed[f'{name.lower()}_cpu_us']:.0f} µs" for name in ("Valkey", "worker", "relay", "command")
+    )
+    yield from _format(
+        [
+            [f"Seed of {seed['events']:,} rows", ""],
+            ["Time until the copy is complete", f"{seed['events'] / seed['events_per_second']['median']:.0f} s"],
+            ["Duration of the command", f"{seed['command_seconds']:.0f} s"],
+            ["Peak private memory of the command", f"{seed['command_memory_mb']:.0f} MB"],
+            ["Longest delay of a probe", f"{seed['longest_probe_ms']:,.0f} ms"],
+            ["CPU time per row", f"PostgreSQL {seed['postgres_cpu_us']:.0f} µs, {cpu}"],
+        ]
+    )
 
 
 def _cell(variant: dict[str, Any]) -> str:

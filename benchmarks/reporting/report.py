@@ -104,7 +104,7 @@ def _summarize_variant(name: str, names: list[str], rounds: list[dict[str, Measu
         return variant
     variant["events_per_second"] = spread([measurement.rate for measurement, _ in measured])
     pairs = [(measurement, base) for measurement, found in measured if (base := _baseline(name, names, found))]
-    if pairs:
+    if pairs and variant["role"] != "alone":
         variant |= _ratios(pairs)
     for key, (_, compute) in _FIGURES.items():
         figures = [found for measurement, _ in measured if (found := compute(measurement)) is not None]

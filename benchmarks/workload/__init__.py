@@ -1,5 +1,5 @@
 """The measured application, which credits wallets.
 
 The adapters share `wallet`, `service` and `cli`, and the variants of the ``consumer`` suite share `handlers`.
-`with_ours` and `jobs_ours` are this project's adapters.
+`with_ours` and `jobs_ours` are this project's adapters, and `store` is the consumer of the ``tables`` suite.
 """

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness import deployment, environments, pipeline
 from benchmarks.harness.measure import Bench
 from benchmarks.reporting import report
-from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, steady, writer
+from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, steady, tables, writer
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -117,6 +117,18 @@ def test_flushes_has_a_baseline_and_a_control_for_each_load(bench: Bench, monkey
     flushes.run(bench)
     assert [measurement.role for measurement in bench.measurements] == ["baseline", "peer", ""] * 12
     assert_labels_match_recorded_results(bench, "flushes")
+
+
+def test_tables_compares_the_writes_and_seeds_a_copy(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tables, "_SLICES", 1)
+    monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
+    tables.run(bench)
+    *writes, seed = report.summary([bench.measurements])
+    assert all("ratio" in row for row in writes)
+    assert "ratio" not in seed
+    assert seed["events"] == 10 * bench.events
+    assert min(seed["command_seconds"], seed["command_memory_mb"], seed["longest_probe_ms"], seed["worker_cpu_us"]) > 0
+    assert_labels_match_recorded_results(bench, "tables")
 
 
 def test_growth_is_measured_in_pairs(bench: Bench) -> None:

@@ -1,0 +1,261 @@
+"""The cost of a recorded table's trigger, and the time to seed a copy of the table.
+
+* One-row transactions record no event, increment a version and call `record`, or leave the event to the trigger. Each
+  variant has its own table. They alternate in short slices, because COMMIT latency varies with other disk activity.
+* A bulk UPDATE changes every original row, without and with the trigger. No relay runs during these writes.
+* The seed runs ``outbox record-rows`` through a relay and a worker into another database, and ends when the copy has
+  the last row. It has no baseline and takes longer than the rest, so only the first round includes it.
+
+Requires Linux.
+"""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import psycopg
+import redis
+import sqlalchemy
+from psycopg import sql
+from psycopg.conninfo import conninfo_to_dict
+
+from benchmarks.harness.environments import Unavailable, running
+from benchmarks.harness.measure import Bench, value
+from benchmarks.harness.pipeline import poll_progress
+from benchmarks.harness.processes import cpu_seconds, memory_bytes
+from benchmarks.suites.outboxes import OURS
+from outbox import Event, record
+from outbox.postgres import schema
+
+_SLICES = 10
+_WARMUP_TRANSACTIONS = 20
+_PROBE_INTERVAL_SECONDS = 0.1
+_PROBE_TIMEOUT_MS = 60_000
+#: Makes a payload of about 200 bytes.
+_NAME = "x" * 170
+_STATEMENTS = {
+    "UPDATE": "UPDATE {table} SET cents = %(cents)s{increment} WHERE id = %(id)s",
+    "INSERT": "INSERT INTO {table} (id, name, cents) VALUES (%(id)s, %(name)s, %(cents)s)",
+}
+_NAMED_PARAMETERS = {name: f":{name}" for name in ("id", "name", "cents")}
+_CHECKSUM = "SELECT ARRAY[count(*), sum(hashtext((id, name, cents)::text))] FROM products"
+
+_Connection = psycopg.Connection[Any]
+
+
+@dataclass(frozen=True)
+class _Variant:
+    """`table` is also the name of the topic. `role` is as in `Bench.measure`."""
+
+    name: str
+    table: str
+    role: str
+
+
+_NO_EVENT = _Variant("no event", "plain", "baseline")
+_RECORD = _Variant("record", "versioned", "peer")
+_TRIGGER = _Variant("trigger", "recorded", "")
+_VARIANTS = (_NO_EVENT, _RECORD, _TRIGGER)
+
+
+def run(bench: Bench) -> None:
+    """Measure one round. The bulk UPDATE has `bench.events` rows, and the seed ten times as many.
+
+    Raises:
+        Unavailable: A write recorded no event, or the seed failed.
+    """
+    with _database(bench, "writes", "outbox") as (url, db):
+        for variant in _VARIANTS:
+            _create_table(db, variant.table, bench.events)
+        db.execute("ALTER TABLE versioned ADD version bigint NOT NULL DEFAULT 1")
+        _record_changes(db, _TRIGGER.table)
+        writes = _measure_transactions(bench, url)
+        _measure_bulk_update(bench, db)
+        recorded = dict(db.execute("SELECT topic, count(*) FROM outbox GROUP BY topic").fetchall())
+        if recorded != {_RECORD.table: writes, _TRIGGER.table: writes + bench.events}:
+            raise Unavailable(f"expected one event per written row, found {recorded}")
+    if bench.round == 0:
+        _measure_seed(bench, rows=10 * bench.events)
+
+
+@contextmanager
+def _database(bench: Bench, name: str, branch: schema.Branch) -> Iterator[tuple[str, _Connection]]:
+    """Create a database with the outbox's or the consumer's tables, and yield its URL and a connection."""
+    server = conninfo_to_dict(bench.postgres)
+    url = f"postgresql://{server['user']}@{server['host']}:{server['port']}/{name}"
+    with psycopg.connect(bench.postgres, autocommit=True) as admin:
+        admin.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+        schema.upgrade(url, branch)
+        with psycopg.connect(url, autocommit=True) as db:
+            yield url, db
+        # Otherwise autovacuum would visit it during a later measurement.
+        admin.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+
+
+def _create_table(db: _Connection, name: str, rows: int) -> None:
+    table = sql.Identifier(name)
+    db.execute(sql.SQL("CREATE TABLE {} (id bigint PRIMARY KEY, name text, cents int)").format(table))
+    if rows:
+        fill = sql.SQL("INSERT INTO {} SELECT n, %s, -n FROM generate_series(1, %s) n").format(table)
+        db.execute(fill, (_NAME, rows))
+        db.execute(sql.SQL("VACUUM ANALYZE {}").format(table))
+
+
+def _record_changes(db: _Connection, table: str) -> None:
+    db.execute("SELECT outbox_record_changes(%s, %s, 'product', ARRAY['name', 'cents'])", (table, table))
+
+
+def _measure_transactions(bench: Bench, url: str) -> int:
+    """Measure each client, statement and variant. Return the number of writes per variant."""
+    count = max(2, bench.events // 50 // _SLICES)
+    numbers = {variant: itertools.count() for variant in _VARIANTS}
+
+    def write(transaction: Callable[[dict[str, Any]], None], verb: str, variant: _Variant, times: int) -> None:
+        for n in itertools.islice(numbers[variant], times):
+            key = 1 + (n % bench.events if verb == "UPDATE" else n + bench.events)
+            transaction({"id": key, "name": _NAME, "cents": n})
+
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(url))
+    with psycopg.connect(url) as connection:
+        clients = {"SQLAlchemy": partial(_with_sqlalchemy, engine), "psycopg": partial(_with_psycopg, connection)}
+        for client, verb in itertools.product(clients, _STATEMENTS):
+            transactions = {variant: clients[client](_statement(verb, variant), variant) for variant in _VARIANTS}
+            for variant in _VARIANTS:
+                write(transactions[variant], verb, variant, _WARMUP_TRANSACTIONS)
+            for variant in bench.order(_VARIANTS) * _SLICES:
+                # A checkpoint would charge the next slice for full-page images.
+                with bench.measure(f"{client}, {verb}: {variant.name}", role=variant.role, flush=False) as measurement:
+                    write(transactions[variant], verb, variant, count)
+                    measurement.events = count
+    engine.dispose()
+    return next(numbers[_TRIGGER])
+
+
+def _statement(verb: str, variant: _Variant) -> str:
+    if variant is _RECORD:
+        return _STATEMENTS[verb].format(table=variant.table, increment=", version = version + 1") + " RETURNING version"
+    return _STATEMENTS[verb].format(table=variant.table, increment="")
+
+
+def _with_sqlalchemy(engine: sqlalchemy.Engine, statement: str, variant: _Variant) -> Callable[[dict[str, Any]], None]:
+    clause = sqlalchemy.text(statement % _NAMED_PARAMETERS)
+
+    def transaction(row: dict[str, Any]) -> None:
+        with engine.begin() as connection:
+            result = connection.execute(clause, row)
+            if variant is _RECORD:
+                record(connection, _event(row, result.scalar_one()))
+
+    return transaction
+
+
+def _with_psycopg(connection: _Connection, statement: str, variant: _Variant) -> Callable[[dict[str, Any]], None]:
+    def transaction(row: dict[str, Any]) -> None:
+        cursor = connection.execute(statement, row)
+        if variant is _RECORD:
+            [(version,)] = cursor
+            record(connection, _event(row, version))
+        connection.commit()
+
+    return transaction
+
+
+def _event(row: dict[str, Any], version: int) -> Event:
+    payload = {"name": row["name"], "cents": row["cents"]}
+    return Event(topic=_RECORD.table, type="product.saved", key=str(row["id"]), version=version, payload=payload)
+
+
+def _measure_bulk_update(bench: Bench, db: _Connection) -> None:
+    for variant in bench.order((_NO_EVENT, _TRIGGER)):
+        update = sql.SQL("UPDATE {} SET cents = cents + 1 WHERE id <= %s").format(sql.Identifier(variant.table))
+        db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
+        with bench.measure(f"bulk UPDATE: {variant.name}", role=variant.role) as measurement:
+            measurement.events = db.execute(update, (bench.events,)).rowcount
+
+
+@dataclass
+class _Probe:
+    """Times events on another topic, from the start of their transaction until they can be read from Redis."""
+
+    db: _Connection
+    client: redis.Redis
+    delays_ms: list[float] = field(default_factory=list)
+    last_entry: bytes = b"0"
+
+    def send(self) -> None:
+        """Time one event, then pause."""
+        started = time.perf_counter()
+        with self.db.transaction():
+            record(self.db, Event(topic="probes", type="probe.sent", payload={}))
+        streams: Any = self.client.xread({"seed:{probes}": self.last_entry}, block=_PROBE_TIMEOUT_MS)
+        if not streams:
+            raise Unavailable("the relay did not publish a probe")
+        self.delays_ms.append(1000 * (time.perf_counter() - started))
+        [(_, [(self.last_entry, _)])] = streams
+        time.sleep(_PROBE_INTERVAL_SECONDS)
+
+
+def _measure_seed(bench: Bench, rows: int) -> None:
+    with ExitStack() as stack:
+        catalog_url, catalog = stack.enter_context(_database(bench, "catalog", "outbox"))
+        store_url, store = stack.enter_context(_database(bench, "store", "consumer"))
+        client = stack.enter_context(redis.Redis.from_url(bench.valkey, socket_timeout=None))
+        _create_table(catalog, "products", rows)
+        _create_table(store, "products", 0)
+        _record_changes(catalog, "products")
+        producer = OURS.environment(catalog_url, bench.valkey, OUTBOX_KEY_PREFIX="seed:")
+        consumer = producer | {"DATABASE_URL": store_url}
+        processes = {
+            "relay": stack.enter_context(running("outbox relay", producer)),
+            "worker": stack.enter_context(running("consumer run benchmarks.workload.store:store", consumer)),
+        }
+        # Rows arrive in key order, and counting them would load the server.
+        last_key = partial(value, store, "SELECT coalesce(max(id), 0) FROM products")
+        catalog.execute("UPDATE products SET cents = 0 WHERE id = 1")
+        if not list(poll_progress(last_key, 1)):
+            raise Unavailable("the relay or the worker did not start")
+
+        probe = _Probe(catalog, client)
+        with bench.measure("seed", role="alone") as measurement:
+            before = {name: cpu_seconds(pid) for name, pid in processes.items()}
+            measurement.details = _record_rows(producer, probe, rows)
+            for key, _ in poll_progress(last_key, rows):
+                if key < rows:
+                    probe.send()
+            measurement.events = rows
+            measurement.details["longest_probe_ms"] = max(probe.delays_ms)
+            for name, pid in processes.items():
+                measurement.details[f"{name}_cpu_us"] = 1e6 * (cpu_seconds(pid) - before[name]) / rows
+        if value(store, _CHECKSUM) != value(catalog, _CHECKSUM):
+            raise Unavailable("the copy differs from the table")
+
+
+def _record_rows(environment: Mapping[str, str], probe: _Probe, rows: int) -> dict[str, float]:
+    """Run the command while sending probes. Return its duration, peak memory and CPU time per row."""
+    arguments = ["outbox", "record-rows", "products", "--yes", "--rate", "0"]
+    started = time.perf_counter()
+    memory = 0
+    cpu = 0.0
+    with subprocess.Popen(arguments, env=environment, stdout=sys.__stderr__) as command:
+        try:
+            while command.poll() is None:
+                memory = max(memory, memory_bytes(command.pid))
+                cpu = max(cpu, cpu_seconds(command.pid))
+                probe.send()
+        finally:
+            command.kill()  # without a relay, it would wait forever
+    if command.returncode:
+        raise Unavailable(f"record-rows exited with code {command.returncode}")
+    return {
+        "command_seconds": time.perf_counter() - started,
+        "command_memory_mb": memory / 1e6,
+        "command_cpu_us": 1e6 * cpu / rows,
+    }
