@@ -9,12 +9,14 @@ import django
 from django.apps import AppConfig
 from django.core import checks
 from django.db import connections, transaction
+from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 
 from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
+from outbox.postgres.django_flush import extend_flush_in_tests
 
 
 class OutboxConfig(AppConfig):
@@ -30,6 +32,12 @@ class OutboxConfig(AppConfig):
             import_module("django.tasks")  # Django checks the task backends only if this has been imported
         pre_migrate.connect(_migrate_tables, sender=self)
         post_migrate.connect(_create_result_tables, sender=self)
+        connection_created.connect(_extend_flush)
+
+
+def _extend_flush(connection: Any, **_: Any) -> None:
+    """A recorded table's events need no call of the library, and a spawned test process runs no migration."""
+    extend_flush_in_tests(connection)
 
 
 def _migrate_tables(using: str, **_: Any) -> None:

@@ -123,6 +123,13 @@ def test_django_flush_leaves_no_events_for_the_next_test(site, database):
     assert "Ran 2 tests" in site.manage("test", "shop", "--noinput").stderr
 
 
+def test_django_flush_leaves_no_events_in_a_spawned_process(site):
+    site.configure('import multiprocessing; multiprocessing.set_start_method("spawn", force=True)')
+    site.write("apps/shop/tests.py", "class Other(Flushed): ...")
+    site.is_forked = False
+    assert "Ran 4 tests" in site.manage("test", "shop", "--noinput", "--parallel", "2").stderr
+
+
 def test_django_order_outlives_its_customer(site):
     site.manage("migrate")
     seen = site.shell("""

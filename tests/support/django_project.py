@@ -21,7 +21,8 @@ import os, sys
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "site_settings")
 sys.path.append(os.path.join(os.path.dirname(__file__), "apps"))
 from django.core.management import execute_from_command_line
-execute_from_command_line(sys.argv)
+if __name__ == "__main__":
+    execute_from_command_line(sys.argv)
 """
 _SETTINGS = """
 import django

@@ -178,6 +178,17 @@ def test_locked_row_is_recorded_after_its_change_without_a_deadlock(products, po
     assert products.copy_of() == source(products)
 
 
+def test_run_can_be_stopped_while_a_row_is_locked(products, pool, caplog):
+    stopping = Stop()
+    with products.transaction():
+        products.execute("SELECT FROM products WHERE id = 2 FOR UPDATE")
+        running = pool.submit(run, products, stopping)
+        waits_for(caplog, "row '2'")
+        stopping.set()
+        with pytest.raises(Stopped):
+            running.result()
+
+
 def test_no_living_row_keeps_a_version_below_the_printed_one(products, pool, caplog):
     with products.transaction():
         products.execute("INSERT INTO products VALUES (0, 0)")
