@@ -93,7 +93,7 @@ screenshots: $(READY)  ## retake the dashboard screenshots with Chromium
 ##@ Benchmarks
 .PHONY: bench bench-full bench-failures bench-publish
 
-bench: $(READY)  ## compare speed with hand-written code and other outboxes; writes benchmarks/results.json (25 minutes)
+bench: $(READY)  ## compare speed with hand-written code and other outboxes; writes benchmarks/results.json (30 minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 bench-full: $(READY)  ## also compare job queues, and use tables of up to 50 million rows (an hour)

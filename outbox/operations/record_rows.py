@@ -104,7 +104,7 @@ class RowRecorder:
             Stopped: A stop was requested.
         """
         # Rows that are added later have their own events, and could keep the run from finishing.
-        up_to = self._repeat_while_locked(self._rows.last_key, "a lock on the table")
+        up_to = self._rows.last_key()
         progress = Progress(after=after)
         limit = max(1, int(min(_PAGE_ROWS, self._rate or _PAGE_ROWS)))
         due = clock.monotonic()

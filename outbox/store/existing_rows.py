@@ -28,12 +28,13 @@ PrimaryKey = Sequence[str]
 _PAGE_PAYLOAD_BYTES: Final = 16_384
 
 #: The trigger's settings give the same keys and payloads. The search path finds the operators of the key's index.
-#: The lock timeout is below the default deadlock_timeout, so this transaction gives way before the application's fails.
 _SETTINGS: Final = """
     SELECT set_config(split_part(setting, '=', 1), split_part(setting, '=', 2), true)
     FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {trigger_logic}::regproc;
-    SELECT set_config('search_path', {search_path}, true), set_config('lock_timeout', '500ms', true);
+    SELECT set_config('search_path', {search_path}, true);
 """
+#: Below the default deadlock_timeout, so that this transaction gives way before the application's fails.
+_GIVE_WAY: Final = "SET LOCAL lock_timeout = '500ms';"
 
 #: Reads the primary key's index.
 _RECORD_PAGE: Final = """
@@ -178,7 +179,7 @@ class ExistingRows:
     def record_page(self, after: PrimaryKey | None, up_to: PrimaryKey, limit: int) -> Page:
         """Record up to `limit` rows in key order. Waits for no row."""
         [(recorded, last, skipped)] = self._execute(
-            _RECORD_PAGE, range=self._range(after, up_to), limit=limit, payload_bytes=_PAGE_PAYLOAD_BYTES
+            _GIVE_WAY + _RECORD_PAGE, range=self._range(after, up_to), limit=limit, payload_bytes=_PAGE_PAYLOAD_BYTES
         )
         return Page(recorded, last, skipped or [])
 
@@ -189,7 +190,7 @@ class ExistingRows:
             psycopg.errors.LockNotAvailable: The row stayed locked.
             psycopg.errors.CheckViolation: The outbox refuses its key or payload.
         """
-        [(recorded,)] = self._execute(_RECORD_ONE, wanted=_literals(key))
+        [(recorded,)] = self._execute(_GIVE_WAY + _RECORD_ONE, wanted=_literals(key))
         return int(recorded)
 
     def _range(self, after: PrimaryKey | None, up_to: PrimaryKey | None) -> sql.Composable:

@@ -189,6 +189,16 @@ def test_run_can_be_stopped_while_a_row_is_locked(products, pool, caplog):
             running.result()
 
 
+def test_command_outwaits_a_migration(products, pool):
+    waited = "SELECT EXISTS (SELECT FROM pg_locks WHERE relation = 'products'::regclass AND "
+    waited += "waitstart < clock_timestamp() - interval '0.6 s')"
+    with products.transaction():
+        products.execute("LOCK products")
+        running = pool.submit(command, products, "products", "--yes")
+        eventually(lambda: running.done() or products.value(waited))
+    assert running.result().exit_code == 0
+
+
 def test_no_living_row_keeps_a_version_below_the_printed_one(products, pool, caplog):
     with products.transaction():
         products.execute("INSERT INTO products VALUES (0, 0)")
