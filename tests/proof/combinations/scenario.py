@@ -43,7 +43,7 @@ _LOG_TABLE = "CREATE TABLE logs (level text, action text); GRANT ALL ON logs TO 
 _JUSTIFIED = {
     "slow": {"handler_slow"},
     "hang": {"connection_dropped", "handler_slow", "renewal_suspended"},
-    "kill": {"process_died", "reload_waits"},
+    "kill": {"process_died", "process_ended", "reload_waits"},
     "token": {"renewal_suspended"},
 }
 #: The stacks whose log handler has an engine of its own.
