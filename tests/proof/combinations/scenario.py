@@ -2,7 +2,7 @@
 
 An order is an event. Its handler writes an effect and enqueues an invoice, which writes another. The disturbance hits
 one invoice, between ordinary orders. The workers that have been through it then make the deposits of
-`application/oracle.py`.
+`application/oracle.py`. The table of effects is a recorded table, so each handler's write also fires its trigger.
 """
 
 from __future__ import annotations
@@ -32,6 +32,14 @@ _WAIT_SECONDS = 120
 _UPLOAD_BYTES = 1_000_000
 _UPLOAD_SECONDS = 16
 _ORDERS_PER_ROUND = 6
+#: The key is generated, so that a repeated effect is visible.
+_EFFECTS_TABLE = """
+    CREATE TABLE effects (
+        step text, number int, trace text, attachment text, id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY
+    );
+    GRANT ALL ON effects TO PUBLIC
+"""
+_RECORD_EFFECTS = "SELECT outbox_record_changes('effects', 'effects', 'effect', ARRAY['step', 'number'])"
 #: Django creates these tables from its models.
 _WALLET_TABLES = """
     CREATE TABLE shop_wallet (name text PRIMARY KEY, cents int);
@@ -83,13 +91,12 @@ class _Scenario:
 
     def play(self) -> None:
         """Raise AssertionError if the application stops working."""
-        self._connection.execute(
-            "CREATE TABLE effects (step text, number int, trace text, attachment text); GRANT ALL ON effects TO PUBLIC"
-        )
+        self._connection.execute(_EFFECTS_TABLE)
         self._connection.execute(_LOG_TABLE)
         if self._case.code not in DJANGO:
             self._connection.execute(_WALLET_TABLES)
         self._deployment.migrate()
+        self._connection.execute(_RECORD_EFFECTS)
         self._deployment.start()
         self._ordinary_orders()
         if self._case.addon == "logs":
@@ -184,7 +191,13 @@ class _Scenario:
     # --- checks ---
 
     def problems(self) -> list[str]:
-        return [*self._wrong_effects(), *self._wrong_traces(), *self.false_warnings(), *self._excess_connections()]
+        return [
+            *self._wrong_effects(),
+            *self._wrong_recorded_changes(),
+            *self._wrong_traces(),
+            *self.false_warnings(),
+            *self._excess_connections(),
+        ]
 
     def _wrong_effects(self) -> list[str]:
         effects = Counter(self._connection.execute("SELECT step, number FROM effects").fetchall())
@@ -195,6 +208,16 @@ class _Scenario:
         if repeats and self._case.disturbance in ("calm", "slow"):
             problems.append(f"{repeats} calls were repeated")
         return problems
+
+    def _wrong_recorded_changes(self) -> list[str]:
+        """Each effect is inserted once, so it has exactly one event."""
+        rows = self._connection.execute("SELECT id::text, step, number FROM effects")
+        expected = {key: [{"step": step, "number": number}] for key, step, number in rows}
+        query = (
+            "SELECT key, json_agg(convert_from(data, 'UTF8')::json) FROM outbox WHERE topic = 'effects' GROUP BY key"
+        )
+        recorded = dict(self._connection.execute(query).fetchall())
+        return [] if recorded == expected else [f"the effects {expected} were recorded as {recorded}"]
 
     def _wrong_traces(self) -> list[str]:
         if self._case.tracing == "untraced":
