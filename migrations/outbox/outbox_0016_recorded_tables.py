@@ -27,14 +27,16 @@ NAMES = {
     "{current}": "{s}._outbox_current__call_outbox_stop_recording_first",
 }
 
-#: A UUIDv7 with the fraction of the millisecond after the version (RFC 9562, method 3). Consumers take the order of a
-#: key's events from their IDs, so random bits there would make two quick changes look like a reused version.
+#: A UUIDv7: the milliseconds, the version and the fraction of the millisecond (RFC 9562, method 3), and then the second
+#: half of a UUIDv4. Consumers take the order of a key's events from their IDs, so a random fraction would make two
+#: quick changes look like a reused version.
 ID = """encode(
-    int8send(microseconds / 1000 << 16 | 7 * 4096 | mod(microseconds, 1000) * 4096 / 1000)
+    int8send(((microseconds / 1000) << 16) + (7 << 12) + (mod(microseconds, 1000) * 4096 / 1000))
     || substring(uuid_send(gen_random_uuid()) FROM 9), 'hex')::uuid"""
 
+#: For `outbox record-rows`, which inserts whole pages.
 NEW_ID = """
-    CREATE FUNCTION {s}._outbox_new_id() RETURNS uuid LANGUAGE plpgsql AS $$
+    CREATE OR REPLACE FUNCTION {s}._outbox_new_id() RETURNS uuid LANGUAGE plpgsql AS $$
     DECLARE
         microseconds bigint := date_part('epoch', clock_timestamp()) * 1000000;
     BEGIN
@@ -83,12 +85,12 @@ REPLACE_RECORD = """
     $replace$
 """
 
-SEQUENCE = "CREATE SEQUENCE {s}.outbox_version"
+SEQUENCE = "CREATE SEQUENCE IF NOT EXISTS {s}.outbox_version"
 
 #: The sequence keeps versions increasing if the clock goes back. The clock keeps them increasing if the sequence goes
 #: back, as in a restore. Any role may take a version, but only this function may set the sequence.
 NEXT_VERSION = """
-    CREATE FUNCTION {s}._outbox_next_version() RETURNS bigint
+    CREATE OR REPLACE FUNCTION {s}._outbox_next_version() RETURNS bigint
     LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     DECLARE
         microseconds bigint := date_part('epoch', clock_timestamp()) * 1000000;
@@ -110,22 +112,42 @@ NEXT_VERSION = """
     $$
 """
 
+#: Returns the arguments of a table's or partition's row trigger, each of which ends with a zero byte.
+DEFINITION = """
+    CREATE OR REPLACE FUNCTION {s}._outbox_definition(p_relation regclass) RETURNS TABLE (topic text, type text)
+    LANGUAGE sql STABLE AS $$
+        SELECT convert_from(substring(tgargs FOR topic_end - 1), getdatabaseencoding()),
+               convert_from(btrim(substring(tgargs FROM topic_end), zero), getdatabaseencoding())
+        FROM pg_catalog.pg_trigger, decode('00', 'hex') AS zero, position(zero IN tgargs) AS topic_end
+        WHERE tgrelid = p_relation AND tgname = 'outbox_changes'
+    $$
+"""
+
 #: Records the current state of `p_row`'s key. The trigger's own row may be out of date, because other triggers may have
-#: changed it since. `p_exists` tells whether it is the new row or the old one.
-RECORD_ROW = """
-    CREATE FUNCTION {s}._outbox_record_row(
-        p_table regclass, p_topic text, p_type text, p_row anyelement, p_exists boolean
+#: changed it since. `p_location` is the ctid of a new row, and NULL for an old one.
+RECORD_STATE = """
+    CREATE OR REPLACE FUNCTION {s}._outbox_record_state(
+        p_relation regclass, p_topic text, p_type text, p_row anyelement, p_location tid
     ) RETURNS void LANGUAGE plpgsql AS $$
     DECLARE
+        root regclass := coalesce(pg_partition_root(p_relation), p_relation);
         key text := {key}(p_row);
+        needs_lookup boolean := has_table_privilege(root, 'SELECT') AND NOT row_security_active(root);
         payloads text[];
     BEGIN
-        IF has_table_privilege(p_table, 'SELECT') AND NOT row_security_active(p_table) THEN
+        -- The lookup takes a predicate lock on an index page, which would fail concurrent inserts of nearby keys.
+        IF needs_lookup AND p_location IS NOT NULL AND current_setting('transaction_isolation') = 'serializable'
+            AND has_table_privilege(p_relation, 'SELECT')
+        THEN
+            EXECUTE format('SELECT NOT EXISTS (SELECT FROM ONLY %s WHERE ctid = $1)', p_relation)
+            INTO needs_lookup USING p_location;
+        END IF;
+        IF needs_lookup THEN
             payloads := ARRAY(SELECT * FROM {current}(p_row));
         END IF;
         -- Above READ COMMITTED, a key has two visible rows if another transaction has deleted the earlier one.
-        IF payloads IS NULL OR cardinality(payloads) > 1 THEN
-            payloads := CASE WHEN p_exists THEN ARRAY[{payload}(p_row)] END;
+        IF NOT needs_lookup OR cardinality(payloads) > 1 THEN
+            payloads := CASE WHEN p_location IS NOT NULL THEN ARRAY[{payload}(p_row)] END;
         END IF;
         IF payloads[1] IS NOT NULL THEN
             PERFORM {s}.outbox_record(p_topic, p_type || '.saved', payloads[1]::json, key, {s}._outbox_next_version());
@@ -138,24 +160,26 @@ RECORD_ROW = """
 
 #: Records the deletion of the rows of `p_relation`, and of its partitions that have no TRUNCATE trigger of their own.
 RECORD_TRUNCATE = """
-    CREATE FUNCTION {s}._outbox_record_truncate(p_table regclass, p_topic text, p_type text, p_relation regclass)
-    RETURNS void LANGUAGE plpgsql AS $$
+    CREATE OR REPLACE FUNCTION {s}._outbox_record_truncate(p_relation regclass) RETURNS void LANGUAGE plpgsql AS $$
     DECLARE
+        root regclass := coalesce(pg_partition_root(p_relation), p_relation);
+        definition record;
         part regclass;
     BEGIN
-        IF NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = p_relation AND tgname = 'outbox_changes') THEN
+        SELECT * INTO definition FROM {s}._outbox_definition(p_relation);
+        IF NOT FOUND THEN
             RETURN;  -- a CASCADE has dropped the functions, or this partition was detached
         END IF;
         IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
             RAISE feature_not_supported USING MESSAGE = format(
                 'cannot record a TRUNCATE of table %s above READ COMMITTED, because it also removes rows that the '
                 'transaction cannot see; use DELETE, or begin with SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
-                p_table);
+                root);
         END IF;
-        IF row_security_active(p_table) THEN
+        IF row_security_active(root) THEN
             RAISE insufficient_privilege USING MESSAGE = format(
                 'cannot record a TRUNCATE of table %s, because row-level security hides rows from role %I; use DELETE',
-                p_table, current_user);
+                root, current_user);
         END IF;
         FOR part IN
             SELECT p_relation
@@ -166,7 +190,7 @@ RECORD_TRUNCATE = """
             EXECUTE format(
                 'SELECT count({s}.outbox_record($1, $2, $3, key, {s}._outbox_next_version())) '
                 'FROM (SELECT {key}(r.*) AS key FROM ONLY %s r) deleted WHERE length(key) BETWEEN 1 AND 200', part)
-            USING p_topic, p_type || '.deleted', '{}'::json;
+            USING definition.topic, definition.type || '.deleted', '{}'::json;
         END LOOP;
     END
     $$
@@ -174,9 +198,10 @@ RECORD_TRUNCATE = """
 
 #: The settings make keys and payloads independent of the writer's session; `outbox record-rows` copies them. A plan
 #: that was cached while the table was empty must not scan it for each row of a bulk load.
-RECORD_CHANGE = """
-    CREATE FUNCTION {s}._outbox_record_change(
-        p_operation text, p_relation regclass, p_topic text, p_type text, p_old anyelement, p_new anyelement
+DISPATCH = """
+    CREATE OR REPLACE FUNCTION {s}._outbox_dispatch(
+        p_operation text, p_relation regclass, p_topic text, p_type text,
+        p_old anyelement, p_new anyelement, p_location tid
     ) RETURNS void LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp
     SET TimeZone = 'UTC'
@@ -187,20 +212,18 @@ RECORD_CHANGE = """
     SET enable_seqscan = off
     SET jit = off
     AS $$
-    DECLARE
-        root regclass := coalesce(pg_partition_root(p_relation), p_relation);
     BEGIN
         IF p_operation = 'TRUNCATE' THEN
-            PERFORM {s}._outbox_record_truncate(root, p_topic, p_type, p_relation);
+            PERFORM {s}._outbox_record_truncate(p_relation);
         ELSIF p_operation = 'INSERT' THEN
-            PERFORM {s}._outbox_record_row(root, p_topic, p_type, p_new, true);
+            PERFORM {s}._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
         ELSIF p_operation = 'DELETE' THEN
-            PERFORM {s}._outbox_record_row(root, p_topic, p_type, p_old, false);
+            PERFORM {s}._outbox_record_state(p_relation, p_topic, p_type, p_old, NULL);
         ELSIF {key}(p_old) <> {key}(p_new) THEN
-            PERFORM {s}._outbox_record_row(root, p_topic, p_type, p_old, false);
-            PERFORM {s}._outbox_record_row(root, p_topic, p_type, p_new, true);
+            PERFORM {s}._outbox_record_state(p_relation, p_topic, p_type, p_old, NULL);
+            PERFORM {s}._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
         ELSIF {payload}(p_old) <> {payload}(p_new) THEN
-            PERFORM {s}._outbox_record_row(root, p_topic, p_type, p_new, true);
+            PERFORM {s}._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
         END IF;
     END
     $$
@@ -209,7 +232,8 @@ RECORD_CHANGE = """
 #: Returns an expression for the JSON text of a column of the row `r`. Decimals become strings, because a JSON parser
 #: would round them to floats.
 COLUMN_JSON = """
-    CREATE FUNCTION {s}._outbox_column_json(p_table regclass, p_column text) RETURNS text LANGUAGE plpgsql AS $$
+    CREATE OR REPLACE FUNCTION {s}._outbox_column_json(p_table regclass, p_column text)
+    RETURNS text LANGUAGE plpgsql AS $$
     DECLARE
         attribute pg_attribute;
         base pg_type;
@@ -244,14 +268,14 @@ COLUMN_JSON = """
 
 #: Raises the errors that would otherwise reach the application's next write, or make a copy wrong.
 CHECK_TABLE = """
-    CREATE FUNCTION {s}._outbox_check_table(p_table regclass, p_topic text, p_type text)
+    CREATE OR REPLACE FUNCTION {s}._outbox_check_table(p_table regclass, p_topic text, p_type text)
     RETURNS void LANGUAGE plpgsql AS $$
     DECLARE
         relation pg_class := (SELECT c FROM pg_class c WHERE oid = p_table);
         same_topic regclass := (
             SELECT min(tgrelid) FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
-            WHERE tgname = 'outbox_truncate' AND pronamespace = '{s}'::regnamespace
-                AND position(convert_to(p_topic, 'UTF8') || decode('00', 'hex') IN tgargs) = 1);
+            WHERE pronamespace = '{s}'::regnamespace AND tgname = 'outbox_changes' AND tgparentid = 0
+                AND (SELECT topic FROM {s}._outbox_definition(tgrelid)) = p_topic);
         reason text := CASE
             WHEN relation.relkind NOT IN ('r', 'p') THEN 'it is not a table'
             WHEN relation.relispartition THEN
@@ -273,12 +297,6 @@ CHECK_TABLE = """
             WHEN length(p_type) NOT BETWEEN 1 AND 192 THEN format('type %L must have 1 to 192 characters', p_type)
             WHEN NOT has_schema_privilege('{s}'::regnamespace, 'CREATE') THEN format(
                 'role %I lacks CREATE on schema {s}', current_user)
-            ELSE (
-                SELECT format('role %I lacks EXECUTE on %s', current_user, string_agg(oid::regproc::text, ', '))
-                FROM pg_proc
-                WHERE pronamespace = '{s}'::regnamespace AND starts_with(proname, '_outbox_record_')
-                    AND NOT has_function_privilege(oid, 'EXECUTE')
-                HAVING count(*) > 0)
         END;
     BEGIN
         IF reason IS NOT NULL THEN
@@ -299,18 +317,15 @@ CHECK_TABLE = """
     $$
 """
 
-#: The functions have no settings, so that the planner inlines them into the cached plans of their callers.
-CREATE_FUNCTIONS = """
-    CREATE FUNCTION {s}._outbox_create_functions(p_table regclass, p_columns text[])
+#: The functions that these two create have no settings, so that the planner inlines them into cached plans.
+CREATE_PAYLOAD = """
+    CREATE OR REPLACE FUNCTION {s}._outbox_create_payload(p_table regclass, p_columns text[])
     RETURNS void LANGUAGE plpgsql AS $$
     DECLARE
         listed text;
         parts text[];
         names text[] := '{}';
         fields text[] := '{}';
-        key_values text[];
-        same_key text;
-        key text;
     BEGIN
         FOREACH listed IN ARRAY p_columns LOOP
             parts := regexp_match(listed, '^(.+) [Aa][Ss] (.+)$');
@@ -324,6 +339,22 @@ CREATE_FUNCTIONS = """
             fields := fields || format(
                 '%L || %s', to_json(parts[2])::text || ':', {s}._outbox_column_json(p_table, parts[1]));
         END LOOP;
+        EXECUTE format($payload$
+            CREATE FUNCTION {payload}(r %1$s) RETURNS text STABLE
+            RETURN '{' || array_to_string(ARRAY[%2$s]::text[], ',') || '}';
+            GRANT EXECUTE ON FUNCTION {payload}(%1$s) TO PUBLIC
+        $payload$, p_table, array_to_string(fields, ', '));
+    END
+    $$
+"""
+
+CREATE_KEY_AND_LOOKUP = """
+    CREATE OR REPLACE FUNCTION {s}._outbox_create_key_and_lookup(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
+    DECLARE
+        key_values text[];
+        same_key text;
+        key text := $composite$ '[' || array_to_string(ARRAY[%s], ',') || ']' $composite$;
+    BEGIN
         -- Each column is compared with its index's operator, which an extension may keep outside the search path.
         SELECT array_agg({s}._outbox_column_json(p_table, attname) ORDER BY place),
                string_agg(
@@ -337,15 +368,12 @@ CREATE_FUNCTIONS = """
         JOIN pg_operator o ON o.oid = amopopr
         WHERE indrelid = p_table AND indisprimary;
         IF cardinality(key_values) = 1 THEN
-            key := format($key$ %s::json #>> '{}' $key$, key_values[1]);
-        ELSE
-            key := format($key$ '[' || %s || ']' $key$, array_to_string(key_values, $key$ || ',' || $key$));
+            key := $unquoted$ %s::json #>> '{}' $unquoted$;
         END IF;
-        EXECUTE format('CREATE FUNCTION {key}(r %s) RETURNS text STABLE RETURN %s', p_table, key);
-        EXECUTE format($payload$
-            CREATE FUNCTION {payload}(r %s) RETURNS text STABLE
-            RETURN '{' || array_to_string(ARRAY[%s]::text[], ',') || '}'
-        $payload$, p_table, array_to_string(fields, ', '));
+        EXECUTE format($key$
+            CREATE FUNCTION {key}(r %1$s) RETURNS text STABLE RETURN %2$s;
+            GRANT EXECUTE ON FUNCTION {key}(%1$s) TO PUBLIC
+        $key$, p_table, format(key, array_to_string(key_values, ', ')));
         -- Values that are equal can still be different keys, as with citext.
         EXECUTE format($current$
             CREATE FUNCTION {current}(changed %1$s) RETURNS SETOF text STABLE BEGIN ATOMIC
@@ -357,13 +385,12 @@ CREATE_FUNCTIONS = """
 """
 
 CREATE_TRIGGERS = """
-    CREATE FUNCTION {s}._outbox_create_triggers(p_table regclass, p_topic text, p_type text)
+    CREATE OR REPLACE FUNCTION {s}._outbox_create_triggers(p_table regclass, p_topic text, p_type text)
     RETURNS void LANGUAGE plpgsql AS $$
     DECLARE
         recorder text := '{s}._outbox_changes_' || (
             SELECT coalesce(max(substring(proname FROM '^_outbox_changes_([0-9]+)$')::integer), 0) + 1
             FROM pg_proc WHERE pronamespace = '{s}'::regnamespace);
-        action text := format('EXECUTE FUNCTION %s(%L, %L)', recorder, p_topic, p_type);
         owner regrole := (SELECT relowner FROM pg_class WHERE oid = p_table);
         kind text := 'TRIGGER';
         timing text := '';
@@ -373,7 +400,7 @@ CREATE_TRIGGERS = """
             CREATE FUNCTION %s() RETURNS trigger
             LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
             BEGIN
-                PERFORM {s}._outbox_record_change(TG_OP, TG_RELID, TG_ARGV[0], TG_ARGV[1], OLD, NEW);
+                PERFORM {s}._outbox_dispatch(TG_OP, TG_RELID, TG_ARGV[0], TG_ARGV[1], OLD, NEW, NEW.ctid);
                 RETURN NULL;
             END
             $body$
@@ -390,12 +417,13 @@ CREATE_TRIGGERS = """
         -- The condition is always true. It makes the trigger depend on the functions that it needs.
         EXECUTE format(
             'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s FOR EACH ROW '
-            'WHEN (%L::regprocedure IS NOT NULL) %s',
-            kind, p_table, timing, format('{current}(%s)', p_table), action);
-        EXECUTE format('CREATE TRIGGER outbox_truncate BEFORE TRUNCATE ON %s %s', p_table, action);
+            'WHEN (%L::regprocedure IS NOT NULL) EXECUTE FUNCTION %s(%L, %L)',
+            kind, p_table, timing, format('{current}(%s)', p_table), recorder, p_topic, p_type);
+        EXECUTE format('CREATE TRIGGER outbox_truncate BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', p_table, recorder);
         FOR part IN SELECT relid FROM pg_partition_tree(p_table) WHERE level > 0 LOOP
             EXECUTE format(
-                'CREATE OR REPLACE TRIGGER outbox_truncate_partition BEFORE TRUNCATE ON %s %s', part, action);
+                'CREATE OR REPLACE TRIGGER outbox_truncate_partition BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()',
+                part, recorder);
         END LOOP;
     END
     $$
@@ -403,18 +431,25 @@ CREATE_TRIGGERS = """
 
 #: With this search path, a regclass is printed with its schema, as in the trigger function's comment.
 STOP_RECORDING = """
-    CREATE FUNCTION {s}.outbox_stop_recording(p_table regclass) RETURNS void LANGUAGE plpgsql
+    CREATE OR REPLACE FUNCTION {s}.outbox_stop_recording(p_table regclass) RETURNS void LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
     DECLARE
         recorder regprocedure;
+        owner regrole;
     BEGIN
-        FOR recorder IN
-            SELECT oid FROM pg_proc p
+        FOR recorder, owner IN
+            SELECT oid, proowner FROM pg_proc p
             WHERE pronamespace = '{s}'::regnamespace AND starts_with(proname, '_outbox_changes_') AND coalesce(
                 (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
                  WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
                 obj_description(oid, 'pg_proc') = p_table::text)
         LOOP
+            IF NOT pg_has_role(owner, 'USAGE') THEN
+                RAISE insufficient_privilege USING MESSAGE = format(
+                    'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
+            END IF;
+            -- Writers lock a table before its partitions. The DROP would take the opposite order.
+            EXECUTE format('LOCK TABLE %s', p_table);
             EXECUTE format('DROP FUNCTION %s CASCADE', recorder);  -- with its triggers
         END LOOP;
         EXECUTE format('DROP FUNCTION IF EXISTS {current}(%1$s), {key}(%1$s), {payload}(%1$s)', p_table);
@@ -423,7 +458,7 @@ STOP_RECORDING = """
 """
 
 RECORD_CHANGES = """
-    CREATE FUNCTION {s}.outbox_record_changes(p_table regclass, p_topic text, p_type text, p_columns text[])
+    CREATE OR REPLACE FUNCTION {s}.outbox_record_changes(p_table regclass, p_topic text, p_type text, p_columns text[])
     RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
     BEGIN
         IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
@@ -431,7 +466,8 @@ RECORD_CHANGES = """
         END IF;
         PERFORM {s}.outbox_stop_recording(p_table);
         PERFORM {s}._outbox_check_table(p_table, p_topic, p_type);
-        PERFORM {s}._outbox_create_functions(p_table, p_columns);
+        PERFORM {s}._outbox_create_payload(p_table, p_columns);
+        PERFORM {s}._outbox_create_key_and_lookup(p_table);
         PERFORM {s}._outbox_create_triggers(p_table, p_topic, p_type);
     END
     $$
@@ -471,12 +507,14 @@ DROP_RECORDERS = """
 FUNCTIONS = {
     "_outbox_new_id": NEW_ID,
     "_outbox_next_version": NEXT_VERSION,
-    "_outbox_record_row": RECORD_ROW,
+    "_outbox_definition": DEFINITION,
+    "_outbox_record_state": RECORD_STATE,
     "_outbox_record_truncate": RECORD_TRUNCATE,
-    "_outbox_record_change": RECORD_CHANGE,
+    "_outbox_dispatch": DISPATCH,
     "_outbox_column_json": COLUMN_JSON,
     "_outbox_check_table": CHECK_TABLE,
-    "_outbox_create_functions": CREATE_FUNCTIONS,
+    "_outbox_create_payload": CREATE_PAYLOAD,
+    "_outbox_create_key_and_lookup": CREATE_KEY_AND_LOOKUP,
     "_outbox_create_triggers": CREATE_TRIGGERS,
     "outbox_stop_recording": STOP_RECORDING,
     "outbox_record_changes": RECORD_CHANGES,
@@ -484,11 +522,14 @@ FUNCTIONS = {
 
 
 def upgrade(schema: str) -> None:
-    """`schema` is already quoted."""
+    """`schema` is already quoted. The objects may exist, if the outbox's tables were dropped to make a shard."""
     for statement in (REPLACE_RECORD, SEQUENCE, *FUNCTIONS.values(), *COMMENTS):
         for placeholder, name in NAMES.items():
             statement = statement.replace(placeholder, name)
         op.execute(statement.replace("{id}", ID).replace("{s}", schema))
+    # Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
+    private = ", ".join(f"{schema}.{name}" for name in FUNCTIONS if name.startswith("_"))
+    op.execute(f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC")
 
 
 def downgrade(schema: str) -> None:

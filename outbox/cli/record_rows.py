@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -16,7 +16,8 @@ from outbox.defaults import EVENTS_PER_SECOND
 from outbox.text.counts import format_count
 
 if TYPE_CHECKING:
-    from outbox.operations.record_rows import Progress
+    from outbox.operations.record_rows import Progress, RowRecorder
+    from outbox.store.existing_rows import ExistingRows
 
 
 def record_rows(
@@ -38,7 +39,7 @@ def record_rows(
 
     Example: outbox record-rows products
     """
-    from outbox.operations.record_rows import Progress, RowRecorder, Stopped, open_table
+    from outbox.operations.record_rows import RowRecorder, open_table
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
     from outbox.retry import Stop
@@ -49,36 +50,52 @@ def record_rows(
     with connections.connect(database_url_from_environment(), "outbox record-rows", autocommit=True) as connection:
         schemas.check_revision(connection, "outbox", store.schema)
         rows = open_table(connection, store.schema, table)
-        if after and len(after) != len(rows.key_columns):
-            raise WrongCommandLine(f"--after: expected one value for each of {', '.join(rows.key_columns)}")
-        progress = Progress(after=after or None)
-        with report_elapsed("counting the rows"):
-            total = rows.count(progress.after)
+        total = _count(rows, after or None)
         typer.echo(f"{format_count(total, 'row')} of {rows.table.name} selected for topic {rows.topic}")
         if not (yes or confirmed("Record them?")):
             return
         stopping = Stop()
         stop_on_signals(stopping.set)
+        if not after:
+            typer.echo(f"each row gets a version above {rows.next_version()}")
         recorder = RowRecorder(store, connection, rows, rate, stopping)
-        is_done = False
-        try:
-            with suppress(Stopped):
-                if progress.after is None:
-                    typer.echo(f"each row gets a version above {rows.next_version()}")
-                    recorder.wait_for_writers()
-                steps = recorder.run(progress.after)
-                for step in with_progress(steps, "record-rows", total, lambda step: step.recorded, _position):
-                    progress = step
-                is_done = True
-        finally:
-            if not is_done:
-                command = _resume_command(table, progress.after or (), rate, schema)
-                typer.echo(f"stopped after {format_count(progress.recorded, 'row')}; resume with: {command}", err=True)
-    if not is_done:
-        raise typer.Exit(1)
+        _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
+
+
+def _count(rows: ExistingRows, after: Sequence[str] | None) -> int:
+    """Count the rows to record, which also validates ``--after``."""
+    import psycopg
+
+    if after and len(after) != len(rows.key_columns):
+        raise WrongCommandLine(f"--after: expected one value for each of {', '.join(rows.key_columns)}")
+    try:
+        with report_elapsed("counting the rows"):
+            return rows.count(after)
+    except psycopg.DataError as error:
+        raise WrongCommandLine(f"--after: {error.diag.message_primary}") from None
+
+
+def _run(
+    recorder: RowRecorder, after: Sequence[str] | None, total: int, resume_command: Callable[[Sequence[str]], str]
+) -> None:
+    """Show the run's progress and result. Exit with code 1 unless it records every row."""
+    from outbox.operations.record_rows import Progress, Stopped
+
+    progress = Progress(after=after)
+    try:
+        for step in with_progress(recorder.run(after), "record-rows", total, lambda step: step.recorded, _position):
+            progress = step
+    except Exception as error:
+        command = resume_command(progress.after or ())
+        typer.echo(f"stopped after {format_count(progress.recorded, 'row')}; resume with: {command}", err=True)
+        if isinstance(error, Stopped):
+            raise typer.Exit(1) from None
+        raise
+    finally:
+        if progress.refused:
+            typer.echo(f"error: {format_count(progress.refused, 'row')} could not be recorded", err=True)
     typer.echo(f"{format_count(progress.recorded, 'row')} recorded")
     if progress.refused:
-        typer.echo(f"error: {format_count(progress.refused, 'row')} could not be recorded", err=True)
         raise typer.Exit(1)
 
 
@@ -91,7 +108,7 @@ def _after_options(key: Sequence[str]) -> list[str]:
     return [word for value in key for word in ("--after", value)]
 
 
-def _resume_command(table: str, after: Sequence[str], rate: float, schema: str | None) -> str:
+def _resume_command(table: str, rate: float, schema: str | None, after: Sequence[str]) -> str:
     words = ["outbox", "record-rows", table, *_after_options(after)]
     if rate != EVENTS_PER_SECOND:
         words += ["--rate", f"{rate:g}"]

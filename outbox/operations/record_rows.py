@@ -13,7 +13,7 @@ from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.retry import Stop
 from outbox.store import Connection, Store
-from outbox.store.existing_rows import ExistingRows, PrimaryKey, table_oid
+from outbox.store.existing_rows import ExistingRows, PrimaryKey, check_access, table_oid
 from outbox.store.recorded_tables import recorded_tables
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import topic_of
@@ -64,6 +64,7 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
     table = tables[oid]
     if table.fault:
         raise SettingsError(f"cannot record table {table.name}: {table.fault}; call outbox_record_changes again first")
+    check_access(connection, schema, table)
     return ExistingRows(connection, schema, table)
 
 
@@ -83,26 +84,14 @@ class RowRecorder:
         self._rate = rows_per_second
         self._stopping = stopping
 
-    def wait_for_writers(self) -> None:
-        """Wait for the open transactions that have written to the table.
-
-        The rows that they insert are not visible yet, and would keep versions that are older than this run. A copy
-        would then take those rows for deleted ones.
-
-        Raises:
-            Stopped: A stop was requested.
-        """
-        earlier = self._rows.writers()
-        pause = _Pause(self._stopping)
-        while remaining := earlier & self._rows.writers():
-            pause.wait(f"transaction {min(remaining)}, which has written to the table")
-
     def run(self, after: PrimaryKey | None) -> Iterator[Progress]:
         """Record the rows after a key, and yield after each page.
 
         Raises:
             Stopped: A stop was requested.
         """
+        if after is None:
+            self._wait_for_writers()
         # Rows that are added later have their own events, and could keep the run from finishing.
         up_to = self._rows.last_key()
         progress = Progress(after=after)
@@ -149,6 +138,17 @@ class RowRecorder:
                 return call()
             except _CONFLICTS:
                 pause.wait(lock)
+
+    def _wait_for_writers(self) -> None:
+        """Wait for the open transactions that have written to the table.
+
+        The rows that they insert are not visible yet, and would keep versions that are older than this run. A copy
+        would then take those rows for deleted ones.
+        """
+        earlier = self._rows.writers()
+        pause = _Pause(self._stopping)
+        while remaining := earlier & self._rows.writers():
+            pause.wait(f"transaction {min(remaining)}, which has written to the table")
 
     def _wait_for_relay(self) -> None:
         pause = _Pause(self._stopping)

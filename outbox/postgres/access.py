@@ -18,10 +18,16 @@ from outbox.postgres.schema import Branch, do_block
 
 #: Partitions and their sequences are found through their tables.
 _SEQUENCES: Final = {"outbox": ["outbox_version"], "consumer": []}
-_FUNCTIONS: Final = {"outbox": ["outbox_record", "outbox_json", "outbox_rules", "outbox_wake"], "consumer": []}
+#: Patterns for the functions that the migrations create. The names of private ones begin with an underscore.
+_FUNCTIONS: Final = {
+    "outbox": ["^outbox_(record|json|rules|wake|record_changes|stop_recording)$", "^_outbox(_[a-z]+)+$"],
+    "consumer": [],
+}
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
-#: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges.
+#: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges,
+#: except for one that only takes a version.
+#: The triggers of a recorded table run as the role that owns their function, so that role counts as having a login.
 #: A kept role is marked by a column privilege on the version table, which default privileges cannot produce.
 _GRANTS: Final = """
     WITH home AS (
@@ -37,7 +43,7 @@ _GRANTS: Final = """
                 AND refclassid = classid AND refobjid IN (TABLE tables))
         UNION ALL
         SELECT 'FUNCTION', p.oid::regprocedure::text, proowner, proacl FROM pg_catalog.pg_proc p, home
-        WHERE pronamespace = home.oid AND proname = ANY ({functions}::name[])
+        WHERE pronamespace = home.oid AND proname ~ ANY ({functions}::text[])
     ), grants AS (
         SELECT kind, name, grantee, coalesce(rolname, 'PUBLIC') AS role,
                bool_or(privilege_type = 'TRUNCATE') AS has_all
@@ -48,7 +54,8 @@ _GRANTS: Final = """
         WHERE NOT EXISTS (SELECT FROM objects WHERE pg_has_role(r.oid, owner, 'USAGE'))
     ), implicit AS (
         SELECT grantee, role, count(*) AS objects, grantee <> 0 AND EXISTS (
-            SELECT FROM others o WHERE rolcanlogin AND pg_has_role(o.oid, grantee, 'USAGE')) AS has_login
+            SELECT FROM others o WHERE pg_has_role(o.oid, grantee, 'USAGE') AND (rolcanlogin OR o.oid IN (
+                SELECT proowner FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_changes_'))) AS has_login
         FROM grants
         WHERE (grantee = 0 OR grantee IN (SELECT oid FROM others))
             AND 2 > (SELECT count(*) FROM pg_catalog.pg_roles,

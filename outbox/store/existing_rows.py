@@ -27,12 +27,13 @@ PrimaryKey = Sequence[str]
 #: A page leaves larger payloads to `record_one`. That bounds its size, and `outbox_record` enforces the site's limit.
 _PAGE_PAYLOAD_BYTES: Final = 16_384
 
-#: The trigger's settings give the same keys and payloads. The search path finds the operators of the key's index.
-_SETTINGS: Final = """
+#: These give the same keys and payloads as the trigger.
+_COPY_TRIGGER_SETTINGS: Final = """
     SELECT set_config(split_part(setting, '=', 1), split_part(setting, '=', 2), true)
-    FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {trigger_logic}::regproc;
-    SELECT set_config('search_path', {search_path}, true);
+    FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {dispatch}::regproc;
 """
+#: An extension may keep the operators of the key's index in its own schema.
+_FIND_OPERATORS: Final = "SELECT set_config('search_path', {search_path}, true);"
 #: Below the default deadlock_timeout, so that this transaction gives way before the application's fails.
 _GIVE_WAY: Final = "SET LOCAL lock_timeout = '500ms';"
 
@@ -63,23 +64,21 @@ _RECORD_ONE: Final = """
     SELECT count({record}({topic}, {type}, payload::json, key, {next_version}())) FROM locked
 """
 
-#: The trigger's arguments are its topic and type, each followed by a zero byte.
-_DEFINITION: Final = """
-    SELECT convert_from(substring(tgargs FOR position(zero IN tgargs) - 1), getdatabaseencoding()),
-           convert_from(btrim(substring(tgargs FROM position(zero IN tgargs)), zero), getdatabaseencoding()),
-           key.columns, key.search_path,
-           has_table_privilege(tgrelid, 'SELECT') AND has_any_column_privilege(tgrelid, 'UPDATE'),
-           row_security_active(tgrelid)
-    FROM pg_catalog.pg_trigger, decode('00', 'hex') AS zero, LATERAL (
-        SELECT array_agg(attname::text ORDER BY place) AS columns,
-               'pg_catalog, ' || string_agg(opcnamespace::regnamespace::text, ', ') || ', pg_temp' AS search_path
-        FROM pg_catalog.pg_index,
-             unnest(indkey::smallint[], indclass::oid[]) WITH ORDINALITY AS part (attnum, opclass, place)
-        JOIN pg_catalog.pg_attribute a ON a.attrelid = tgrelid AND a.attnum = part.attnum
-        JOIN pg_catalog.pg_opclass c ON c.oid = opclass
-        WHERE indrelid = tgrelid AND indisprimary
-    ) key
-    WHERE tgrelid = %s AND tgname = 'outbox_changes'
+#: The key's columns, and a search path with the schemas of their operator classes.
+_PRIMARY_KEY: Final = """
+    SELECT array_agg(attname::text ORDER BY place),
+           'pg_catalog, ' || string_agg(opcnamespace::regnamespace::text, ', ') || ', pg_temp'
+    FROM pg_catalog.pg_index
+    CROSS JOIN unnest(indkey::smallint[], indclass::oid[]) WITH ORDINALITY AS part (attnum, opclass, place)
+    JOIN pg_catalog.pg_attribute a ON a.attrelid = indrelid AND a.attnum = part.attnum
+    JOIN pg_catalog.pg_opclass c ON c.oid = opclass
+    WHERE indrelid = %s AND indisprimary
+"""
+
+_ACCESS: Final = """
+    SELECT has_table_privilege(oid, 'SELECT') AND has_any_column_privilege(oid, 'UPDATE'), row_security_active(oid),
+           has_column_privilege(%(outbox)s, 'data', 'INSERT') AND has_table_privilege(%(outbox)s, 'SELECT')
+    FROM pg_catalog.pg_class WHERE oid = %(table)s
 """
 
 #: The transactions that hold a write lock on the table or a partition, including prepared ones.
@@ -115,40 +114,44 @@ def table_oid(connection: Connection, name: str) -> int | None:
     return int(oid) if oid else None
 
 
-class ExistingRows:
-    """Records the rows of one table. The connection is in autocommit mode.
+def check_access(connection: Connection, schema: str, table: RecordedTable) -> None:
+    """Raise `SettingsError` unless the role can lock every row, record events and see the relay's backlog."""
+    parameters = {"table": table.oid, "outbox": sql.Identifier(schema, "outbox").as_string(None)}
+    [(can_lock, hides_rows, can_use_outbox)] = connection.execute(_ACCESS, parameters)
+    if not can_lock:
+        raise SettingsError(f"the role in DATABASE_URL needs SELECT and UPDATE on {table.name}, to lock its rows")
+    if hides_rows:
+        raise SettingsError(
+            f"row-level security hides rows of {table.name} from the role in DATABASE_URL; use the role that "
+            "called outbox_record_changes"
+        )
+    if not can_use_outbox:
+        raise SettingsError("the role in DATABASE_URL needs outbox_writer and outbox_monitor; see `outbox roles`")
 
-    Raises:
-        SettingsError: The role cannot read and lock all the rows.
-    """
+
+class ExistingRows:
+    """Records the rows of one table. The connection is in autocommit mode."""
 
     def __init__(self, connection: Connection, schema: str, table: RecordedTable) -> None:
-        [(topic, event_type, columns, search_path, has_privileges, hides_rows)] = connection.execute(
-            _DEFINITION, (table.oid,)
-        )
-        if not has_privileges:
-            raise SettingsError(f"the role in DATABASE_URL needs SELECT and UPDATE on {table.name}, to lock its rows")
-        if hides_rows:
-            raise SettingsError(
-                f"row-level security hides rows of {table.name} from the role in DATABASE_URL; use the role that "
-                "called outbox_record_changes"
-            )
+        definition = sql.SQL("SELECT * FROM {}(%s::oid)").format(sql.Identifier(schema, "_outbox_definition"))
+        [(topic, event_type)] = connection.execute(definition, (table.oid,))
+        [(columns, search_path)] = connection.execute(_PRIMARY_KEY, (table.oid,))
         self.table = table
         self.topic: str = topic
         self.key_columns: list[str] = columns
         self._connection = connection
         own_columns = [sql.Identifier("r", column) for column in columns]
         self._columns = sql.SQL(", ").join(own_columns)
-        self._names: dict[str, Any] = {
+        self._names: dict[str, sql.Composable] = {
             "table": sql.SQL(table.name),  # quoted by PostgreSQL
-            "topic": topic,
-            "type": f"{event_type}.saved",
+            "topic": sql.Literal(topic),
+            "type": sql.Literal(f"{event_type}.saved"),
             "columns": self._columns,
             "descending": sql.SQL(", ").join(column + sql.SQL(" DESC") for column in own_columns),
             "same_columns": sql.SQL(", ").join(sql.Identifier("same", column) for column in columns),
             "values": sql.SQL("ARRAY[{}::text]").format(sql.SQL("::text, ").join(own_columns)),
-            "search_path": search_path,
-            "trigger_logic": sql.Identifier(schema, "_outbox_record_change").as_string(None),
+            "search_path": sql.Literal(search_path),
+            "dispatch": sql.Literal(sql.Identifier(schema, "_outbox_dispatch").as_string(None)),
             "outbox": sql.Identifier(schema, "outbox"),
             "record": sql.Identifier(schema, "outbox_record"),
             "new_id": sql.Identifier(schema, "_outbox_new_id"),
@@ -158,7 +161,11 @@ class ExistingRows:
         }
 
     def count(self, after: PrimaryKey | None) -> int:
-        """Count the rows after a key. Scans them."""
+        """Count the rows after a key. Scans them.
+
+        Raises:
+            psycopg.DataError: A value does not have its column's type.
+        """
         [(count,)] = self._execute("SELECT count(*) FROM {table} r WHERE {range}", range=self._range(after, None))
         return int(count)
 
@@ -203,9 +210,9 @@ class ExistingRows:
 
     def _execute(self, statement: LiteralString, **values: Any) -> list[Any]:
         """Send the settings and the statement as one request, which is one transaction, and return its rows."""
-        request = sql.SQL(f"{READ_COMMITTED}; {_SETTINGS} {statement}").format(**self._names, **values)
+        request = sql.SQL(f"{READ_COMMITTED}; {_COPY_TRIGGER_SETTINGS} {_FIND_OPERATORS} {statement}")
         with psycopg.Cursor(self._connection) as cursor:
-            cursor.execute(request)
+            cursor.execute(request.format(**self._names, **values))
             while cursor.nextset():
                 pass
             return cursor.fetchall()

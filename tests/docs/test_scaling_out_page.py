@@ -91,9 +91,14 @@ def test_copy_with_new_outbox_tables_publishes_under_its_own_name(
     assert publish_one(database_url, "eu") == 1
     with new_database(postgres_url, template=database_url.rpartition("/")[2]) as copy:
         with psycopg.connect(copy) as connection:
+            connection.execute("CREATE TABLE products (id int PRIMARY KEY)")
+            connection.execute("SELECT outbox_record_changes('products', 'products', 'product', '{}')")
             connection.execute(shown(PAGE, "reset").encode())
         schema.upgrade(copy, "outbox")
         assert publish_one(copy, "us") == 1
+        with psycopg.connect(copy) as connection:
+            connection.execute("INSERT INTO products VALUES (1)")
+            assert connection.execute("SELECT key FROM outbox WHERE topic = 'products'").fetchall() == [("1",)]
     assert publish_one(database_url, "eu") == 1
 
 

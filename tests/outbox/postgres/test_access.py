@@ -134,4 +134,5 @@ def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWi
     site.apply_roles()
     site.create_partitions(0)
     assert (site.accessible(anon), site.accessible(analyst)) == (set(), {"outbox_events"})
-    assert site.accessible("public") == {"outbox_record", "outbox_json", "outbox_rules", "outbox_wake"}
+    functions = site.db.execute("SELECT proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace")
+    assert site.accessible("public") == {name for (name,) in functions}

@@ -12,6 +12,7 @@ from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect
 from tests.support.waiting import eventually
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
 def test_every_kind_of_write_is_recorded(db, table):
     db.execute(table)
@@ -56,7 +57,10 @@ def test_cascades_are_recorded(db):
     assert db.take_events() == [saved(1, 3), deleted(1), deleted(2)]
 
 
-def test_newest_event_includes_the_changes_of_other_triggers(db):
+@pytest.mark.core
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+def test_newest_event_includes_the_changes_of_other_triggers(db, level):
+    db.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
     db.execute(f"""
         {PRODUCTS};
         CREATE FUNCTION adjust() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -179,6 +183,8 @@ def test_detached_partition_records_nothing(db):
     assert db.take_events() == []
     db.record("low", topic="low")
     assert db.faults() == {"public.low": None, "public.products": None}
+    db.execute("INSERT INTO low VALUES (1); TRUNCATE low")
+    assert db.value("SELECT array_agg(DISTINCT topic) FROM outbox") == ["low"]
 
 
 def test_test_runner_can_truncate_every_table(db):
@@ -199,6 +205,7 @@ def test_plan_from_an_empty_table_does_not_scan_a_bulk_load(db):
     assert db.value(scans) == before
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("shift", [-3600 * 10**6, 3600 * 10**6], ids=["restored", "clock went back"])
 def test_versions_never_go_back(own_db, shift):
     own_db.execute(PRODUCTS)
@@ -229,6 +236,19 @@ def test_key_returns_while_an_old_snapshot_still_shows_its_row(own_db):
         own_db.execute("DELETE FROM products")
         old.execute("INSERT INTO products VALUES (1, 200)")
     assert own_db.copy_of() == {"1": 200}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_serializable_inserts_of_nearby_keys_do_not_conflict(own_db, table):
+    own_db.execute(table)
+    own_db.record()
+    with connect(own_db.url) as first, connect(own_db.url) as second:
+        first.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        second.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
+        for key, writer in enumerate([first, second, first, second]):
+            writer.execute("INSERT INTO products VALUES (%s, 5)", (key,))
+    assert own_db.take_events() == [saved(key, 5) for key in range(4)]
 
 
 @pytest.mark.long

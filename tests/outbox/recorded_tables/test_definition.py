@@ -2,11 +2,17 @@
 
 # ruff: noqa: S608 - the statements are composed of constants
 
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+
 import psycopg
 import pytest
 
+from outbox.migrate import migrate
 from outbox.postgres import schema
+from outbox.postgres.access import revoke_statements
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
+from tests.support.waiting import eventually
 
 OBJECTS = "SELECT (SELECT count(*) FROM pg_proc) + (SELECT count(*) FROM pg_trigger)"
 
@@ -137,6 +143,59 @@ def test_broken_recording_is_reported_and_fails_no_write(db, table, change, faul
     assert db.faults() == {"public.products": None}
 
 
+def test_table_that_takes_a_recorded_tables_name_is_reported_until_it_is_recorded(db):
+    db.execute(PRODUCTS)
+    db.record()
+    db.execute(f"ALTER TABLE products RENAME TO old; {PRODUCTS}")
+    assert "taken its name" in db.faults()["public.old"]
+    db.record(topic="new")
+    assert db.faults() == {"public.old": None, "public.products": None}
+
+
+@pytest.mark.long
+def test_repeated_call_does_not_deadlock_with_a_writer_of_several_partitions(own_db):
+    own_db.execute(PARTITIONED)
+    own_db.record()
+    with connect(own_db.url, autocommit=True) as migration, ThreadPoolExecutor() as pool:
+        for first, second in (1, 11), (12, 2):
+            with own_db.transaction():
+                own_db.execute("INSERT INTO products VALUES (%s)", (first,))
+                repeated = pool.submit(migration.record)
+                eventually(own_db.is_blocking)
+                own_db.execute("INSERT INTO products VALUES (%s)", (second,))
+            repeated.result()
+    assert len(own_db.take_events()) == 4
+
+
+@pytest.mark.long
+def test_site_that_withholds_execute_grants_only_the_public_functions(empty_database_url):
+    owner = f"owner_{secrets.token_hex(4)}"
+    with connect(empty_database_url) as db, db.transaction(force_rollback=True):
+        db.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+        migrate(db, "outbox")
+        db.execute(f"""
+            CREATE ROLE {owner};
+            GRANT CREATE ON SCHEMA public TO {owner};
+            GRANT ALL ON outbox TO {owner};
+            GRANT EXECUTE ON FUNCTION outbox_record, outbox_record_changes, outbox_stop_recording TO {owner};
+            SET ROLE {owner};
+            {PRODUCTS}
+        """)
+        db.record()
+        db.execute("INSERT INTO products VALUES (1, 1); TRUNCATE products")
+        assert db.take_events() == [saved(1, 1), deleted(1)]
+
+
+def test_roles_script_takes_the_recording_role_for_one_in_use(db, roles):
+    owner, _ = roles
+    db.execute(f"GRANT ALL ON outbox TO {owner}; SET ROLE {owner}; {PRODUCTS}")
+    db.record()
+    db.execute("RESET ROLE")
+    db.execute("".join(revoke_statements("outbox", "public", ["outbox"], keep=[], revoke=[])))
+    db.execute("INSERT INTO products VALUES (1, 1)")
+    assert db.take_events() == [saved(1, 1)]
+
+
 def test_dropped_table_is_not_reported(db):
     db.execute(PRODUCTS)
     db.record()
@@ -186,7 +245,7 @@ def test_writes_are_recorded_after_the_role_has_lost_sight_of_the_rows(db, roles
     ("change", "message"),
     [
         ("REVOKE ALL ON outbox FROM {owner}", "grant it the role outbox_writer"),
-        ("REVOKE EXECUTE ON FUNCTION _outbox_record_row FROM PUBLIC", "lacks EXECUTE on public._outbox_record_row"),
+        ("SELECT outbox_record_changes('products', 't', 'p', '{{}}')", "only that role can stop or change it"),
         ("REVOKE CREATE ON SCHEMA public FROM {owner}, PUBLIC", "lacks CREATE on schema"),
         ("ALTER TABLE products OWNER TO CURRENT_USER", "does not own it"),
         ("ALTER TABLE products ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY", "BYPASSRLS"),

@@ -38,19 +38,25 @@ def products(own_db):
 
 
 @pytest.fixture
-def pool():
+def stopping():
+    return Stop()
+
+
+@pytest.fixture
+def pool(stopping):
     with ThreadPoolExecutor() as executor:
         yield executor
+        stopping.set()
 
 
 def command(db, *arguments):
     return cached_cli.invoke(app, ["record-rows", *arguments], env={"DATABASE_URL": db.url})
 
 
-def run(db, stopping):
+def run(db, stopping, after=None):
     with connect(db.url, autocommit=True) as connection:
         rows = open_table(connection, "public", "products")
-        return list(RowRecorder(Store(), connection, rows, 0, stopping).run(None))
+        return list(RowRecorder(Store(), connection, rows, 0, stopping).run(after))
 
 
 def source(db):
@@ -129,6 +135,7 @@ def test_empty_table_succeeds(own_db):
         ("", ['a"b c'], "does not exist"),
         ("", ["outbox_epoch"], "call outbox_record_changes"),
         ("", ["products", "--after", "1", "--after", "2"], "one value for each of id"),
+        ("", ["products", "--after", "x"], '--after: invalid input syntax for type integer: "x"'),
         ("ALTER TABLE products DISABLE TRIGGER USER", ["products"], "its trigger is disabled"),
     ],
 )
@@ -138,9 +145,13 @@ def test_wrong_argument_is_named(products, change, arguments, message):
     assert products.take_events() == []
 
 
-@pytest.mark.parametrize(("grant", "message"), [("SELECT", "SELECT and UPDATE"), ("ALL", "row-level security")])
-def test_role_must_be_able_to_lock_every_row(db, roles, grant, message):
-    db.execute(f"{PRODUCTS}; GRANT {grant} ON products TO {roles[1]}; ALTER TABLE products ENABLE ROW LEVEL SECURITY")
+@pytest.mark.parametrize(
+    ("grant", "security", "message"),
+    [("SELECT", "DISABLE", "SELECT and UPDATE"), ("ALL", "ENABLE", "row-level"), ("ALL", "DISABLE", "outbox_monitor")],
+)
+def test_missing_privilege_is_named_before_the_run(db, roles, grant, security, message):
+    db.execute(f"{PRODUCTS}; GRANT {grant} ON products TO {roles[1]}")
+    db.execute(f"ALTER TABLE products {security} ROW LEVEL SECURITY")
     db.record()
     db.execute(f"SET ROLE {roles[1]}")
     with pytest.raises(record_rows.SettingsError, match=message):
@@ -167,10 +178,11 @@ def test_failed_run_prints_the_command_that_finishes_it(products):
     assert [key for _, key, _ in products.take_events()] == list("1234567")
 
 
-def test_locked_row_is_recorded_after_its_change_without_a_deadlock(products, pool):
+@pytest.mark.core
+def test_locked_row_is_recorded_after_its_change_without_a_deadlock(products, pool, stopping):
     with products.transaction():
         products.execute("UPDATE products SET cents = 200 WHERE id = 2")
-        running = pool.submit(run, products, Stop())
+        running = pool.submit(run, products, stopping, after=["0"])  # a new run would first wait for this writer
         eventually(products.is_blocking)
         products.execute("SET LOCAL lock_timeout = '1ms'; UPDATE products SET cents = 100 WHERE id = 1")
         products.execute("SET LOCAL lock_timeout = 0; ALTER TABLE products ADD other int")
@@ -178,8 +190,7 @@ def test_locked_row_is_recorded_after_its_change_without_a_deadlock(products, po
     assert products.copy_of() == source(products)
 
 
-def test_run_can_be_stopped_while_a_row_is_locked(products, pool, caplog):
-    stopping = Stop()
+def test_run_can_be_stopped_while_a_row_is_locked(products, pool, stopping, caplog):
     with products.transaction():
         products.execute("SELECT FROM products WHERE id = 2 FOR UPDATE")
         running = pool.submit(run, products, stopping)
@@ -215,9 +226,8 @@ def test_no_living_row_keeps_a_version_below_the_printed_one(products, pool, cap
         ("SELECT outbox_record('other', 'e', '{}') FROM generate_series(1, 5000)", "the relay to publish"),
     ],
 )
-def test_waits_until_there_is_room(products, pool, caplog, obstacle, reason):
+def test_waits_until_there_is_room(products, pool, stopping, caplog, obstacle, reason):
     products.execute(f"INSERT INTO outbox_pause VALUES ('other', 'length'); {obstacle}")
-    stopping = Stop()
     running = pool.submit(run, products, stopping)
     waits_for(caplog, reason)
     stopping.set()
