@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import Any
 
@@ -32,6 +33,7 @@ class OutboxConfig(AppConfig):
             import_module("django.tasks")  # Django checks the task backends only if this has been imported
         pre_migrate.connect(_migrate_tables, sender=self)
         post_migrate.connect(_create_result_tables, sender=self)
+        post_migrate.connect(_report_unrecorded_tables, sender=self)
         connection_created.connect(_extend_flush)
 
 
@@ -67,6 +69,19 @@ def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
                 migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
 
     schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
+
+
+def _report_unrecorded_tables(using: str, verbosity: int = 1, **_: Any) -> None:
+    """Warn at once, because a ``RemoveField`` with CASCADE drops a recorded table's trigger and still succeeds."""
+    if not verbosity or using != configuration.database() or connections[using].vendor != "postgresql":
+        return
+    from outbox.doctor.table_checks import table_unrecorded
+    from outbox.store.recorded_tables import recorded_tables
+
+    for table in recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA")):
+        if table.fault:
+            finding = table_unrecorded(table.name, table.fault)
+            print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 
 
 def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:

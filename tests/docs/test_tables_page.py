@@ -130,6 +130,12 @@ def test_django_flush_leaves_no_events_in_a_spawned_process(site):
     assert "Ran 4 tests" in site.manage("test", "shop", "--noinput", "--parallel", "2").stderr
 
 
+def test_django_migrate_warns_of_a_dropped_trigger(site):
+    assert "unrecorded" not in site.manage("migrate").stderr
+    site.sql("ALTER TABLE shop_product DROP cents CASCADE")
+    assert "public.shop_product can go unrecorded" in site.manage("migrate").stderr
+
+
 def test_django_order_outlives_its_customer(site):
     site.manage("migrate")
     seen = site.shell("""
