@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
 import django
 from django.apps import AppConfig
 from django.core import checks
+from django.core.management import CommandError
 from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
@@ -71,17 +73,24 @@ def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
     schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
 
 
-def _report_unrecorded_tables(using: str, verbosity: int = 1, **_: Any) -> None:
-    """Warn at once, because a ``RemoveField`` with CASCADE drops a recorded table's trigger and still succeeds."""
-    if not verbosity or using != configuration.database() or connections[using].vendor != "postgresql":
+def _report_unrecorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:
+    """Fail ``migrate`` if it leaves a table unrecorded, as a ``RemoveField`` does by dropping its column with CASCADE.
+
+    The migration has committed by now, but a project's tests meet the error first. A run that applies nothing only
+    warns, so that a service which migrates as it starts can start again. ``flush`` sends the signal without a plan.
+    """
+    if plan is None or using != configuration.database() or connections[using].vendor != "postgresql":
         return
     from outbox.doctor.table_checks import table_unrecorded
     from outbox.store.recorded_tables import recorded_tables
 
-    for table in recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA")):
-        if table.fault:
-            finding = table_unrecorded(table.name, table.fault)
-            print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
+    tables = recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA"))
+    findings = [table_unrecorded(table.name, table.fault) for table in tables if table.fault]
+    report = "\n".join(f"{finding.what}\n  -> {finding.do}" for finding in findings)
+    if findings and plan:
+        raise CommandError(f"the migrations were applied, but {report}")
+    if findings:
+        print(f"warning: {report}", file=sys.stderr)
 
 
 def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:

@@ -130,9 +130,23 @@ def test_django_flush_leaves_no_events_in_a_spawned_process(site):
     assert "Ran 4 tests" in site.manage("test", "shop", "--noinput", "--parallel", "2").stderr
 
 
-def test_django_migrate_warns_of_a_dropped_trigger(site):
+def test_django_migration_that_drops_the_trigger_fails_in_tests_and_once_in_production(site):
     assert "unrecorded" not in site.manage("migrate").stderr
-    site.sql("ALTER TABLE shop_product DROP cents CASCADE")
+    site.write(
+        "apps/shop/migrations/0003_remove.py",
+        """
+        from django.db import migrations
+        class Migration(migrations.Migration):
+            dependencies = [("shop", "0002_record")]
+            operations = [migrations.RunSQL("ALTER TABLE shop_product DROP cents CASCADE")]  # Django 5.2's RemoveField
+        """,
+    )
+    for command in ("test", "shop", "--noinput"), ("migrate",):
+        failed = site.manage(*command, check=False)
+        assert failed.returncode == 1
+        assert "public.shop_product can go unrecorded" in failed.stderr
+    [(name,)] = site.sql("SELECT current_database()")
+    site.sql(f'DROP DATABASE "test_{name}"')
     assert "public.shop_product can go unrecorded" in site.manage("migrate").stderr
 
 
