@@ -295,6 +295,7 @@ CHECK_TABLE = """
                 'table %s already uses topic %L, and their keys would collide; choose another topic',
                 same_topic, p_topic)
             WHEN length(p_type) NOT BETWEEN 1 AND 192 THEN format('type %L must have 1 to 192 characters', p_type)
+            WHEN p_type ~ '[.](saved|deleted)$' THEN format('type %L must omit the suffix, which events add', p_type)
             WHEN NOT has_schema_privilege('{s}'::regnamespace, 'CREATE') THEN format(
                 'role %I lacks CREATE on schema {s}', current_user)
         END;

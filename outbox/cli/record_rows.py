@@ -41,14 +41,12 @@ def record_rows(
     """
     from outbox.operations.record_rows import RowRecorder, open_table
     from outbox.postgres import connections
-    from outbox.postgres import schema as schemas
     from outbox.retry import Stop
     from outbox.settings import check_schema, database_url_from_environment
     from outbox.store import Store
 
     store = Store(check_schema(schema or os.environ.get("OUTBOX_SCHEMA") or "public"))
     with connections.connect(database_url_from_environment(), "outbox record-rows", autocommit=True) as connection:
-        schemas.check_revision(connection, "outbox", store.schema)
         rows = open_table(connection, store.schema, table)
         total = _count(rows, after or None)
         typer.echo(f"{format_count(total, 'row')} of {rows.table.name} selected for topic {rows.topic}")

@@ -11,6 +11,7 @@ import psycopg
 from outbox import clock
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
+from outbox.postgres.schema import check_revision
 from outbox.retry import Stop
 from outbox.store import Connection, Store
 from outbox.store.existing_rows import ExistingRows, PrimaryKey, check_access, table_oid
@@ -54,9 +55,13 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
 
     Raises:
         SettingsError: The table does not exist, its changes are not being recorded, or the role lacks a privilege.
+        SchemaError: The outbox's tables are missing or have an incompatible revision.
     """
     tables = {table.oid: table for table in recorded_tables(connection, schema)}
     oid = table_oid(connection, name)
+    if oid in tables:  # before the revision, which a role without privileges cannot read
+        check_access(connection, schema, tables[oid])
+    check_revision(connection, "outbox", schema)
     if oid is None or oid not in tables:
         problem = "does not exist" if oid is None else "is not recorded; call outbox_record_changes for it first"
         names = ", ".join(table.name for table in tables.values()) or "none"
@@ -64,7 +69,6 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
     table = tables[oid]
     if table.fault:
         raise SettingsError(f"cannot record table {table.name}: {table.fault}; call outbox_record_changes again first")
-    check_access(connection, schema, table)
     return ExistingRows(connection, schema, table)
 
 

@@ -34,6 +34,7 @@ OBJECTS = "SELECT (SELECT count(*) FROM pg_proc) + (SELECT count(*) FROM pg_trig
         (PRODUCTS, {"topic": "queue/mail"}, "is a job queue"),
         (PRODUCTS, {"topic": None}, "must not be NULL"),
         (PRODUCTS, {"type": ""}, "type '' must have"),
+        (PRODUCTS, {"type": "product.saved"}, "must omit the suffix"),
         (PRODUCTS, {"type": "x" * 193}, "1 to 192 characters"),
     ],
 )
