@@ -11,6 +11,8 @@ import pytest
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.core
 @pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
@@ -219,7 +221,6 @@ def test_versions_never_go_back(own_db, shift):
     assert max(now, now + shift) < own_db.value("SELECT version FROM outbox") < 2**53
 
 
-@pytest.mark.long
 def test_truncate_is_refused_if_its_snapshot_can_miss_rows(own_db):
     own_db.execute(PRODUCTS)
     own_db.record()
@@ -227,7 +228,6 @@ def test_truncate_is_refused_if_its_snapshot_can_miss_rows(own_db):
         own_db.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; TRUNCATE products")
 
 
-@pytest.mark.long
 def test_key_returns_while_an_old_snapshot_still_shows_its_row(own_db):
     own_db.execute(f"{PRODUCTS}; INSERT INTO products VALUES (1, 100)")
     own_db.record()
@@ -238,7 +238,6 @@ def test_key_returns_while_an_old_snapshot_still_shows_its_row(own_db):
     assert own_db.copy_of() == {"1": 200}
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
 def test_serializable_inserts_of_nearby_keys_do_not_conflict(own_db, table):
     own_db.execute(table)
@@ -251,7 +250,6 @@ def test_serializable_inserts_of_nearby_keys_do_not_conflict(own_db, table):
     assert own_db.take_events() == [saved(key, 5) for key in range(4)]
 
 
-@pytest.mark.long
 def test_deferred_key_is_recorded_in_commit_order(own_db):
     own_db.execute("CREATE TABLE products (id int PRIMARY KEY INITIALLY DEFERRED, cents int)")
     own_db.record()
@@ -262,7 +260,6 @@ def test_deferred_key_is_recorded_in_commit_order(own_db):
     assert own_db.copy_of() == {"1": 300, "2": 100}
 
 
-@pytest.mark.long
 def test_sessions_that_find_the_sequence_behind_do_not_set_it_back(own_db):
     """The slower session has read the clock and the sequence before the faster one took its version."""
     with connect(own_db.url, autocommit=True) as slower, ThreadPoolExecutor() as pool:

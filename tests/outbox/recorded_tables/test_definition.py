@@ -14,6 +14,8 @@ from outbox.postgres.access import revoke_statements
 from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.long
+
 OBJECTS = "SELECT (SELECT count(*) FROM pg_proc) + (SELECT count(*) FROM pg_trigger)"
 
 
@@ -153,7 +155,6 @@ def test_table_that_takes_a_recorded_tables_name_is_reported_until_it_is_recorde
     assert db.faults() == {"public.old": None, "public.products": None}
 
 
-@pytest.mark.long
 def test_repeated_call_does_not_deadlock_with_a_writer_of_several_partitions(own_db):
     own_db.execute(PARTITIONED)
     own_db.record()
@@ -168,7 +169,6 @@ def test_repeated_call_does_not_deadlock_with_a_writer_of_several_partitions(own
     assert len(own_db.take_events()) == 4
 
 
-@pytest.mark.long
 def test_site_that_withholds_execute_grants_only_the_public_functions(empty_database_url):
     owner = f"owner_{secrets.token_hex(4)}"
     with connect(empty_database_url) as db, db.transaction(force_rollback=True):
@@ -259,7 +259,6 @@ def test_missing_privilege_is_refused_by_name(db, roles, change, message):
         db.record()
 
 
-@pytest.mark.long
 def test_outbox_in_another_schema_from_the_printed_script(empty_database_url):
     with connect(empty_database_url, autocommit=True) as db:
         db.execute(schema.upgrade_sql("outbox", schema="Our out.box"))
