@@ -174,7 +174,6 @@ def test_documented_steps_repair_the_copy_after_a_restore_of_the_producer(site, 
     eventually(lambda: "stale-relay" not in catalog.problems(), poll_seconds=0.5)
     if stream == "intact":
         eventually(lambda: store.dead() == 7)
-    store.run("consumer", "reconcile", STORE, "--repair", exit_codes=(0, 3), OUTBOX_DATABASE_URL=catalog.database_url)
     for reason in store.column("SELECT reason FROM dead_letters"):
         store.run("consumer", "dead", "discard", "store", "--reason", reason, "--yes")
     [version] = re.findall(r"a version above (\d+)", catalog.run(*RECORD_ROWS))
