@@ -16,7 +16,7 @@ import pytest
 from psycopg import sql
 
 from outbox import Event, record
-from tests.faults.recorded.services import STORE, Site, Writers, client_programs
+from tests.faults.recorded.services import Site, Writers, client_programs
 from tests.faults.recorded.writers import KEYS, TABLES
 from tests.faults.test_restore_in_place import SingleDatabase
 from tests.support.snippets import shown
