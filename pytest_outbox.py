@@ -227,6 +227,8 @@ def outbox_redis_url(pytestconfig: pytest.Config) -> Iterator[str]:
 @pytest.fixture(scope="session")
 def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalchemy.Engine], object]) -> Iterator[str]:
     """The name of the migrated template database. Cloning requires that it has no open connections."""
+    from psycopg.conninfo import conninfo_to_dict
+    from psycopg.errors import ObjectInUse
     from sqlalchemy.pool import NullPool
 
     from outbox.postgres import schema
@@ -234,14 +236,13 @@ def _outbox_template(outbox_postgres_url: str, outbox_prepare: Callable[[sqlalch
     with new_database(outbox_postgres_url) as url:
         schema.upgrade(url, "outbox", schema=os.environ.get("OUTBOX_SCHEMA", "public"))
         schema.upgrade(url, "consumer", schema=os.environ.get("CONSUMER_SCHEMA", "public"))
-        engine = _engine(url, poolclass=NullPool)
-        outbox_prepare(engine)
-        with engine.connect() as connection:
-            name, others = connection.exec_driver_sql(
-                "SELECT current_database(), (SELECT count(*) FROM pg_stat_activity"
-                " WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid())"
-            ).one()
-        if others:
+        outbox_prepare(_engine(url, poolclass=NullPool))
+        name = str(conninfo_to_dict(url)["dbname"])
+        try:
+            # A backend outlives its closed connection briefly. Cloning waits for it, but pg_stat_activity lists it.
+            with new_database(outbox_postgres_url, template=name):
+                pass
+        except ObjectInUse:
             pytest.fail("outbox_prepare left a connection open: a database cannot be cloned while it has connections")
         yield name
 

@@ -169,6 +169,24 @@ def outbox_prepare():
 
 
 @pytest.mark.long
+def test_closed_connection_whose_backend_still_runs_is_not_a_leak(run: Run, postgres_url: str) -> None:
+    conftest = """
+import pytest
+
+@pytest.fixture(scope="session")
+def outbox_prepare():
+    def prepare(engine):
+        connection = engine.raw_connection()
+        connection.driver_connection.pgconn.send_query(b"SELECT pg_sleep(0.5)")
+        connection.invalidate()
+    return prepare
+"""
+    files = {"conftest.py": conftest, "test_it.py": "def test_it(outbox_database_url): pass\n"}
+    status, output = run(files=files, DATABASE_URL=postgres_url)
+    assert status == 0, output
+
+
+@pytest.mark.long
 def test_plugin_imports_the_library_lazily(run: Run) -> None:
     test = """
 import sys
