@@ -72,6 +72,8 @@ def merge_consumers(
                 refused_seconds=report.refused_seconds,
                 absent_outboxes=report.absent_outboxes,
                 is_name_shared=report.is_name_shared,
+                handled_types=report.handled_types,
+                ignored_types=report.ignored_types,
             )
         elif any(topic not in foreign_topics for topic in report.topics):
             merged[name] = report

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
@@ -202,6 +202,8 @@ class ConsumerStatus:
         is_local: Whether its failures, gaps and operator's pause come from its tables, and not from its last report.
         schedules: Its periodic jobs. Empty unless `is_local`.
         is_name_shared: Workers on different databases read different topics under its name.
+        handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
+            listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
     """
 
     name: str
@@ -220,6 +222,8 @@ class ConsumerStatus:
     schedules: list[ScheduleSummary] = field(default_factory=list)
     reused_versions: list[ReuseSummary] = field(default_factory=list)
     is_name_shared: bool = False
+    handled_types: list[str] | None = None
+    ignored_types: list[str] | None = None
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
@@ -273,6 +277,8 @@ class ConsumerReports:
         paused_by: str | None = None,
         pause_reason: str | None = None,
         reused_versions: Sequence[ReuseSummary] = (),
+        handled_types: Iterable[str] = (),
+        ignored_types: Iterable[str] = (),
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -287,6 +293,8 @@ class ConsumerReports:
                 "transactional": transactional,
                 "absent_outboxes": [asdict(each) for each in absent_outboxes],
                 "reused_versions": [asdict(each) for each in reused_versions],
+                "handled_types": sorted(handled_types),
+                "ignored_types": sorted(ignored_types),
             }
         )
         run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
@@ -414,4 +422,10 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         paused_by=by,
         pause_reason=reason,
         reused_versions=reused_versions,
+        handled_types=_optional_names(report.get("handled_types")),
+        ignored_types=_optional_names(report.get("ignored_types")),
     )
+
+
+def _optional_names(names: Iterable[object] | None) -> list[str] | None:
+    return None if names is None else list(map(str, names))

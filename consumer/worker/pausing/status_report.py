@@ -63,6 +63,8 @@ class StatusReporter:
                 paused_by=pause.by if pause else None,
                 pause_reason=pause.reason if pause else None,
                 reused_versions=reused_versions,
+                handled_types=consumer.handler_table.handlers,
+                ignored_types=consumer.handler_table.ignored,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
