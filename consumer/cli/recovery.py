@@ -6,21 +6,23 @@ import json
 import sys
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from datetime import timedelta
 from itertools import chain, islice
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
 from consumer.cli.loading import load_or_report
 from consumer.cli.options import Schema, Target, Yes, load_settings
+from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.operations.lost_versions import repair_lost_version
-from consumer.operations.outboxes import published_outboxes
+from consumer.operations.outboxes import published_outboxes, stream_owners
+from consumer.operations.publishers import wrong_outbox_error
 from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
@@ -36,7 +38,7 @@ from outbox.cli.commands import (
     stop_on_signals,
     with_progress,
 )
-from outbox.errors import SettingsError, TransportError
+from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
@@ -58,6 +60,20 @@ _Name = Annotated[
         metavar="NAME", help="The consumer's name, as shown by `consumer doctor`.", autocompletion=completion.consumers
     ),
 ]
+
+#: Explains the values of `Report.uncompared_topics`.
+_NOT_COMPARED = {
+    "other_outbox": "another outbox publishes it; run the command again with that database as OUTBOX_DATABASE_URL",
+    "unpublished": "this outbox has no events of it, and no other outbox is known to publish it",
+}
+
+
+class _RedisFacts(NamedTuple):
+    """The arguments of a comparison that come from Redis. They are empty if there is an `error`."""
+
+    published: list[KnownOutbox]
+    owners: dict[str, set[str]]
+    error: TransportError | None = None
 
 
 def reconcile(
@@ -86,6 +102,8 @@ def reconcile(
 ) -> None:
     """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
 
+    Only the topics that the outbox publishes are compared, and the command fails if other outboxes publish them all.
+
     With several outboxes, run it for each. Extra events are found only if --other-outbox lists all the others.
 
     If a repair is interrupted, run it again; events processed since then are skipped. It is throttled like a replay.
@@ -100,6 +118,7 @@ def reconcile(
     overrides |= {"schema_name": outbox_schema} if outbox_schema else {}
     if url := address_from_environment("OUTBOX_DATABASE_URL"):
         overrides["database_url"] = url
+        overrides["name"] = None  # OUTBOX_NAME belongs to the service's own outbox
     relay_settings = RelaySettings(**overrides)
     try:
         urls = list(map(database_address, other_outbox or ()))
@@ -114,7 +133,7 @@ def reconcile(
         ):
             others = [stack.enter_context(connections.connect(url, "consumer reconcile")) for url in urls]
             for other in others:
-                schemas.check_revision(other, "outbox", relay_settings.schema_name)
+                _check_other_outbox(other, relay_settings.schema_name)
             schemas.check_revision(ledger, "consumer", settings.schema_name)
             started = Ledger(consumer.name, settings.schema_name).retention.start_times(ledger)
             try:
@@ -123,6 +142,7 @@ def reconcile(
                 if repair:  # a wrong start could deliver old events
                     raise
                 clock_offsets = {}
+            redis = _ask_redis(consumer.topics, settings)
             now = store.events.now(outbox)
             report = compare(
                 consumer,
@@ -134,10 +154,14 @@ def reconcile(
                 outbox_schema=relay_settings.schema_name,
                 ledger_schema=settings.schema_name,
                 others=others,
-                published=_published(consumer.topics, settings),
+                published=redis.published,
                 clock_offsets=clock_offsets,
+                owners=redis.owners,
             )
-        sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer.name)))
+        if redis.error and len(report.uncompared_topics) == len(consumer.topics):
+            cause = f"whether another outbox does is unknown until Redis is available ({redis.error})"
+            raise wrong_outbox_error(consumer.name, consumer.topics, cause)
+        sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer)))
         sys.stdout.flush()
         missing = Found()
         if repair:
@@ -185,11 +209,23 @@ def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: 
     return offsets
 
 
-def _published(topics: Sequence[str], settings: ConsumerSettings) -> list[KnownOutbox]:
-    """Return the outboxes that Redis knows. A comparison also works while Redis is unavailable."""
-    with suppress(TransportError), closing(doctor.transport(settings)) as router:
-        return list(published_outboxes(router, topics))
-    return []
+def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> _RedisFacts:
+    """Return what Redis knows of the topics' outboxes. A comparison also works while Redis is unavailable."""
+    try:
+        with closing(doctor.transport(settings)) as router:
+            return _RedisFacts(list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes))
+    except TransportError as error:
+        return _RedisFacts([], {}, error)
+
+
+def _check_other_outbox(other: Connection, schema: str) -> None:
+    try:
+        schemas.check_revision(other, "outbox", schema)
+    except SchemaError as error:
+        cause = str(error).partition("; ")[0]  # the general remedy names other settings
+        raise SchemaError(
+            f"--other-outbox: in database {other.info.dbname!r}, {cause}; pass a producer's migrated database"
+        ) from None
 
 
 def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> dict[uuid.UUID, int]:
@@ -208,17 +244,21 @@ def _repair_versions(report: Report, name: str, settings: ConsumerSettings) -> d
     return suppressed
 
 
-def _lines(report: Report, name: str) -> Iterator[str]:
+def _lines(report: Report, consumer: Consumer) -> Iterator[str]:
     source = f" of outbox {report.outbox}" if report.outbox else ""
     yield f"{report.compared:,} events{source} compared, {report.dead:,} of them dead-lettered"
+    for topic, reason in report.uncompared_topics.items():
+        yield f"{topic} was not compared: {_NOT_COMPARED[reason]}"
     if report.waiting:
-        yield f"{report.waiting:,} of them are waiting for a retry; see: consumer waiting {name}"
+        yield f"{report.waiting:,} of them are waiting for a retry; see: consumer waiting {consumer.name}"
     for label, found in (
         ("missing: not in the ledger", report.missing),
         ("late: not in the ledger yet", report.late),
         ("extra: not recorded in this outbox", report.extra),
     ):
         yield from _listed(label, found)
+    if report.extra and consumer.has_queues:
+        yield "jobs that were enqueued directly to Redis are also extra, because no outbox records them"
     if report.unrestorable:
         yield from _listed("unrestorable: their ledger rows were deleted, but not their versions", report.unrestorable)
         yield (
@@ -240,12 +280,16 @@ def _lines(report: Report, name: str) -> Iterator[str]:
             yield f"  and {len(lost) - 20:,} more"
     if report.older:
         yield f"{report.older:,} processed events predate the oldest event in the outbox and were not compared"
-    if report.unchecked:
-        names = ", ".join(name or "(unnamed)" for name in report.unchecked_outboxes)
+    names = ", ".join(name or "(unnamed)" for name in report.unchecked_outboxes)
+    if report.unchecked and not names:
+        yield f"{report.unchecked:,} processed jobs are not in this outbox, as when they are enqueued directly to Redis"
+    elif report.unchecked:
         yield (
             f"{report.unchecked:,} processed events may belong to other outboxes ({names}) and were not compared; "
             "to find extra events, pass their databases with --other-outbox"
         )
+    elif names:
+        yield f"the events of other outboxes ({names}) were not compared; run the command for each"
 
 
 def _listed(label: str, events: Found) -> Iterator[str]:
@@ -276,7 +320,7 @@ def _json(report: Report) -> Iterator[str]:
     yield from (f'  "{name}": {number},' for name, number in counts.items())
     yield from (
         f'  "{name}": {json.dumps(getattr(report, name))},'
-        for name in ("before_start", "outbox", "unchecked", "unchecked_outboxes")
+        for name in ("before_start", "outbox", "unchecked", "unchecked_outboxes", "uncompared_topics")
     )
     keys = [{"topic": topic, "key": key} for topic, key in _lost_keys(report)]
     yield f'  "lost_versions": {json.dumps(keys)},'

@@ -182,6 +182,8 @@ class Schedules(ConsumerQueries):
             False, having changed nothing, if the last job is not `previous` or has not finished, or if the schedule was
             removed.
         """
+        # An ID holds milliseconds, and `consumer reconcile` recognizes a schedule's job by recomputing its ID.
+        now = now.replace(microsecond=now.microsecond // 1000 * 1000)
         statement = f"""
             WITH advanced AS (
                 UPDATE {{consumer_schedules}} s

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.worker.subscription import published_lanes
 from outbox.errors import TransportError
-from outbox.transport import Router
+from outbox.transport import Router, streams_of, topic_of
+from outbox.transport.types import or_raise
 
 
 def published_outboxes(router: Router, topics: Sequence[str]) -> Iterator[KnownOutbox]:
@@ -25,3 +26,20 @@ def published_outboxes(router: Router, topics: Sequence[str]) -> Iterator[KnownO
         if not isinstance(entries, TransportError):
             named = sorted((name, entry) for name, entry in entries.items() if name)
             yield from (KnownOutbox(topic, name, entry.lanes, entry.registered_at is None) for name, entry in named)
+
+
+def stream_owners(router: Router, topics: Sequence[str], lanes: Mapping[str, int]) -> dict[str, set[str]]:
+    """Return, by topic, the identities of the outboxes that own its unnamed streams.
+
+    Args:
+        router: Without a selected namespace.
+
+    Raises:
+        TransportError: Redis is unavailable, or denies access to a stream.
+    """
+    streams = {stream for topic in topics for stream in (topic, *streams_of(topic, lanes.get(topic, 1)))}
+    owners: dict[str, set[str]] = {}
+    for stream, reply in router.owners(sorted(streams)).items():
+        if owner := or_raise(reply):
+            owners.setdefault(topic_of(stream), set()).add(owner)
+    return owners

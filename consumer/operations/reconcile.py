@@ -13,7 +13,7 @@ import math
 import struct
 import tempfile
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -23,7 +23,9 @@ from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
+from consumer.ledger.schedules import tick_id
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
+from consumer.operations.publishers import Publishers, wrong_outbox_error
 from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
 from outbox.store.reconciliation import RepeatedEvent
@@ -36,6 +38,7 @@ _LOOKUP_BATCH = 100_000
 _UNAPPLIED_BATCH = 10_000
 #: Allowed clock skew between the databases.
 _CLOCK_SKEW = timedelta(hours=1)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _IN_MEMORY_BYTES = 1 << 20
 _READ_BATCH = 5000  # entries per read of the temporary file
 
@@ -98,6 +101,8 @@ class Report:
             Those that have not been delivered again are also `missing`.
         reused_ids: IDs of several different events, of which the consumer processes only one. Includes an ID that was
             processed before the period and recorded again in it, if the outbox lacks the first event.
+        uncompared_topics: The consumer's topics that this outbox does not publish. Each maps to ``other_outbox`` if
+            another outbox has published it, and to ``unpublished`` if none is known to have.
     """
 
     compared: int = 0
@@ -114,6 +119,7 @@ class Report:
     before_start: int = 0
     unrestorable: Found = field(default_factory=Found)
     reused_ids: Found = field(default_factory=Found)
+    uncompared_topics: dict[str, str] = field(default_factory=dict)
 
 
 def reconcile(
@@ -129,8 +135,11 @@ def reconcile(
     others: Sequence[Connection] = (),
     published: Iterable[KnownOutbox] = (),
     clock_offsets: Mapping[str, float] | None = None,
+    owners: Mapping[str, Collection[str]] | None = None,
 ) -> Report:
     """Compare a consumer's ledger with the events of its topics and handled types recorded since `since`.
+
+    Only the topics that this outbox publishes are compared. The report names the others.
 
     Args:
         outbox, ledger: Each in a transaction, because rows are streamed.
@@ -140,11 +149,31 @@ def reconcile(
         published: The outboxes that Redis knows, which the consumer may not have stored yet.
         clock_offsets: By topic, the seconds by which the outbox's clock is ahead of the Redis clock, which defines
             ``start="latest"``. Defaults to 0.
+        owners: By topic, the identities of the outboxes that own its unnamed streams in Redis. Without them, the
+            outbox's tables decide which topics it publishes.
+
+    Raises:
+        SettingsError: The outbox publishes none of the topics, and the consumer has another source of events.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
-    recorded = store.events.recorded(outbox, consumer.topics, since)
-    ledger_rows = Ledger(consumer.name, ledger_schema).processed
     ledger_since = since - _CLOCK_SKEW
+    history = KnownOutboxes(consumer.name, ledger_schema)
+    publishers = _publishers(history, ledger, published, owners or {})
+    # The ledger also has the events of topics that the consumer has left.
+    ledger_topics = {*consumer.topics, *history.topics_read_since(ledger, ledger_since)}
+    searched = publishers.of_outbox(store, outbox, ledger_topics)
+    own_topics = {topic for topic, _ in searched}
+    topics = [topic for topic in consumer.topics if topic in own_topics]
+    for topic in consumer.topics:
+        if topic not in own_topics:
+            report.uncompared_topics[topic] = "other_outbox" if topic in publishers.topics else "unpublished"
+    if not topics and "other_outbox" in report.uncompared_topics.values():
+        raise wrong_outbox_error(consumer.name, consumer.topics, "another outbox has published them")
+    for other in others:
+        searched |= publishers.of_outbox(store, other, ledger_topics)
+    report.unchecked_outboxes = sorted({name for topic, name in publishers.known - searched if topic in ledger_topics})
+    recorded = store.events.recorded(outbox, topics, since)
+    ledger_rows = Ledger(consumer.name, ledger_schema).processed
     processed = ledger_rows.since(ledger, ledger_since)
     expected_events = (
         each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps
@@ -175,13 +204,9 @@ def reconcile(
                 report.missing.add(event.id, event.position)
                 last_missing = event.id
             missing_or_stale.add(event.id, event.position)
-    repeated = store.reconciliation.repeated(outbox, consumer.topics, since)
+    repeated = store.reconciliation.repeated(outbox, topics, since)
     report.reused_ids = _reused_ids(consumer, repeated, recorded_again)
     report.outbox = store.names.namespace(outbox).outbox
-    expected = [*published, *KnownOutboxes(consumer.name, ledger_schema).all(ledger)]
-    report.unchecked_outboxes = _unchecked_outboxes(
-        store, outbox, others, [each for each in expected if each.topic in consumer.topics]
-    )
     # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
     # Cleanup runs concurrently, so the retention bound is read after the lookup.
     rest = unknown.numbered()
@@ -195,14 +220,17 @@ def reconcile(
         ]
         retained_ms = max(map(_milliseconds, filter(None, bounds)), default=0)
         for event_id, recorded_by in batch:
-            if event_id in known:
+            if event_id in known or _is_tick(consumer, event_id):
                 continue
             if recorded_by <= retained_ms:
                 report.older += 1
-            elif report.unchecked_outboxes:
+            elif report.unchecked_outboxes or not topics:
                 report.unchecked += 1
             else:
                 report.extra.add(event_id)
+    if not topics and report.unchecked and not report.unchecked_outboxes and not consumer.has_queues:
+        # Unlike jobs, events cannot bypass every outbox.
+        raise wrong_outbox_error(consumer.name, consumer.topics, "the consumer has processed events that it lacks")
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
         report.lost_versions += find_lost_versions(consumer, store, outbox, queries, ledger, ids, others)
@@ -310,24 +338,30 @@ def _start_seconds(
     return {topic: seconds for topic, seconds in starts.items() if not is_queue(topic)}
 
 
-def _unchecked_outboxes(
-    store: Store, outbox: Connection, others: Sequence[Connection], expected: Sequence[KnownOutbox]
-) -> list[str]:
-    """Return the names of the `expected` outboxes that none of the connections leads to."""
-    left = {(each.topic, each.name) for each in expected}
-    for connection in (outbox, *others):
-        namespace = store.names.namespace(connection)
-        topics = {topic_of(head.stream) for head in store.batches.heads(connection)}
-        for topic in {topic for topic, _ in left}:
-            # Any database may lack a name, so only its streams show that it is the topic's unnamed outbox.
-            if (name := outbox_of(namespace.qualify(topic)) or "") or topic in topics or connection is outbox:
-                left.discard((topic, name))
-    return sorted({name for _, name in left})
+def _publishers(
+    history: KnownOutboxes, ledger: Connection, published: Iterable[KnownOutbox], owners: Mapping[str, Collection[str]]
+) -> Publishers:
+    """Combine what Redis knows with what the consumer has stored, which remains if Redis loses its data."""
+    known = {(each.topic, each.name) for each in (*published, *history.all(ledger))}
+    known.update((topic_of(stream), outbox_of(stream) or "") for stream in history.streams_read(ledger))
+    known.update((topic, "") for topic in owners)
+    return Publishers(frozenset(known), owners)
 
 
 def _retained_since(store: Store, outbox: Connection, consumer: Consumer) -> datetime | None:
     streams = [head.stream for head in store.batches.heads(outbox) if topic_of(head.stream) in consumer.topics]
     return store.events.retained_since(outbox, store.retention.expired_position(outbox, streams))
+
+
+def _is_tick(consumer: Consumer, job_id: uuid.UUID) -> bool:
+    """Return whether one of the consumer's schedules created the job. No outbox records such a job."""
+    if not consumer.schedules or job_id.version != 7:
+        return False
+    try:
+        tick = _EPOCH + timedelta(milliseconds=job_id.int >> 80)
+    except OverflowError:  # a producer may choose any ID
+        return False
+    return any(job_id == tick_id(consumer.name, schedule.type, tick) for schedule in consumer.schedules)
 
 
 def _due(event: Recorded) -> datetime:
@@ -344,7 +378,7 @@ def _recorded_by(event_id: uuid.UUID, processed_at: datetime) -> int:
 
 
 def _milliseconds(instant: datetime) -> int:
-    return (instant - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
+    return (instant - _EPOCH) // timedelta(milliseconds=1)
 
 
 def _merged(

@@ -39,7 +39,12 @@ class RepeatedEvent(NamedTuple):
 
 
 class ReconciliationQueries(Queries):
-    """Queries on outbox rows by position or ID."""
+    """Queries on outbox rows by topic, position or ID."""
+
+    def has_events(self, connection: Connection, topic: str) -> bool:
+        """Return whether the outbox has an event of the topic, sealed or not. Scans the outbox until it finds one."""
+        query = self._sql("SELECT FROM {outbox} WHERE topic = %s LIMIT 1")
+        return bool(connection.execute(query, (topic,), prepare=False).rowcount)
 
     def repeated(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[RepeatedEvent]:
         """Stream, by ID, all retained rows of each ID that has several and was last recorded at or after `since`.

@@ -208,6 +208,7 @@ def test_json_includes_every_id(harness: RelayHarness) -> None:
         "outbox": None,
         "unchecked": 0,
         "unchecked_outboxes": [],
+        "uncompared_topics": {},
     }
     found = json.loads(command(harness, "--json").stdout)
     assert (found["missing"], found["late"]) == ([], sorted(ids))

@@ -1,0 +1,66 @@
+"""Decide which of a consumer's topics an outbox publishes, and which other outboxes publish them.
+
+Redis records the owner of a topic's unnamed streams, and that is decisive: it also knows an outbox whose events have
+expired, or were lost in a restore. If Redis has no owner or is unavailable, the outbox's own tables decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from outbox.errors import SettingsError
+from outbox.store import Connection, Store
+from outbox.transport import topic_of
+
+#: A topic, and the name of an outbox that publishes it. The unnamed outbox has an empty name.
+Publisher = tuple[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class Publishers:
+    """What Redis and the consumer's database know about the outboxes of a consumer's topics.
+
+    Attributes:
+        known: The outboxes that have published each topic.
+        owners: By topic, the `EpochQueries.identity` of the outboxes that own its unnamed streams.
+    """
+
+    known: frozenset[Publisher]
+    owners: Mapping[str, Collection[str]]
+
+    @property
+    def topics(self) -> set[str]:
+        """The topics that some outbox has published."""
+        return {topic for topic, _ in self.known}
+
+    def of_outbox(self, store: Store, outbox: Connection, topics: Collection[str]) -> set[Publisher]:
+        """Return those of the topics that this outbox publishes, each with the name under which it does."""
+        namespace = store.names.namespace(outbox)
+        identity = store.epochs.identity(outbox)
+        used = set(namespace.unnamed_topics)
+        used.update(topic_of(head.stream) for head in store.batches.heads(outbox))
+        used.update(topic_of(group.stream) for group in store.groups.all(outbox))  # groups outlast their events
+        published = set[Publisher]()
+        for topic in topics:
+            name = ""
+            if namespace.outbox and namespace.is_named(topic):
+                name = namespace.outbox
+            if name and (topic, name) in self.known:  # only one outbox can claim a name
+                publishes = True
+            elif not name and self.owners.get(topic):
+                publishes = identity in self.owners[topic]
+            else:
+                publishes = topic in used or store.reconciliation.has_events(outbox, topic)
+            if publishes:
+                published.add((topic, name))
+        return published
+
+
+def wrong_outbox_error(consumer: str, topics: Collection[str], cause: str) -> SettingsError:
+    """Return the error for an outbox that publishes none of a consumer's topics."""
+    return SettingsError(
+        f"nothing was compared: this outbox publishes none of the topics of consumer {consumer} "
+        f"({', '.join(topics)}), and {cause}. Set OUTBOX_DATABASE_URL to the producer's database, "
+        "and --outbox-schema if its outbox is in another schema"
+    )
