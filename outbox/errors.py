@@ -305,5 +305,6 @@ class Reject(OutboxError):
 class SchemaError(OutboxError):
     """The tables are missing, or their revision is incompatible with this version.
 
-    To do: run this version's ``outbox migrate`` or ``consumer migrate``, as named in the message.
+    To do: run this version's ``outbox migrate`` or ``consumer migrate``, as named in the message. If the message
+    says that this looks like the other service's database, correct ``DATABASE_URL`` instead.
     """

@@ -260,15 +260,9 @@ def check_revision(connection: psycopg.Connection[Any], branch: Branch, schema: 
     if found is None:
         if connection.execute(f"SELECT WHERE {has_tables_sql(branch, schema)}".encode()).rowcount:
             raise missing_revision_error(branch, schema)
-        # This runner creates both branches' version tables, so it knows the name. The consumer extension is in a higher
-        # layer, and the hint needs none of the consumer's own tables.
-        consumer_table = f'"{schema}".consumer_schema_version'
-        if branch == "outbox" and connection.execute("SELECT to_regclass(%s)", (consumer_table,)).fetchone() != (None,):
-            raise SchemaError(
-                f"schema {schema!r} has no outbox tables, only a consumer's. If the outbox is in the producer's "
-                "database, set DATABASE_URL to that database, or OUTBOX_DATABASE_URL for `consumer reconcile`. "
-                f"If this service also records events or enqueues tasks, run: {_migrate_command(branch, schema)}"
-            )
+        other: Branch = "consumer" if branch == "outbox" else "outbox"
+        if connection.execute(f"SELECT WHERE {has_tables_sql(other, schema)}".encode()).rowcount:
+            raise _other_database_error(branch, schema)
         raise missing_tables_error(branch, schema)
     if not is_compatible(found, branch):
         remedy = (
@@ -297,6 +291,22 @@ def read_revision(connection: psycopg.Connection[Any], branch: Branch, schema: s
 def missing_tables_error(branch: Branch, schema: str) -> SchemaError:
     """Build the error for missing tables."""
     return SchemaError(f"schema {schema!r} has no {branch} tables; run: {_migrate_command(branch, schema)}")
+
+
+def _other_database_error(branch: Branch, schema: str) -> SchemaError:
+    """Build the error for a schema that has only the other branch's tables. The doctor splits it at the semicolon."""
+    command = _migrate_command(branch, schema)
+    if branch == "consumer":
+        return SchemaError(
+            f"this looks like the producer's database: schema {schema!r} has no consumer tables, only an outbox; "
+            "set DATABASE_URL to the consumer's database. "
+            f"If the consumer should share this database, run: {command}"
+        )
+    return SchemaError(
+        f"this looks like a consumer's database: schema {schema!r} has no outbox tables, only a consumer's; "
+        "set DATABASE_URL to the producer's database, where its relay also runs, or OUTBOX_DATABASE_URL for "
+        f"`consumer reconcile`. If this service also records events or enqueues tasks, run: {command}"
+    )
 
 
 def missing_revision_error(branch: Branch, schema: str) -> SchemaError:
