@@ -12,6 +12,7 @@
 * `validation`: checks of names and options.
 * `celery_names`: the remedies for Celery's methods and options.
 * `signatures`: validation of handler signatures and annotations.
+* `parameter_order`: detection of parameters in the wrong order.
 * `payloads`, `pydantic_reader`: decoding of typed payloads.
 * `session_config`: the class and options of handlers' sessions.
 """

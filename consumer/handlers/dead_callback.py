@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
 
+from consumer.handlers.parameter_order import check_parameter_order
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, session_annotation, takes_session
 from outbox.errors import SettingsError
@@ -36,6 +37,7 @@ class DeadCallback:
 
     Attributes:
         around: The consumer's wrapper, which also prepares the callback's session.
+        order_advice: As in `Registered`.
 
     Raises:
         SettingsError: The function takes other arguments, is a generator, or is async with `raw`.
@@ -50,6 +52,8 @@ class DeadCallback:
                 inspect.signature(function).bind(*[None] * (2 + self.takes_session))
         except TypeError as error:
             raise SettingsError(f"must take (event, failure) or (event, failure, session): {error}") from None
+        order_problem = check_parameter_order(function, ["event", "failure"], has_session=self.takes_session)
+        self.order_advice = order_problem and f"the on_dead callback {order_problem}"
         self.function, self.raw, self.timeout_seconds = function, raw, timeout_seconds
         self.around: Callable[[Any, Any], Any] | None = None
         self.asynchronous = is_asynchronous(function, raw)

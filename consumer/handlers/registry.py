@@ -139,7 +139,8 @@ class Consumer:
 
         Raises:
             SettingsError: The type is already handled or ignored; the function takes other arguments, is a
-                generator, or is async with `raw` or without greenlet; or an annotation or argument is invalid.
+                generator, or is async with `raw` or without greenlet; its annotations show that the session precedes
+                the event; or an annotation or argument is invalid.
         """
         return self._register("on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
 

@@ -27,7 +27,7 @@ if sys.version_info >= (3, 14):
 else:
     signature_of = inspect.signature
 
-_LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
+LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 
 
 def is_asynchronous(function: object, raw: bool, transactional: bool = True) -> bool:
@@ -133,7 +133,7 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
         return None
     annotation = resolve_annotation(function, first)
     events = annotation
-    if typing.get_origin(annotation) in _LISTS:
+    if typing.get_origin(annotation) in LISTS:
         if not batch:
             raise SettingsError(
                 f"receives one event, but {first.name} is annotated with {_format_annotation(annotation)}: use on_batch"

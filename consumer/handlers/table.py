@@ -5,19 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from typing import Any
 
 from consumer.handlers.options import Order, Retry
+from consumer.handlers.parameter_order import check_parameter_order
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
 from outbox.envelope import Envelope
 from outbox.errors import SettingsError
+from outbox.text.spelling import closest_name
 
 Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]]
 
 #: The type under which a catch-all handler is registered.
 CATCH_ALL = "*"
+#: Cached, because a whole backlog may have one unknown type.
+_similar_type = lru_cache(maxsize=256)(closest_name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +35,7 @@ class Registered:
         takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
         across_types: See `Consumer.on`. None if it was not stated.
+        order_advice: A sentence, if the function's parameters seem to be in the wrong order.
     """
 
     function: Callable[..., object]
@@ -45,6 +51,7 @@ class Registered:
     around: Wrapper | None = None
     takes_session: bool = True
     across_types: bool | None = None
+    order_advice: str | None = None
 
     def call(self, argument: object, session: object) -> object:
         """Call `function`. The engines use `arguments` instead, which saves this frame."""
@@ -98,6 +105,7 @@ class HandlerTable:
         if type in self.handlers or type in self.ignored:
             raise SettingsError(f"consumer {self._name}: {type!r} already has a handler or is ignored")
         function = handler.function
+        subject = f"the handler of {type!r}, {getattr(function, '__qualname__', function)},"
         try:
             has_session = takes_session(function, optional=transaction is False)
             transactional = has_session if transaction is None else transaction
@@ -106,10 +114,10 @@ class HandlerTable:
             if handler.raw and not has_session:
                 raise SettingsError("takes only the event or job, so raw=True has no effect: take a connection too")
             asynchronous = is_asynchronous(function, handler.raw, transactional)
+            order_problem = check_parameter_order(function, ["event"], has_session=has_session)
             payload = handler.payload or payload_of(function, handler.batch, has_session)
         except SettingsError as error:
-            name = getattr(function, "__qualname__", function)
-            raise SettingsError(f"consumer {self._name}: the handler of {type!r}, {name}, {error}") from error.__cause__
+            raise SettingsError(f"consumer {self._name}: {subject} {error}") from error.__cause__
         session = config.with_class(session_annotation(function))
         self.handlers[type] = replace(
             handler,
@@ -119,6 +127,7 @@ class HandlerTable:
             transactional=transactional,
             takes_session=has_session,
             around=session.wrap(wrapper),
+            order_advice=order_problem and f"{subject} {order_problem}",
         )
         if handler.across_types:
             self.sharing_types.append(type)
@@ -139,6 +148,11 @@ class HandlerTable:
 
     def find(self, type: str) -> Registered | None:
         return self.handlers.get(type) or (None if type in self.ignored else self.handlers.get(CATCH_ALL))
+
+    def spelling_advice(self, type: str) -> str | None:
+        """Return a clause that names a registered type which resembles an unknown one, or None if there is none."""
+        similar = _similar_type(type, frozenset([*self.handlers, *self.ignored]))
+        return similar and f"check the spelling, because the consumer has the similar type {similar!r}"
 
     def order(self, type: str) -> Order:
         """Return the order to which events of a type are subject."""

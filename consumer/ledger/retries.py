@@ -85,7 +85,7 @@ class ScheduledRetry:
         reason: See `LeasedRetry`.
         seconds: The retry delay or, for a parked event, the time until it is dead-lettered. None for no deadline.
         attempts, tries, starts: The new counter values.
-        error_class, error, causes, traceback: The handler's exception.
+        error_class, error, causes, traceback: The handler's exception. For a parked event, `error` may hold advice.
         dead_letter: See `LeasedRetry`.
     """
 

@@ -162,7 +162,8 @@ class Bookkeeper:
         if self._consumer.ignores(item.event.type):
             return IGNORED
         error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"
-        return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds, error)
+        spelling = self._consumer.handler_table.spelling_advice(item.event.type)
+        return park_or_dead_letter(item, "no_handler", self._limits.no_handler_seconds, error, spelling)
 
     def _store(self, raw: Connection, outcomes: Mapping[Item, Outcome]) -> None:
         def having(*wanted: Outcome) -> list[Item]:

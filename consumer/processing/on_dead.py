@@ -63,7 +63,7 @@ def _finish(item: Item, letter: DeadLetter) -> Outcome:
         item.next_retry = replace(pending_retry(letter), seconds=_RETRY_SECONDS, starts=row.starts)
         return RETRY
     if failure:
-        note = f"The on_dead callback failed: {brief(failure.error)}"
+        note = f"The on_dead callback failed: {brief(failure.error)}{failure.advice_suffix}"
         traceback = f"{letter.traceback}\n{note}" if letter.traceback else note
         letter = replace(letter, traceback=traceback)
     item.dead_letter = letter

@@ -101,10 +101,20 @@ def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) ->
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The error that kept an event from being applied."""
+    """The error that kept an event from being applied.
+
+    Attributes:
+        advice: The likely mistake in the function's definition, if one is known.
+    """
 
     error: BaseException
     cause: Cause
+    advice: str | None = None
+
+    @property
+    def advice_suffix(self) -> str:
+        """The text to append to a description of the error."""
+        return f"; {self.advice}" if self.advice else ""
 
     @property
     def requested_delay(self) -> float | None:
@@ -208,10 +218,18 @@ class Item:
         self.stage = stage
 
     def fail(self, error: BaseException, cause: Cause) -> None:
-        self.failure = Failure(error, cause)
+        advice = self._order_advice(error)
+        if advice and advice not in getattr(error, "__notes__", ()):  # the items of a batch share their error
+            error.add_note(advice)
+        self.failure = Failure(error, cause, advice)
         self.conflict = None
         if self.stage is not INVALID:
             self.stage = FAILED
+
+    def _order_advice(self, error: BaseException) -> str | None:
+        """Return the advice on the order of the failed function's parameters, if that could explain the error."""
+        function = self.on_dead or self.handler
+        return function.order_advice if function and type(error) in (AttributeError, TypeError) else None
 
     @property
     def blocks_key(self) -> bool:
@@ -381,7 +399,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
     if failure.cause in CRASH_REASONS:
         starts = item.leased_retry.starts if item.leased_retry else item.delivery.count
     safe = SafeError(failure.error)
-    text = safe.summary() + _location_suffix(failure.error, item.handler)
+    text = safe.summary() + _location_suffix(failure.error, item.handler) + failure.advice_suffix
     kind = class_name(failure.error)
     causes = safe.causes()
     traceback = safe.traceback()
@@ -420,19 +438,25 @@ def _postpone(item: Item, seconds: float) -> Outcome:
     return RETRY
 
 
-def park_or_dead_letter(item: Item, reason: str, seconds: float, error: str) -> Outcome:
-    """Park an event for up to `seconds`, or dead-letter it with `error` if that time has expired."""
+def park_or_dead_letter(item: Item, reason: str, seconds: float, error: str, advice: str | None = None) -> Outcome:
+    """Park an event for up to `seconds`, or dead-letter it with `error` if that time has expired.
+
+    Args:
+        advice: The likely cause, which is stored in both cases.
+    """
     row = item.leased_retry
     if row and row.expired and row.reason == reason:
+        if advice:
+            error = f"{error}; {advice}"
         item.dead_letter = DeadLetter(item.delivery, item.event, reason, error, row.attempts)
         return DEAD
-    return park(item, reason, seconds)
+    return park(item, reason, seconds, advice)
 
 
-def park(item: Item, reason: str, seconds: float | None) -> Outcome:
+def park(item: Item, reason: str, seconds: float | None, advice: str | None = None) -> Outcome:
     """Park an event for up to `seconds`, or without a deadline."""
     attempts, tries = _earlier_failures(item)
-    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries)
+    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries, error=advice)
     return PARKED
 
 

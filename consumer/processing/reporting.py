@@ -101,6 +101,16 @@ class Reporter:
                 self._consumer.name, ", ".join(map(repr, types)), extra={"action": "handler_advice"},
             )  # fmt: skip
 
+    def advise_on_parameters(self) -> None:
+        """Warn of parameters that seem to be in the wrong order.
+
+        Such a function need not fail: a batch handler that iterates over its Session finds no events.
+        """
+        for function in (*self._consumer.handler_table.handlers.values(), self._consumer.dead_callback):
+            if function and function.order_advice:
+                extra = {"action": "handler_advice"}
+                _log.warning("consumer %s: %s", self._consumer.name, function.order_advice, extra=extra)
+
     def locked(self, items: Sequence[Item]) -> None:
         if self._locked_log.allows():
             _log.warning(
@@ -155,7 +165,7 @@ class Reporter:
         elif failure.cause in CRASH_REASONS:
             counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         identifier = event.id if event else item.delivery.receipt
-        summary = f"{identifier}: {brief(failure.error)}"
+        summary = f"{identifier}: {brief(failure.error)}{failure.advice_suffix}"
         level = logging.WARNING if failure.cause is Cause.TRANSIENT else logging.ERROR
         number = self._failures[level].record(_repeat_key(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
@@ -214,11 +224,13 @@ class Reporter:
     def _no_handler(self, event_type: str) -> None:
         if event_type not in self._unknown_types and len(self._unknown_types) < _MAX_UNKNOWN_TYPES:
             self._unknown_types.add(event_type)
+            spelling = self._consumer.handler_table.spelling_advice(event_type)
             _log.warning(
                 "no handler for %r in consumer %s: such events are parked, and dead-lettered after %g s "
-                "(CONSUMER_NO_HANDLER_SECONDS); if a handler or task exists, make the worker import its module; "
+                "(CONSUMER_NO_HANDLER_SECONDS); %sif a handler or task exists, make the worker import its module; "
                 "otherwise deploy a handler, or call Consumer.ignore(%r)",
-                event_type, self._consumer.name, self._limits.no_handler_seconds, event_type,
+                event_type, self._consumer.name, self._limits.no_handler_seconds,
+                f"{spelling}; " if spelling else "", event_type,
                 extra={"action": "no_handler"},
             )  # fmt: skip
 

@@ -59,6 +59,7 @@ class Rehearsal:
             self._transactions = DatabaseTransactions(consumer, session or consumer.database, self._ledger)
         self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
         self._reporter = ResultReporter(consumer, ProcessingLimits())
+        self._reporter.advise_on_parameters()
         self._receipts = 0
         self._lifespan = LifespanUser(consumer)
 

@@ -148,6 +148,7 @@ class Worker:
         self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
         self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
         processor.reporter.advise_on_versions()
+        processor.reporter.advise_on_parameters()
         self._state.begin(self._name)
         start_times = StartTimes(context, subscription)
         self._gaps = gaps = GapTracker(context, subscription, start_times.of)
@@ -195,7 +196,8 @@ class Worker:
         every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too
-        every(WATCH_SECONDS, partial(log_unpublished_topics, self._consumer, self._subscription)).reset(WATCH_SECONDS)
+        log_unpublished = partial(log_unpublished_topics, self._consumer, self._subscription, self._transport)
+        every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
         every(0, self._processor.check_database)
         every(0, self.started.set)
         every(takeover / 2, self._rest)

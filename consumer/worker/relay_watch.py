@@ -15,6 +15,8 @@ from consumer.worker.subscription import Subscription
 from outbox.errors import OutboxError, TransportError
 from outbox.loggers import Logger
 from outbox.store import Store, is_readable, read_only_transaction
+from outbox.text.spelling import closest_name
+from outbox.transport import Router, Transport, is_queue
 from outbox.transport.naming import topic_of
 
 _log = Logger("consumer.worker")
@@ -61,7 +63,7 @@ class RelayWatch:
         return None
 
 
-def log_unpublished_topics(consumer: Consumer, subscription: Subscription) -> float | None:
+def log_unpublished_topics(consumer: Consumer, subscription: Subscription, transport: Transport) -> float | None:
     """Name the topics that no relay has published, and return an infinite delay unless Redis failed.
 
     It is not a warning, because a topic whose producer has recorded nothing yet looks the same.
@@ -73,18 +75,30 @@ def log_unpublished_topics(consumer: Consumer, subscription: Subscription) -> fl
         for stream in subscription.published:
             if topic_of(stream) in unpublished and subscription.metadata([stream]):
                 unpublished.remove(topic_of(stream))
+        existing = _other_topics(consumer, transport) if unpublished else set()
     except TransportError as error:
         _log.debug("cannot check for unpublished topics: %s", error)
         return None
     for topic in sorted(unpublished):
+        similar = closest_name(topic, existing)
         _log.info(
-            "consumer %s reads topic %s, on which nothing has been published yet. If events were recorded, their "
-            "producer needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX",
+            "consumer %s reads topic %s, on which nothing has been published yet. %s If the name is right and events "
+            "were recorded, their producer needs a relay on its own database, with the same REDIS_URL and "
+            "OUTBOX_KEY_PREFIX",
             consumer.name,
             topic,
+            f"Did you mean {similar}?" if similar else "Check its spelling.",
             extra={"action": "topic_unpublished", "topic": topic},
         )
     return math.inf
+
+
+def _other_topics(consumer: Consumer, transport: Transport) -> set[str]:
+    """Return the published topics that the consumer does not read. There are none if Redis denies SCAN."""
+    if not isinstance(transport, Router):
+        return set()
+    published = transport.streams.scan_topics() or ()
+    return {topic for topic in published if topic not in consumer.topics and not is_queue(topic)}
 
 
 def _batch_before_backlog(connection: Connection, store: Store) -> int | None:
