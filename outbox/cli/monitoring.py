@@ -70,6 +70,8 @@ def status(
     paused, a schedule is overdue, or a consumer is failing, stalled, absent or paused by a limit. They affect the exit
     code only with --check. An operator's pause is a warning.
 
+    It also covers the streams of other outboxes that this database's consumers read. The database needs no outbox.
+
     Example: as a monitoring probe: outbox status --check
     """
     from outbox import operations
@@ -125,7 +127,7 @@ def top(
     record = {
         "problems": [asdict(each) for each in problems(found.found)],
         "states": [asdict(each) for each in consumer_states(found.found.status)],
-        "recorded": rates.recorded,
+        "recorded": rates.recorded if found.found.status.has_outbox else None,
         "published": rates.published,
         "applied": applied,
     }

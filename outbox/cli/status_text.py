@@ -7,7 +7,7 @@ from typing import get_args
 
 from outbox import operations
 from outbox.doctor import Finding
-from outbox.envelope import QUEUE_PREFIX, Priority
+from outbox.envelope import Priority
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
 from outbox.text.counts import format_count
@@ -79,7 +79,10 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
         memory = f"{found.memory_share:.0%} used"
     relays = "?" if found.relays is None else found.relays
     name = f"outbox {found.outbox} · " if found.outbox else ""
-    yield f"{name}relays {relays} · epoch {found.epoch} · Redis memory: {memory}"
+    outbox = f"{name}relays {relays} · epoch {found.epoch}" if found.has_outbox else "no outbox in this database"
+    yield f"{outbox} · Redis memory: {memory}"
+    if not found.has_outbox:
+        yield "unknown here: the producers' relays, and the events that they have not published yet"
     if found.redis_error:
         yield "showing data from PostgreSQL only"
     for topic, (count, age) in sorted(found.unsealed.items()):
@@ -87,7 +90,7 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     yield from map(state_line, states)
     for consumer in found.consumers:
         yield from schedule_lines(consumer)
-    queues = {QUEUE_PREFIX + queue.queue: queue for queue in found.queues or ()}
+    queues = {queue.stream: queue for queue in found.queues or ()}
     for stream in found.streams:
         yield ""
         yield from _stream_lines(stream, found.redis_error)
@@ -100,7 +103,8 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
                 yield f"  retention waits for the backfill of {plain(group.name)} ({_seconds(group.backfill_seconds)})"
     for topic in found.unknown_topics:
         yield ""
-        yield f"stream {plain(topic)}  nothing recorded yet in the outbox"
+        absence = "nothing recorded yet in the outbox" if found.has_outbox else "no events in Redis"
+        yield f"stream {plain(topic)}  {absence}"
         yield from (f"  group {plain(each.name)}: subscribed" for each in found.consumers if topic in each.topics)
     if found.side_streams:
         yield ""
@@ -114,6 +118,9 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
 
 
 def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
+    if stream.is_foreign:
+        yield _foreign_stream_line(stream)
+        return
     state = f"  PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
     if redis_error and stream.error == redis_error:
         yield f"stream {stream.stream}  ? entries{state}"
@@ -127,6 +134,12 @@ def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> I
         yield f"  entries removed outside the relay: {stream.missing:,}"
     if not stream.groups and not stream.error:
         yield "  no consumer has read this stream"
+
+
+def _foreign_stream_line(stream: operations.StreamStatus) -> str:
+    entries = "?" if stream.error else f"{stream.entries:,}"
+    noun = "entry" if entries == "1" else "entries"
+    return f"stream {plain(stream.stream)}  {entries} {noun}  not from this database"
 
 
 def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:

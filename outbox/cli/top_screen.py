@@ -100,6 +100,8 @@ class Screen:
             f"relays {'?' if status.relays is None else status.relays}",
             f"{unsealed(last.found):,} awaiting a relay",
         ]
+        if not status.has_outbox:
+            words = ["no outbox in this database", time.strftime("%H:%M:%S"), "relays and unpublished events unknown"]
         if status.memory_share is not None:
             words.append(f"Redis memory {status.memory_share:.0%}")
         return Text(" · ".join(words), style="bold", no_wrap=True, overflow="ellipsis")
@@ -108,12 +110,15 @@ class Screen:
         rates = [each.rates for each in self.snapshots if each.rates]
         if not rates:
             return [Text("events per second: available after the next refresh", no_wrap=True, overflow="ellipsis")]
+        series = {
+            "recorded": [each.recorded for each in rates],
+            "published": [each.published for each in rates],
+            "applied": [sum(each.applied.values()) for each in rates],
+        }
+        if not self.snapshots[-1].found.status.has_outbox:
+            del series["recorded"]
         lines = []
-        for name, values in (
-            ("recorded", [each.recorded for each in rates]),
-            ("published", [each.published for each in rates]),
-            ("applied", [sum(each.applied.values()) for each in rates]),
-        ):
+        for name, values in series.items():
             bars = _bars(values[-max(1, width - 30) :]) if len(values) > 1 else ""
             lines.append(Text(f"{name:9} {values[-1]:>10,.0f}/s  {bars}", no_wrap=True, overflow="crop"))
         return lines
@@ -207,13 +212,14 @@ def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height:
         (each.stream, group.name): group for each in found.status.streams for group in each.groups
     }
     for queue in sorted(found.status.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
-        stream, rates = QUEUE_PREFIX + queue.queue, last.rates.applied if last.rates else {}
+        stream = queue.stream
+        rates = last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))
         group = groups.get((stream, queue.group))
         failures = [_number(group.waiting), _number(group.dead)] if group else ["-", "-"]
         rows.append(
             [
-                queue.queue,
+                stream.removeprefix(QUEUE_PREFIX),
                 queue.group or "no consumer",
                 states.get(queue.group or "", "-"),
                 "-" if rate is None else f"{rate:,.0f}",

@@ -3,6 +3,7 @@
 - `models`: result types. Their field names are the keys of the JSON output.
 - `connections`: connections and timeouts for one operation.
 - `stream_status`: the status of streams, consumer groups and replay streams.
+- `foreign_streams`: the status of the streams that the database's consumers read and its outbox does not publish.
 - `consumer_status`: consumers' subscriptions and failures.
 - `leftovers`: whether a consumer's rows are current, or it now runs with another database.
 - `queue_status`: the status of job queues.

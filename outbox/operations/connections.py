@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 
+from outbox.errors import SchemaError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings
@@ -30,16 +31,57 @@ def opened(
         SettingsError: ``OUTBOX_NAME`` differs from the stored name.
         psycopg.Error: PostgreSQL is unreachable.
     """
+    with _connected(settings, redis_seconds) as (connection, transport):
+        with _timeout(connection, database_seconds):
+            store = _open_store(settings, connection, transport)
+        yield store, connection, transport
+
+
+@contextmanager
+def opened_site(
+    settings: RelaySettings,
+    consumer_schema: str,
+    redis_seconds: float | None = None,
+    database_seconds: float | None = None,
+) -> Iterator[tuple[Store | None, Connection, Router]]:
+    """Like `opened`, but yield no store if the database has only consumer tables (see `has_only_consumers`).
+
+    The transport then takes qualified stream names.
+
+    Raises:
+        SchemaError: The database has neither set of tables, or the set that is used has an incompatible revision.
+    """
+    with _connected(settings, redis_seconds) as (connection, transport):
+        with _timeout(connection, database_seconds):
+            try:
+                store = _open_store(settings, connection, transport)
+            except SchemaError:
+                if not schemas.has_only_consumers(connection, settings.schema_name, consumer_schema):
+                    raise
+                schemas.check_revision(connection, "consumer", consumer_schema)
+                store = None
+        yield store, connection, transport
+
+
+@contextmanager
+def _connected(settings: RelaySettings, redis_seconds: float | None) -> Iterator[tuple[Connection, Router]]:
     transport = Router.from_url(
         settings.redis_url.get_secret_value(),
         prefix=settings.key_prefix,
         timeout_seconds=redis_seconds or settings.redis_timeout_seconds,
     )
-    with closing(transport):
-        url = settings.database_url.get_secret_value()
-        with connections.connect(url, "outbox operations", autocommit=True) as connection:
-            store = Store(settings.schema_name)
-            with connections.response_timeout(connection, database_seconds) if database_seconds else nullcontext():
-                schemas.check_revision(connection, "outbox", settings.schema_name)
-                transport.select_namespace(store.names.namespace(connection, settings.name))
-            yield store, connection, transport
+    url = settings.database_url.get_secret_value()
+    with closing(transport), connections.connect(url, "outbox operations", autocommit=True) as connection:
+        yield connection, transport
+
+
+def _timeout(connection: Connection, seconds: float | None) -> AbstractContextManager[object]:
+    return connections.response_timeout(connection, seconds) if seconds else nullcontext()
+
+
+def _open_store(settings: RelaySettings, connection: Connection, transport: Router) -> Store:
+    """Check the outbox's tables, and select its namespace."""
+    store = Store(settings.schema_name)
+    schemas.check_revision(connection, "outbox", settings.schema_name)
+    transport.select_namespace(store.names.namespace(connection, settings.name))
+    return store

@@ -166,7 +166,7 @@ def published_topics(transport: Router, topics: Collection[str], identity: str) 
         if not isinstance(entries, TransportError) and entries
     }
     streams = first_streams(topics)
-    with _unnamed_streams(transport):
+    with unnamed_streams(transport):
         owners = transport.owners(streams)
     for stream, owner in owners.items():
         if owner:
@@ -195,7 +195,7 @@ def outdated_consumers(
     }
     if not topics:
         return {}
-    with _unnamed_streams(transport):
+    with unnamed_streams(transport):
         unnamed = transport.look(first_streams(topics))
     current = {name: report for name, report in reports.items() if report.is_current}
     suspects = {(topic, name) for topic, name in _active_groups(unnamed) if name not in current}
@@ -225,7 +225,7 @@ def first_streams(topics: Iterable[str]) -> list[str]:
 
 
 @contextmanager
-def _unnamed_streams(transport: Router) -> Iterator[None]:
+def unnamed_streams(transport: Router) -> Iterator[None]:
     """Address the unnamed outbox's streams within the block."""
     namespace = transport.namespace
     transport.select_namespace(Namespace())

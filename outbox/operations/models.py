@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final
 
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
+from outbox.envelope import QUEUE_PREFIX
+from outbox.transport import QueueState
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -34,12 +37,14 @@ class GroupStatus:
     Attributes:
         unacknowledged: The backlog: pending, undelivered and sealed but unpublished events. For a queue, or if Redis is
             unavailable or has lost data, all events in batches after `acked_batch`, which is never an undercount.
+            In a foreign stream it omits unpublished events, and is the stream's length if `undelivered` is unknown.
         unacknowledged_seconds: Time since the oldest batch of the backlog was sealed, if there is one.
         undelivered: Unread events, or None if unknown. Counted from sealed batches, because the server's ``lag`` is
             null or wrong after trims and deletions.
         pending: Events delivered but not acknowledged.
         oldest_pending_seconds: Age of the oldest pending entry. None if there is none, and for queues.
-        acked_batch: The batch up to which all events are acknowledged, as last persisted by a relay.
+        acked_batch: The batch up to which all events are acknowledged, as last persisted by a relay. 0 in a foreign
+            stream.
         still_seconds: Time since `acked_batch` advanced.
         idle_seconds: Time since a member last polled. None if the group has no members.
         there: Whether the group exists in Redis. None if Redis was not queried.
@@ -76,9 +81,9 @@ class StreamStatus:
     """The status of a stream and its groups.
 
     Attributes:
-        batch: The stream's newest sealed batch.
+        batch: The stream's newest sealed batch, or in a foreign stream its newest published one.
         published_batch: The newest batch in Redis. None if the stream was lost or never published.
-        unpublished: Sealed events not in Redis. None if Redis is unavailable.
+        unpublished: Sealed events not in Redis. None if Redis is unavailable or the stream is foreign.
         unpublished_seconds: Time since the oldest of them was sealed, if its batch is known.
         entries: Stream length.
         missing: Entries removed outside the relay.
@@ -86,6 +91,9 @@ class StreamStatus:
         paused_seconds: Time since the pause began.
         error: The reason the stream is unusable or was not inspected.
         oldest_seconds: For a queue without a consumer, the time since its oldest retained batch was sealed.
+        is_foreign: Whether this database's consumers read it and another outbox publishes it. It then has the name
+            of `LocalOutbox.status_name`, and only their groups. Pauses and missing entries are unknown.
+        added_entries: For a foreign stream other than a queue, the entries added since it was created in Redis.
     """
 
     stream: str
@@ -100,6 +108,8 @@ class StreamStatus:
     error: str | None
     groups: list[GroupStatus]
     oldest_seconds: float | None = None
+    is_foreign: bool = False
+    added_entries: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +140,7 @@ class QueueBacklog:
 
     Attributes:
         overdue_seconds: Time since the first delayed job became due, or 0.
+        foreign_stream: The name in `Status.streams`, if the jobs do not come from this database's outbox.
     """
 
     queue: str
@@ -138,32 +149,47 @@ class QueueBacklog:
     orphaned: int
     oldest_ready_seconds: float | None
     overdue_seconds: float
+    foreign_stream: str | None = None
+
+    @classmethod
+    def of(cls, state: QueueState) -> QueueBacklog:
+        overdue = max(0.0, time.time() - state.next_due.timestamp()) if state.next_due else 0.0
+        return cls(state.queue, state.group, dict(state.counts), state.orphaned, state.oldest_ready_seconds, overdue)
+
+    @property
+    def stream(self) -> str:
+        """The queue's name in `Status.streams`."""
+        return self.foreign_stream or QUEUE_PREFIX + self.queue
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The status of the outbox and its streams.
+    """The status of a database's outbox, of its streams, and of the foreign streams that its consumers read.
 
     Attributes:
-        relays: Connected relays. None behind a pooler.
+        relays: Connected relays. None behind a pooler, or without an outbox.
+        epoch, batch: The current epoch and the newest sealed batch. None without an outbox.
         memory_share: Fraction of Redis memory in use, 0 to 1. None if there is no limit or Redis is unavailable.
         redis_error: The error from a failed Redis request. If set, only values from PostgreSQL are reliable.
         unsealed: Count and maximum age of committed but unsealed events, by topic. Counted up to a million.
         side_streams: Replay streams with entries, dead letters or waiting events.
         stale: The `StaleRelay` message if this database cannot publish, otherwise None.
         moved: The outbox comes from another cluster and no relay has adopted it. All its events count as `unsealed`.
-        consumers: Each consumer's subscriptions, and its failures and gaps in this outbox's streams, sorted by name.
-        unknown_topics: Topics that a consumer reads but on which nothing was ever recorded.
+        consumers: Each consumer's subscriptions, failures and gaps, sorted by name. For a consumer with another
+            database, only the failures and gaps in this outbox's streams.
+        unknown_topics: Topics that a consumer reads but on which nothing was ever recorded. Without an outbox, those
+            of which Redis has no stream.
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
         outbox: The outbox's name, if it has one.
         outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.
         queues: The unfinished jobs of each queue, or None if Redis is unavailable.
         unrecorded_tables: By name, why the changes of a table that `outbox_record_changes` records can be missed.
+        has_outbox: False if the database has only consumer tables. All streams are then foreign.
     """
 
     relays: int | None
-    epoch: int
-    batch: int
+    epoch: int | None
+    batch: int | None
     memory_share: float | None
     redis_error: str | None
     unsealed: dict[str, tuple[int, float]]
@@ -178,6 +204,7 @@ class Status:
     outdated_consumers: dict[str, list[str]] = field(default_factory=dict)
     queues: list[QueueBacklog] | None = None
     unrecorded_tables: dict[str, str] = field(default_factory=dict)
+    has_outbox: bool = True
 
     @property
     def unpublished(self) -> int:

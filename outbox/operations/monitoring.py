@@ -11,7 +11,7 @@ import psycopg
 
 from outbox.errors import SchemaError, TransportError
 from outbox.extension import consumer_extension
-from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
+from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened, opened_site
 from outbox.operations.consumer_status import count_workers, listed_workers, merge_consumers
 from outbox.operations.leftovers import current_counts, leftover_consumers, read_leftover_consumers
 from outbox.operations.models import FailureCounts, Overview
@@ -26,7 +26,7 @@ from outbox.operations.stream_status import (
 )
 from outbox.postgres import connections
 from outbox.settings import RelaySettings, Settings
-from outbox.store import Connection, open_transactions, prepared_transactions
+from outbox.store import Connection, Store, open_transactions, prepared_transactions
 from outbox.transport import Router
 from outbox.transport.reports import ConsumerStatus
 
@@ -74,7 +74,9 @@ def overview(
     seconds: float = DATABASE_TIMEOUT_SECONDS,
     since: Mapping[str, int] = MappingProxyType({}),
 ) -> Overview:
-    """Return a monitoring snapshot. Read-only and cheap enough to poll.
+    """Return a monitoring snapshot of the outbox. Read-only and cheap enough to poll.
+
+    It omits foreign streams, because their own relays export their metrics.
 
     Args:
         consumer_schema: See `status`.
@@ -82,21 +84,43 @@ def overview(
         since: Batch number per stream after which `Overview.sealed` counts.
 
     Raises:
-        SchemaError, psycopg.Error: See `status`.
+        SchemaError: The outbox's tables are missing or have an incompatible revision.
+        psycopg.Error: See `status`.
     """
-    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
-        found, known = collect_status(store, connection, transport, consumer_schema, seconds, MONITORING_COUNT_LIMIT)
-        with connections.response_timeout(connection, seconds):
-            sizes = store.status.sizes(connection)
-            sizes |= consumer_extension().table_sizes(connection, consumer_schema)
-            readers = _subscriptions(connection, consumer_schema, known.leftovers)
-            failures = FailureCounts(readers, known.dead, known.waiting)
-            oldest = _oldest_transaction_seconds(connection)
-            parts = {(each.stream, since[each.stream], each.batch) for each in found.streams if each.stream in since}
-            sealed = {
-                stream: events for (stream, _, _), (events, _) in store.batches.range_totals(connection, parts).items()
-            }
-        return Overview(found, failures, sizes, oldest, sealed)
+    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as site:
+        return _overview(*site, consumer_schema, seconds, since, with_foreign=False)
+
+
+def site_overview(settings: RelaySettings, consumer_schema: str, seconds: float, since: Mapping[str, int]) -> Overview:
+    """Return `overview` with the foreign streams, for live views. The database need not have an outbox."""
+    with opened_site(settings, consumer_schema, REDIS_TIMEOUT_SECONDS, seconds) as site:
+        return _overview(*site, consumer_schema, seconds, since, with_foreign=True)
+
+
+def _overview(
+    store: Store | None,
+    connection: Connection,
+    transport: Router,
+    consumer_schema: str,
+    seconds: float,
+    since: Mapping[str, int],
+    *,
+    with_foreign: bool,
+) -> Overview:
+    found, known = collect_status(
+        store, connection, transport, consumer_schema, seconds, MONITORING_COUNT_LIMIT, with_foreign=with_foreign
+    )
+    with connections.response_timeout(connection, seconds):
+        sizes = store.status.sizes(connection) if store else {}
+        sizes |= consumer_extension().table_sizes(connection, consumer_schema)
+        readers = _subscriptions(connection, consumer_schema, known.leftovers)
+        failures = FailureCounts(readers, known.dead, known.waiting)
+        oldest = _oldest_transaction_seconds(connection)
+        own = [each for each in found.streams if each.stream in since and not each.is_foreign]
+        parts = {(each.stream, since[each.stream], each.batch) for each in own}
+        totals = store.batches.range_totals(connection, parts) if store else {}
+    sealed = {stream: events for (stream, _, _), (events, _) in totals.items()}
+    return Overview(found, failures, sizes, oldest, sealed)
 
 
 def detailed_overview(
@@ -111,7 +135,7 @@ def detailed_overview(
         SchemaError, psycopg.Error: See `status`.
     """
     seconds = DATABASE_TIMEOUT_SECONDS
-    with opened(settings, redis_seconds, seconds) as (store, connection, transport):
+    with opened_site(settings, consumer_schema, redis_seconds, seconds) as (store, connection, transport):
         found, known = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
         with connections.response_timeout(connection, seconds):
             readers = _subscriptions(connection, consumer_schema, known.leftovers)
@@ -141,7 +165,7 @@ def stored_consumer_states(
         consumers = merge_consumers({name: stored[name] for name in stored.keys() - leftovers}, reports, ())
         workers = count_workers(transport, consumers, listed_workers(transport))
     states = {each.name: state_without_outbox(replace(each, workers=workers.get(each.name))) for each in consumers}
-    with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is elsewhere, or this role may not read it
+    with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is outdated, or this role may not read it
         found = status(settings, consumer_schema)
         readers = {each.consumer for each in backlogs(found)}
         states |= {each.name: each for each in consumer_states(found) if each.name in readers}

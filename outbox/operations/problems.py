@@ -222,6 +222,8 @@ class _GroupRemedies:
 
     def __init__(self, status: Status, thresholds: Thresholds) -> None:
         self._streams = status.streams
+        self._foreign = {each.stream for each in status.streams if each.is_foreign}
+        self._has_outbox = status.has_outbox
         self._consumers = {each.name: each for each in status.consumers}
         self._absent = {each.name for each in consumer_states(status, thresholds) if each.state == "absent"}
 
@@ -229,7 +231,8 @@ class _GroupRemedies:
         """Return the remedy for a problem of a consumer's group, given the advice for a group that it still reads."""
         consumer = self._consumers.get(name) or ConsumerStatus(name, [])
         topic = topic_of(stream)
-        leave = f"`outbox drop-group {name} --topic {topic}`"
+        where = " with the producer's database" if stream in self._foreign or not self._has_outbox else ""
+        leave = f"`outbox drop-group {name} --topic {topic}`{where}"
         if consumer.has_left(topic):
             return (
                 f"Subscribe the consumer to {_source(topic)} again, or leave it for good with {leave}. "
@@ -239,7 +242,7 @@ class _GroupRemedies:
             return if_subscribed
         if consumer.reported_seconds is None and self._known_topics(consumer) - {topic}:
             return f"{if_subscribed} If it no longer reads {_source(topic)}, run {leave}."
-        return f"{if_subscribed} If it is decommissioned, run `outbox drop-group {name}`.{after_decommissioning}"
+        return f"{if_subscribed} If it is decommissioned, run `outbox drop-group {name}`{where}.{after_decommissioning}"
 
     def _known_topics(self, consumer: ConsumerStatus) -> set[str]:
         streams = [each.stream for each in self._streams for group in each.groups if group.name == consumer.name]
@@ -265,10 +268,11 @@ def _source(stream: str) -> str:
 
 def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
     if found.status.redis_error:
+        outbox = "the outbox" if found.status.has_outbox else "the producer's outbox"
         yield error(
             "redis-unavailable",
             f"Redis is unavailable: {found.status.redis_error.removeprefix('Redis: ').rstrip('.')}",
-            "Events remain in the outbox. Check that Redis is running and REDIS_URL is correct.",
+            f"Events remain in {outbox}. Check that Redis is running and REDIS_URL is correct.",
         )
 
 
@@ -301,7 +305,18 @@ def unpublished_seconds(status: Status) -> float:
     return max(ages, default=0.0)
 
 
+def is_producer(status: Status) -> bool:
+    """Return whether the database needs a relay. Django creates an outbox even for a service that only consumes."""
+    if not status.has_outbox:
+        return False
+    is_unused = not (status.batch or status.unsealed or status.relays or status.stale or status.moved)
+    only_consumes = bool(status.streams) and all(stream.is_foreign for stream in status.streams)
+    return not (is_unused and only_consumes)
+
+
 def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
+    if not is_producer(found.status):
+        return
     status, age = found.status, unpublished_seconds(found.status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
     if status.stale:
@@ -377,6 +392,8 @@ def _cleanup(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     retention = found.status.retention_seconds or math.inf
     remedies = _GroupRemedies(found.status, thresholds)
     for stream in found.status.streams:
+        if stream.is_foreign:  # its outbox has its own retention
+            continue
         for cause, do in _cleanup_delays(stream, retention, thresholds.max_age_seconds, remedies):
             what = f"cleanup of {_source(stream.stream)} waits for {cause}"
             yield warning("cleanup-delayed", what, do).about(topics=[topic_of(stream.stream)])
@@ -421,9 +438,21 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     for consumer in status.consumers:
         for topic in consumer.topics:
             if topic in status.unknown_topics and not consumer.schedules:  # ticks bypass the outbox
-                finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
+                finding = _absent_topic(consumer.name, topic)
+                if status.has_outbox:
+                    finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
                 forget = f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
                 yield replace(finding, do=remedies.remedy(consumer.name, topic, finding.do, forget))
+
+
+def _absent_topic(consumer: str, topic: str) -> Finding:
+    """Report a topic without a stream where no outbox can tell whether it ever had events."""
+    return warning(
+        "topic-unknown",
+        f"consumer {consumer} reads {_source(topic)}, of which Redis has no events",
+        "If the name is wrong, correct it and restart the consumer. Check that the producer has the same REDIS_URL "
+        "and OUTBOX_KEY_PREFIX. If it has not published since Redis was started or emptied, no action is needed.",
+    ).about(consumer, [topic])
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
@@ -445,7 +474,7 @@ def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    if found.oldest_transaction_seconds > TRANSACTION_SECONDS:
+    if found.status.has_outbox and found.oldest_transaction_seconds > TRANSACTION_SECONDS:
         yield warning(
             "oldest-transaction",
             f"a transaction has been open for {format_duration(found.oldest_transaction_seconds)}",

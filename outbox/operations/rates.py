@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from outbox import clock
-from outbox.operations import Overview, overview
+from outbox.operations import Overview, StreamStatus
+from outbox.operations.monitoring import site_overview
 from outbox.settings import RelaySettings
 
 #: Response timeout after which PostgreSQL is reported as unavailable.
@@ -21,7 +22,7 @@ class Rates:
 
     Attributes:
         recorded: Committed to the outbox.
-        published: Added to streams and queues, including republished events.
+        published: Added to streams and queues, including republished events. Omits foreign queues.
         applied: Acknowledged, by stream and group.
     """
 
@@ -51,7 +52,7 @@ def take_snapshot(
         SchemaError, psycopg.Error: See `outbox.operations.status`.
     """
     since = {stream.stream: stream.batch for stream in before.found.status.streams} if before else {}
-    found = overview(settings, consumer_schema, RESPONSE_TIMEOUT_SECONDS, since)
+    found = site_overview(settings, consumer_schema, RESPONSE_TIMEOUT_SECONDS, since)
     at = clock.monotonic()
     return StatusSnapshot(at, found, _rates(before.found, found, at - before.at) if before else None)
 
@@ -71,9 +72,8 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
         old = earlier.get(stream.stream)
         sealed = now.sealed.get(stream.stream, 0)
         recorded += sealed
-        if old is None or old.unpublished is None or stream.unpublished is None:
+        if old is None or (new := _published(old, stream, sealed)) is None:
             continue
-        new = max(0, sealed + old.unpublished - stream.unpublished)
         published += new
         left = {group.name: group.outstanding for group in old.groups}
         for group in stream.groups:
@@ -81,6 +81,15 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
             if was is not None and rest is not None:
                 applied[stream.stream, group.name] = max(0, new + was - rest) / seconds
     return Rates(max(0.0, recorded) / seconds, published / seconds, applied)
+
+
+def _published(before: StreamStatus, now: StreamStatus, sealed: int) -> int | None:
+    """Return the number of events published between two snapshots of a stream, or None if unknown."""
+    if before.added_entries is not None and now.added_entries is not None:
+        return max(0, now.added_entries - before.added_entries)
+    if before.unpublished is None or now.unpublished is None:
+        return None
+    return max(0, sealed + before.unpublished - now.unpublished)
 
 
 def unsealed(found: Overview) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.envelope import is_queue
 from outbox.operations.failures import dead_noun, describe_failing, describe_pause, failure_noun, report_age, total
 from outbox.operations.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
 from outbox.text.counts import format_count
@@ -23,7 +23,7 @@ RESTART_SECONDS: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class ConsumerState:
-    """What a consumer is doing, across its topics or queues in one outbox.
+    """What a consumer is doing, across its topics or queues in one `Status`.
 
     Attributes:
         detail: One sentence that explains the state. It may contain an operator's text.
@@ -110,7 +110,7 @@ def _stream_backlogs(status: Status) -> Iterator[Backlog]:
 def _queue_backlogs(status: Status) -> Iterator[Backlog]:
     groups: dict[str, GroupStatus] = {each.stream: group for each in status.streams for group in each.groups}
     for queue in status.queues or ():
-        stream = QUEUE_PREFIX + queue.queue
+        stream = queue.stream
         idle = groups[stream].idle_seconds if stream in groups else None
         # Only workers move due jobs to the ready lists, and requeue orphaned ones. Other delayed jobs are no backlog.
         count = queue.counts["ready"] + queue.counts["running"] + (queue.overdue_seconds > 0)

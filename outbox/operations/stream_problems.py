@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from outbox.doctor import Finding, error, split_remedy
+from outbox.doctor import Finding, error, split_remedy, warning
 from outbox.operations.models import Overview, Status, StreamStatus, Thresholds
 from outbox.operations.states import consumer_states
 from outbox.text.formatting import format_duration
@@ -23,8 +23,7 @@ def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding
         if stream.paused:
             paused.setdefault((topic_of(stream.stream), stream.paused), []).append(stream)
         if stream.error and stream.error != found.status.redis_error:
-            what = f"stream {stream.stream} cannot be used: {stream.error}"
-            yield error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
+            yield _unusable(found.status, stream)
     for (topic, reason), lanes in paused.items():
         if is_queue(topic):
             source = f"queue {queue_of(topic)}"
@@ -38,6 +37,19 @@ def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding
             what += f": {cause}"
         do = f"{remedy} {_GENERAL_REMEDIES.get(reason, '')}".strip()
         yield error("stream-paused", what, do).about(topics=[topic])
+
+
+def _unusable(status: Status, stream: StreamStatus) -> Finding:
+    if not stream.is_foreign:
+        what = f"stream {stream.stream} cannot be used: {stream.error}"
+        return error("stream-unusable", *split_remedy(what, "Run: outbox doctor"))
+    # A producer's Redis user may be restricted to its own topics, which does not delay any event.
+    report = warning if status.has_outbox else error
+    return report(
+        "stream-unusable",
+        f"the backlog of stream {stream.stream} is unknown: {stream.error}",
+        f"Check that the Redis user may read {topic_of(stream.stream)} (`outbox acl`), and run `consumer doctor`.",
+    )
 
 
 def _topic_cause(status: Status, thresholds: Thresholds, topic: str, lanes: Sequence[StreamStatus]) -> tuple[str, str]:

@@ -10,7 +10,7 @@ from typing import TypeVar
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
-from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened
+from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened_site
 from outbox.operations.consumer_status import (
     Counts,
     count_workers,
@@ -24,6 +24,7 @@ from outbox.operations.consumer_status import (
     shared_names,
     stored_consumers,
 )
+from outbox.operations.foreign_streams import ForeignStreams, LocalOutbox, Reader, read_foreign_streams
 from outbox.operations.leftovers import current_counts, leftover_consumers
 from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
@@ -55,35 +56,164 @@ def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
         consumer_schema: Schema of the consumer tables, if they share this database.
 
     Raises:
-        SchemaError: The tables are missing or have an incompatible revision.
+        SchemaError: The database has neither outbox nor consumer tables, or they have an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable. Redis failures are reported in `Status.redis_error` instead.
     """
-    with opened(settings, REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS) as (store, connection, transport):
-        found, stored = collect_status(
-            store, connection, transport, consumer_schema, DATABASE_TIMEOUT_SECONDS, STATUS_COUNT_LIMIT
-        )
+    seconds = DATABASE_TIMEOUT_SECONDS
+    with opened_site(settings, consumer_schema, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
+        found, stored = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
         return with_replay_streams(found, transport, stored)
 
 
 def with_replay_streams(found: Status, transport: Router, stored: _StoredState) -> Status:
     """Add the replay streams to a result of `collect_status`."""
-    topics = {topic_of(stream.stream) for stream in found.streams}
-    return replace(found, side_streams=_replay_streams(None if found.redis_error else transport, topics, stored))
+    topics = {topic_of(stream.stream) for stream in found.streams if not stream.is_foreign}
+    own = _replay_streams(None if found.redis_error else transport, topics, stored)
+    return replace(found, side_streams=[*own, *stored.foreign_replay_streams])
 
 
 def collect_status(
-    store: Store, connection: Connection, transport: Router, consumer_schema: str, seconds: float, counted: int
+    store: Store | None,
+    connection: Connection,
+    transport: Router,
+    consumer_schema: str,
+    seconds: float,
+    counted: int,
+    *,
+    with_foreign: bool = True,
 ) -> tuple[Status, _StoredState]:
-    """Return `status` without replay streams. The number of round trips is independent of the number of streams."""
+    """Return `status` without replay streams. The number of round trips is independent of the number of streams.
 
-    def with_timeout(query: Callable[[], T]) -> T:
-        with connections.response_timeout(connection, seconds):
+    Args:
+        store: None if the database has only consumer tables.
+        with_foreign: If False, omit the foreign streams, and the failures and gaps in other outboxes' namespaces.
+    """
+    site = _Site(connection, transport, consumer_schema, seconds, counted)
+    found, stored = _outbox_status(site, store, with_foreign) if store else _status_without_outbox(site)
+    if found.redis_error or not with_foreign:
+        return found, stored
+    # Without an outbox, the status has only the consumers that have tables here.
+    readers = [
+        Reader(each.name, each.topics, stored.registered_topics.get(each.name, ()))
+        for each in found.consumers
+        if each.is_local or store is None
+    ]
+    try:
+        foreign = read_foreign_streams(transport, stored.outbox, readers, stored.failure_counts)
+    except TransportError as error:
+        return replace(found, redis_error=str(error), unknown_topics=[], queues=None), stored
+    return _add_foreign(found, foreign), replace(stored, foreign_replay_streams=foreign.replay_streams)
+
+
+def _add_foreign(found: Status, foreign: ForeignStreams) -> Status:
+    return replace(
+        found,
+        streams=[*found.streams, *foreign.streams],
+        queues=[*(found.queues or ()), *foreign.queues] if foreign.queues else found.queues,
+        unknown_topics=sorted(set(found.unknown_topics) - foreign.topics),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Site:
+    """The servers that a status is read from.
+
+    Attributes:
+        seconds: Timeout for each PostgreSQL request.
+        counted: The limit for counting unsealed and waiting events.
+    """
+
+    connection: Connection
+    transport: Router
+    consumer_schema: str
+    seconds: float
+    counted: int
+
+    def with_timeout(self, query: Callable[[], T]) -> T:
+        with connections.response_timeout(self.connection, self.seconds):
             return query()
 
+    def stored_consumers(self) -> dict[str, ConsumerStatus]:
+        return self.with_timeout(lambda: stored_consumers(self.connection, self.consumer_schema))
+
+    def count_failures(self, leftovers: Collection[str]) -> tuple[Counts | None, Counts | None]:
+        """Count dead letters and waiting events by qualified stream and consumer."""
+        dead, waiting = self.with_timeout(lambda: count_failures(self.connection, self.consumer_schema, self.counted))
+        return current_counts(dead, leftovers), current_counts(waiting, leftovers)
+
+    def read_reports(self, stored: Collection[str]) -> tuple[dict[str, ConsumerStatus], set[str], list[WorkerReport]]:
+        """Return the consumers' reports, those of `stored` whose rows are left over, and the listed workers.
+
+        Raises:
+            TransportError: Redis failed.
+        """
+        transport = self.transport
+        reports = transport.reports.read() if transport.reports else {}
+        in_both = reports.keys() & stored
+        leftovers = self.with_timeout(
+            lambda: leftover_consumers(self.connection, self.consumer_schema, transport, in_both)
+        )
+        listed = listed_workers(transport)
+        for worker in listed:
+            if worker.running and worker.consumer not in stored:  # it replaces a lost report only after its call
+                reports.setdefault(worker.consumer, ConsumerStatus(worker.consumer, worker.topics))
+        for name, topics in shared_names(listed).items():
+            if name in reports:
+                reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
+        return reports, leftovers, listed
+
+
+def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
+    """Return the status of the consumers that have tables in this database, without their streams."""
+    transport = site.transport
+    registered = site.stored_consumers()
+    consumers = merge_consumers(registered, {}, ())
+    leftovers: set[str] = set()
+    unknown: set[str] = set()
+    share, redis_error = None, None
+    try:
+        share = transport.memory_share()
+        reports, leftovers, listed = site.read_reports(registered)
+        current = {name: each for name, each in registered.items() if name not in leftovers}
+        consumers = merge_consumers(current, {name: reports[name] for name in reports.keys() & registered}, ())
+        workers = count_workers(transport, consumers, listed)
+        consumers = [replace(each, workers=workers.get(each.name)) for each in consumers]
+        subscribed = {topic for consumer in consumers for topic in consumer.topics}
+        unknown = subscribed - published_topics(transport, subscribed, "").keys()
+    except TransportError as error:
+        redis_error = str(error)
+    dead, waiting = site.count_failures(leftovers)
+    stored = _StoredState(
+        dead=dead,
+        waiting=waiting,
+        reported={each.name: each for each in consumers if not each.is_local},
+        leftovers=leftovers,
+        registered_topics={name: each.topics for name, each in registered.items()},
+    )
+    found = Status(
+        relays=None,
+        epoch=None,
+        batch=None,
+        memory_share=share,
+        redis_error=redis_error,
+        unsealed={},
+        streams=[],
+        side_streams=[],
+        consumers=consumers,
+        unknown_topics=sorted(unknown),
+        queues=None if redis_error else [],
+        has_outbox=False,
+    )
+    return found, stored
+
+
+def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Status, _StoredState]:
+    """Return the status of an outbox, its streams and their consumers."""
+    connection, transport, with_timeout = site.connection, site.transport, site.with_timeout
     newest, heads, outbox = with_timeout(
         lambda: (store.batches.newest(connection), store.batches.heads(connection), store.epochs.identity(connection))
     )
-    consumers = with_timeout(lambda: stored_consumers(connection, consumer_schema))
+    consumers = site.stored_consumers()
     recorded = {topic_of(head.stream) for head in heads}
     share, retention, redis_error = None, None, None
     reports: dict[str, ConsumerStatus] = {}
@@ -100,17 +230,8 @@ def collect_status(
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
         usable = [name for name, found in markers.items() if isinstance(found, Marker)]
         retention = transport.info(usable[0]).keep_seconds if usable else None
-        reports = transport.reports.read() if transport.reports else {}
-        in_both = consumers.keys() & reports.keys()
-        leftovers = with_timeout(lambda: leftover_consumers(connection, consumer_schema, transport, in_both))
+        reports, leftovers, listed = site.read_reports(consumers)
         consumers = {name: each for name, each in consumers.items() if name not in leftovers}
-        listed = listed_workers(transport)
-        for worker in listed:
-            if worker.running and worker.consumer not in consumers:  # it replaces a lost report only after its call
-                reports.setdefault(worker.consumer, ConsumerStatus(worker.consumer, worker.topics))
-        for name, topics in shared_names(listed).items():
-            if name in reports:
-                reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)
@@ -118,27 +239,38 @@ def collect_status(
     except TransportError as error:
         redis_error = error
     namespace = transport.namespace
-    dead, waiting = with_timeout(lambda: count_failures(connection, consumer_schema, counted))
+    dead, waiting = site.count_failures(leftovers)
     stored = with_timeout(
         lambda: _StoredState(
-            groups_by_stream(store.groups.all(connection)),
-            store.groups.ages(connection),
-            store.groups.backfill_ages(connection),
-            store.pauses.all(connection),
-            localize_counts(current_counts(dead, leftovers), namespace),
-            localize_counts(current_counts(waiting, leftovers), namespace),
+            groups=groups_by_stream(store.groups.all(connection)),
+            ages=store.groups.ages(connection),
+            backfill_ages=store.groups.backfill_ages(connection),
+            pauses=store.pauses.all(connection),
             leftovers=leftovers,
+            registered_topics={name: each.topics for name, each in consumers.items()},
         )
     )
     relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
     location, unsealed = with_timeout(
-        lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, counted))
+        lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, site.counted))
     )
+    recorded |= {*unsealed, *map(topic_of, stored.groups)}
+    local = LocalOutbox(outbox, namespace, recorded)
     merged = merge_consumers(consumers, reports, {topic for topic, is_foreign in other_topics.items() if is_foreign})
-    merged = [replace(localize_consumer(each, namespace), workers=workers.get(each.name)) for each in merged]
-    stored = replace(stored, reported={each.name: each for each in merged if not each.is_local})
-    recorded |= {*unsealed, *other_topics, *map(topic_of, stored.groups)}
-    unknown = set() if redis_error else {topic for consumer in merged for topic in consumer.topics} - recorded
+    merged = [
+        local.rename_streams(each) if each.is_local and with_foreign else localize_consumer(each, namespace)
+        for each in merged
+    ]
+    merged = [replace(each, workers=workers.get(each.name)) for each in merged]
+    stored = replace(
+        stored,
+        outbox=local,
+        dead=local.rename_counts(dead) if with_foreign else localize_counts(dead, namespace),
+        waiting=local.rename_counts(waiting) if with_foreign else localize_counts(waiting, namespace),
+        reported={each.name: each for each in merged if not each.is_local},
+    )
+    subscribed = {topic for consumer in merged for topic in consumer.topics}
+    unknown = set() if redis_error else subscribed - recorded - other_topics.keys()
     observed = []
     for head in heads:
         found, state = markers.get(head.stream, redis_error), states.get(head.stream, redis_error or _NOT_INSPECTED)
@@ -183,7 +315,6 @@ def _queues(
         return None
     found = []
     for state in states:
-        overdue = max(0.0, time.time() - state.next_due.timestamp()) if state.next_due else 0.0
         counts = dict(state.counts)
         group = state.group
         topic = QUEUE_PREFIX + state.queue
@@ -191,7 +322,7 @@ def _queues(
         if group is None and busy:  # Redis has lost the queue, and its workers reopen it only after their calls
             group = busy[0].consumer
             counts["running"] = sum(call.topic == topic for worker in busy for call in worker.calls)
-        found.append(QueueBacklog(state.queue, group, counts, state.orphaned, state.oldest_ready_seconds, overdue))
+        found.append(replace(QueueBacklog.of(state), group=group, counts=counts))
     return found
 
 
@@ -207,14 +338,17 @@ def count_failures(
 class _StoredState:
     """The state of all streams according to PostgreSQL."""
 
-    groups: Mapping[str, Mapping[str, int]]  # last fully acknowledged batch, by stream and group
-    ages: Mapping[tuple[str, str], float]
-    backfill_ages: Mapping[tuple[str, str], float | None]
-    pauses: Mapping[str, StoredPause]
-    dead: Counts | None
-    waiting: Counts | None
+    outbox: LocalOutbox = field(default_factory=LocalOutbox)
+    groups: Mapping[str, Mapping[str, int]] = field(default_factory=dict)  # last fully acknowledged batch, by stream
+    ages: Mapping[tuple[str, str], float] = field(default_factory=dict)
+    backfill_ages: Mapping[tuple[str, str], float | None] = field(default_factory=dict)
+    pauses: Mapping[str, StoredPause] = field(default_factory=dict)
+    dead: Counts | None = None
+    waiting: Counts | None = None
     reported: Mapping[str, ConsumerStatus] = field(default_factory=dict)  # consumers whose tables are elsewhere
     leftovers: Collection[str] = ()  # consumers whose rows in this database are ignored
+    registered_topics: Mapping[str, Sequence[str]] = field(default_factory=dict)  # by consumer, with earlier ones
+    foreign_replay_streams: Sequence[ReplayStreamStatus] = ()  # read together with the foreign streams
 
     def failure_counts(self, stream: str, consumer: str) -> tuple[int | None, int | None]:
         """Return the consumer's number of dead letters and of waiting events in a stream."""

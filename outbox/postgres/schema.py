@@ -181,6 +181,18 @@ def has_tables_sql(branch: Branch, schema: str) -> str:
     return f"{exists_sql(schema, f'{branch}_schema_version')} AND {exists_sql(schema, first_table)}"
 
 
+def has_only_consumers(connection: psycopg.Connection[Any], outbox_schema: str, consumer_schema: str) -> bool:
+    """Return whether the consumer tables exist, and the outbox's neither exist nor are expected.
+
+    An outbox schema that is neither the default nor the consumers' was configured for an outbox, and may be misspelt.
+    """
+    if outbox_schema not in ("public", consumer_schema):
+        return False
+    has_outbox = exists_sql(outbox_schema, "outbox_epoch")
+    query = f"SELECT WHERE {has_tables_sql('consumer', consumer_schema)} AND NOT {has_outbox}"
+    return bool(connection.execute(query.encode()).rowcount)
+
+
 def upgrade_statements(branch: Branch, *, schema: str = "public", since: str | None = None) -> list[str]:
     """Return the statements of `upgrade`, to run in the caller's transaction on an existing schema.
 

@@ -331,6 +331,15 @@ class ListTransport(RelayedTransport):
             )
         ]
 
+    def queue_states(self, streams: Sequence[str]) -> dict[str, QueueState]:
+        """Return the readable ones of the given queues in one round trip, without counting finished jobs."""
+        replies = self._script(INSPECT, [(stream, ("state", "")) for stream in streams])
+        return {
+            stream: parse_queue_state(self.namespace.qualify(stream), reply)
+            for stream, reply in zip(streams, replies, strict=True)
+            if not isinstance(reply, TransportError)
+        }
+
     def _registered(self) -> list[str]:
         """Return the streams of the covered outboxes' queues."""
         registered = self._registry.streams()

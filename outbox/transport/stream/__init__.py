@@ -2,6 +2,7 @@
 
 * `transport`: inspection, reading, claiming and acknowledgement.
 * `claiming`: claims within a byte limit.
+* `backlogs`: the backlog of groups, according to Redis alone.
 * `lookup`: read-only searches for entries.
 * `lost`: the list of entries whose events PostgreSQL lost.
 * `times`: when entries were published.

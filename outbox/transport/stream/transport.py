@@ -31,6 +31,7 @@ from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
 from outbox.transport.redis.servers import Command
 from outbox.transport.stream import claiming, lookup
+from outbox.transport.stream.backlogs import Publisher, StreamBacklog, read_backlogs
 from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
 from outbox.transport.stream.lost import LostEntries, list_key
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
@@ -98,6 +99,18 @@ class StreamTransport(RelayedTransport):
         return {
             stream: reply if isinstance(reply, TransportError) else parse_stream_state(*reply)
             for stream, reply in zip(streams, replies, strict=True)
+        }
+
+    def backlogs(self, groups: Mapping[str, Sequence[str]]) -> dict[str, StreamBacklog | TransportError]:
+        """See `read_backlogs`."""
+        return read_backlogs(self._script, groups)
+
+    def publishers(self, streams: Sequence[str]) -> dict[str, Publisher | TransportError]:
+        """Return each stream's owner and lane count, in one round trip."""
+        commands = [(stream, (b"HMGET", f"{self._key(stream)}:relay", "outbox", "lanes")) for stream in streams]
+        return {
+            stream: reply if isinstance(reply, TransportError) else Publisher.parse(*reply)
+            for stream, reply in zip(streams, self._pipeline(commands), strict=True)
         }
 
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:

@@ -20,7 +20,7 @@ from outbox import Job, record
 from outbox.cli.application import app
 from outbox.doctor import examine
 from outbox.metrics import Metrics
-from outbox.operations import detailed_overview, opened, status
+from outbox.operations import detailed_overview, opened, overview, status
 from outbox.operations.problems import Thresholds, problems
 from outbox.operations.trace import trace
 from outbox.relay import Relay
@@ -125,7 +125,7 @@ def test_healthy_outboxes_have_no_problems(site: NamedOutboxes) -> None:
 
 
 @pytest.mark.long
-def test_failures_belong_to_their_outbox(site: NamedOutboxes) -> None:
+def test_an_outbox_shows_its_own_failures_and_the_consumers_database_shows_all(site: NamedOutboxes) -> None:
     site.eu.write(type="rejected")
     foreign, _ = site.us.write(2, type="rejected")
     site.us.write(type="failing")
@@ -133,12 +133,14 @@ def test_failures_belong_to_their_outbox(site: NamedOutboxes) -> None:
     site.start_relays()
     worker = site.worker()
 
-    def counts(harness: RelayHarness) -> list[tuple[int | None, int | None]]:
-        return [(group.dead, group.waiting) for each in status(harness.settings()).streams for group in each.groups]
+    def counts(harness: RelayHarness) -> dict[str, tuple[int | None, int | None]]:
+        streams = status(harness.settings()).streams
+        return {each.stream: (group.dead, group.waiting) for each in streams for group in each.groups}
 
-    eventually(lambda: worker.run_once() is not None and counts(site.us) == [(2, 1)] and counts(site.eu) == [(1, 0)])
-    assert (counts(site.unnamed), codes(site.unnamed), codes(site.eu)) == ([(0, 0)], [], ["dead-letters"])
-    assert detailed_overview(site.eu.settings()).failures.dead == {(TOPIC, "wallet"): 1}
+    eventually(lambda: worker.run_once() is not None and counts(site.us) == {TOPIC: (2, 1)})
+    assert (counts(site.unnamed), codes(site.unnamed)) == ({TOPIC: (0, 0)}, [])
+    assert counts(site.eu) == {TOPIC: (1, 0), f"{TOPIC}:outbox=us": (2, 1), f"{TOPIC}:outbox=": (0, 0)}
+    assert overview(site.eu.settings()).failures.dead == {(TOPIC, "wallet"): 1}, "the relay's metrics"
     assert trace(site.eu.settings(), uuid.UUID(foreign)).steps[0].text == "recorded in outbox us"
 
 
@@ -198,7 +200,9 @@ def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
 
     assert "2 events of outbox us selected" in run(site.us, "replay", "--yes", *arguments).stdout
     assert [each.stream for each in status(site.us.settings()).side_streams] == [f"{TOPIC}:@wallet"] * bool(arguments)
-    assert not status(site.eu.settings()).side_streams
+    foreign = [f"{TOPIC}:@wallet:outbox=us"] * bool(arguments)
+    assert [each.stream for each in status(site.eu.settings()).side_streams] == foreign
+    assert not status(site.unnamed.settings()).side_streams
     eventually(lambda: worker.run_once() is not None and site.applied == [("wallet", "us")] * 2)
 
 

@@ -268,7 +268,7 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     drain(harness.relay())
     age_batches(harness)
     assert current(harness, max_age_seconds=0.001) == []
-    with mock.patch("outbox.operations.stream_status.time") as clock:
+    with mock.patch("outbox.operations.models.time") as clock:
         clock.time.return_value = (datetime.now(UTC) + timedelta(minutes=65)).timestamp()
         assert levels(current(harness)) == {"consumer-absent": "error"}
     start_worker(wallet(queues=["mail"]))
