@@ -54,6 +54,7 @@ class RelayContext:
         marker_check: When stream markers are next checked. Any component that finds a stream behind triggers it.
         namespace: The outbox's name, as `Registrar` last loaded it.
         batch_budget_bytes: The Redis memory that one batch may take, as `MemoryLimits` last set it.
+        is_lease_lost: `PublisherLease` has found that Redis lost the lease, and `LossTracker` has yet to announce it.
     """
 
     def __init__(self, settings: RelaySettings, transport: Transport | None, observer: Observer | None) -> None:
@@ -73,6 +74,7 @@ class RelayContext:
         self.marker_check = self.pace.timer(60)
         self.namespace = Namespace()
         self.batch_budget_bytes = sys.maxsize
+        self.is_lease_lost = False
         self._connection: Connection | None = None
         self._process_id = 0  # the process that opened the connection
 

@@ -24,6 +24,7 @@ class Stream:
         seq: Number of its newest sealed batch.
         token: That batch's token.
         marker: The marker last seen in Redis.
+        earlier_marker: The marker last seen before a reload. It serves only as evidence of data loss.
         current: The marker matches the newest sealed batch.
         acked: The batch up to which each group has acknowledged everything.
         inspected: Its groups are known.
@@ -37,6 +38,7 @@ class Stream:
     seq: int = 0
     token: str = ""
     marker: Marker | None = None
+    earlier_marker: Marker | None = None
     current: bool = False
     acked: dict[str, int] = field(default_factory=dict)
     inspected: bool = False
@@ -88,7 +90,12 @@ class Streams(dict[str, Stream]):
         for head in heads:
             before = known.get(head.stream, Stream())
             self[head.stream] = Stream(
-                head.seq, head.token, length=before.length, paused=before.paused, backoff=before.backoff
+                head.seq,
+                head.token,
+                earlier_marker=before.marker or before.earlier_marker,
+                length=before.length,
+                paused=before.paused,
+                backoff=before.backoff,
             )
         self.load_groups(connection)
 

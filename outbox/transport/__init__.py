@@ -5,6 +5,7 @@
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
 * `reports`, `workers`: consumers' status reports, and the list of running workers.
+* `losses`: the record of each outbox's latest data loss in Redis.
 * `memory`: an in-process implementation for tests.
 """
 

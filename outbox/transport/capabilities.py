@@ -13,6 +13,7 @@ from outbox.loggers import Logger
 
 if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.errors import TransportError
+    from outbox.transport.losses import LossRecords
     from outbox.transport.naming import Namespace
     from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
     from outbox.transport.queue.delays import QueueDelays
@@ -49,6 +50,7 @@ class Capabilities:
         publication_times: When entries were published, which ``start="latest"`` requires.
         memory_usage: Lets the relay pause only the streams that fill the memory.
         discard_unread: Empties a stream that has this marker and no group, and returns the number of entries.
+        losses: Stores each outbox's latest data loss in Redis.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -66,6 +68,7 @@ class Capabilities:
     publication_times: PublicationTimes | None = None
     memory_usage: MemoryUsage | None = None
     discard_unread: Callable[[str, Marker], int] | None = None
+    losses: LossRecords | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

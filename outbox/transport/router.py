@@ -11,6 +11,7 @@ from outbox.envelope import Run, is_queue
 from outbox.errors import NotYetSafe, SettingsError, TransportError
 from outbox.telemetry.tracing import traced
 from outbox.transport.capabilities import Capabilities, capabilities_of
+from outbox.transport.losses import LossRecords
 from outbox.transport.naming import Namespace
 from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
@@ -30,6 +31,7 @@ class Router:
         lists: The queue transport, on the same servers.
         reports: The consumers' status reports, on the same servers. Without it, workers do not report.
         workers: The list of running workers, on the same servers. Without it, workers are not listed.
+        losses: The records of data loss, on the same servers. Without it, a relay only logs a loss.
     """
 
     def __init__(
@@ -38,8 +40,13 @@ class Router:
         lists: ListTransport,
         reports: ConsumerReports | None = None,
         workers: WorkerRegistry | None = None,
+        losses: LossRecords | None = None,
     ) -> None:
-        self.streams, self.lists, self.reports, self.workers = streams, lists, reports, workers
+        self.streams = streams
+        self.lists = lists
+        self.reports = reports
+        self.workers = workers
+        self.losses = losses
 
     @classmethod
     def from_url(
@@ -63,6 +70,7 @@ class Router:
             ListTransport(servers, prefix, wait, claim_seconds=claim_seconds),
             ConsumerReports(servers, prefix),
             WorkerRegistry(servers, prefix),
+            LossRecords(servers, prefix),
         )
 
     @property
@@ -72,6 +80,7 @@ class Router:
             look=self.look,
             reports=self.reports,
             workers=self.workers,
+            losses=self.losses,
             delays=capabilities_of(self.lists).delays,
             drop_results=capabilities_of(self.lists).drop_results,
             select_namespace=self.select_namespace,

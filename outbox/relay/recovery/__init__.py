@@ -1,6 +1,7 @@
 """What the relay does when Redis or a database has lost data, or has been copied.
 
 * `catch_up`: republishing to streams that are behind.
+* `losses`: announcing that Redis has lost data.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
 * `epochs`, `lost_events`: failovers, restores and moves.
 * `lease`, `succession`: refusing relays on copies of the database.

@@ -17,6 +17,7 @@ from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.failures import StreamFailures
 from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.recovery.losses import LossTracker
 from outbox.relay.recovery.lost_events import LostEventFinder
 from outbox.relay.sealer import group_by_stream
 from outbox.relay.streams import Stream, Streams, check_marker_owners
@@ -49,15 +50,19 @@ class CatchUp:
         self._failures = failures
         self._idle_checked_in = 0  # the epoch of the last `_check_idle_streams`
         self._lost_events = LostEventFinder(context, streams, failures)
+        self._losses = LossTracker(context, streams, epochs)
 
     def check_markers(self, counts: Counts) -> None:
         """Check every stream's marker and catch up the streams that are behind."""
         if self._idle_checked_in != self._epochs.current:
             self._check_idle_streams()
         if not self._streams:
+            self._context.is_lease_lost = False  # nothing was published, and naming such an outbox changes its lease
             return
         markers = self._epochs.check_owners(self._context.transport.markers(list(self._streams)))
         self._epochs.verify({name: marker for name, marker in markers.items() if isinstance(marker, Marker)})
+        readable = {name: marker for name, marker in markers.items() if not isinstance(marker, TransportError)}
+        self._losses.check(readable)
         until = self._context.slice_deadline()
         for name, marker in markers.items():
             stream = self._streams[name]
@@ -82,6 +87,7 @@ class CatchUp:
                 continue
             self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
             self.republish(name, stream, marker, counts)
+        self._losses.record_progress(readable)
 
     def _check_idle_streams(self) -> None:
         """Find lost events in the streams without retained batches, of which only the groups are known."""
@@ -142,6 +148,7 @@ class CatchUp:
                         stream.backoff = (expected, now + backoff_seconds)
                     return
                 if reply != marker:
+                    self._losses.check({name: reply})
                     expected = reply
                     after = self._resume_after(connection, name, expected)
                     break
@@ -230,14 +237,19 @@ class CatchUp:
             return
         self._streams.load_groups(self._context.connect())  # include the groups just discovered
         if stream.needed < marker.seq:
+            self._losses.record_removal(name)
             # The first batch resets the missing count.
             self.republish(name, stream, marker, counts, after=stream.needed)
+            self._context.marker_check.trigger()  # records the end of the recovery
         else:
             self._context.transport.publish([Part(name, marker, marker, [])])  # all acknowledged: only reset the count
 
     def _log_missing_rows(self, connection: Connection, name: str, seq: int, rows: int) -> None:
         [(_, age)] = self._context.store.batches.range_totals(connection, [(name, seq - 1, seq)]).values()
-        if age is None or age > self._context.settings.retention_seconds:
+        has_expired = age is None or age > self._context.settings.retention_seconds
+        if self._streams[name].acked or not has_expired:  # no known consumer waits for the others
+            self._losses.record_missing_rows(name, seq)
+        if has_expired:
             return  # another stream's backlog can retain a batch whose rows have expired
         _log.error(
             "batch %d of stream %s is missing %d sealed events; check for other clients that delete outbox rows",

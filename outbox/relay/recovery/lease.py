@@ -123,6 +123,9 @@ class PublisherLease:
             self._watch = watch
             self._log_refusal(refusal)
             raise RelayRefused(str(refusal))
+        if lease is None and record.stamp:  # a stamp is stored only after Redis has the lease
+            self._context.is_lease_lost = True
+            self._context.marker_check.trigger()
         if lease is None or lease.instance != here.instance:
             lease = self._acquire(connection, leases, outbox=outbox, here=here, record=record, previous=lease, now=now)
         stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))

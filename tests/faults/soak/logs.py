@@ -19,7 +19,7 @@ JUSTIFIED = {
     "delet|trims": "pending_deleted",
     # Redis loses data.
     "flush|delet|trims|evictions|wrong type|destroyed|Redis .*(killed|restored|loading|replaced)|replica|empty": (
-        "group_lost entries_missing jobs_lost"
+        "group_lost entries_missing jobs_lost redis_data_lost"
     ),
     "before a barrier|PostgreSQL (killed|failovers)|database (killed|restored|frozen and)": "commit_lost",
     # Another server becomes the primary.

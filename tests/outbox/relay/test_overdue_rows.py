@@ -150,7 +150,7 @@ def test_the_check_reads_few_rows_while_none_is_overdue(site: AgingOutbox) -> No
         assert site.one(read) - before < 10
 
 
-def test_an_emptied_outbox_publishes_again_without_a_warning(
+def test_an_emptied_outbox_publishes_again_after_a_flush(
     site: AgingOutbox, caplog: pytest.LogCaptureFixture
 ) -> None:
     site.db.execute("SELECT setval(pg_get_serial_sequence('public.outbox', 'position'), 2500)")
@@ -175,7 +175,7 @@ def test_an_emptied_outbox_publishes_again_without_a_warning(
     second = site.write(2)
     site.run_until(lambda: len(site.applied()) == 5)
     assert site.applied() == first + second
-    assert warnings(caplog) == []
+    assert warnings(caplog) == ["redis_data_lost"]
 
 
 def test_reconcile_tells_expired_from_lost_events_in_an_emptied_outbox(site: AgingOutbox) -> None:
