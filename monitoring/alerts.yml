@@ -12,6 +12,22 @@ groups:
           summary: "PostgreSQL lost events that were published to stream {{ $labels.stream }}"
           description: "{{ $value }} events were published before a database failover or restore and may have been applied."
 
+      - alert: OutboxRedisDataLost
+        expr: min(outbox_redis_loss_seconds) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "Redis has lost data"
+          description: "A relay detected it {{ $value | humanizeDuration }} ago. To see what was republished, run: outbox status"
+
+      - alert: OutboxEventsNotRepublished
+        # Nothing can complete an incomplete recovery, so that alert ends after a day.
+        expr: min by (recovery) (outbox_redis_loss_seconds{recovery="unfinished"} or outbox_redis_loss_seconds{recovery="incomplete"} < 86400)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The recovery from data loss in Redis is {{ $labels.recovery }}"
+          description: "Some events have not been republished. To see their topics, run: outbox status"
+
       - alert: OutboxServerAway
         expr: max by (server) (outbox_server_up) == 0
         for: 1m

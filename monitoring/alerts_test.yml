@@ -9,6 +9,7 @@ tests:
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="a"}', values: '0x60'}
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="b"}', values: '1x60'}
       - {series: 'outbox_relay_lost_events_total{stream="payments"}', values: '0x60'}
+      - {series: 'outbox_redis_loss_seconds{recovery="complete"}', values: '7200+60x60'}
       - {series: 'outbox_server_up{server="redis"}', values: '1x60'}
       - {series: 'outbox_loop_progress_seconds{loop="worker-0"}', values: '0+60x60'}  # running a job that may take an hour
       - {series: 'outbox_loop_stands_still{loop="worker-0"}', values: '0x60'}
@@ -25,6 +26,8 @@ tests:
       - {series: 'outbox_oldest_transaction_seconds', values: '1x60'}
     alert_rule_test:
       - {eval_time: 1h, alertname: OutboxEventsLost}
+      - {eval_time: 1h, alertname: OutboxRedisDataLost}
+      - {eval_time: 1h, alertname: OutboxEventsNotRepublished}
       - {eval_time: 1h, alertname: OutboxConsumerGap}
       - {eval_time: 1h, alertname: OutboxServerAway}
       - {eval_time: 1h, alertname: OutboxRelayMissing}
@@ -228,3 +231,42 @@ tests:
             exp_annotations:
               summary: PostgreSQL lost events that were published to stream payments
               description: 2 events were published before a database failover or restore and may have been applied.
+
+  - name: a repaired data loss in Redis warns once for an hour
+    interval: 1m
+    input_series:
+      - {series: 'outbox_redis_loss_seconds{instance="a", recovery="unfinished"}', values: '0 60 stale'}
+      - {series: 'outbox_redis_loss_seconds{instance="a", recovery="complete"}', values: '_ _ 120+60x70'}
+      - {series: 'outbox_redis_loss_seconds{instance="b", recovery="complete"}', values: '_ _ 120+60x70'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OutboxRedisDataLost
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Redis has lost data
+              description: "A relay detected it 10m 0s ago. To see what was republished, run: outbox status"
+      - {eval_time: 6m, alertname: OutboxEventsNotRepublished}
+      - {eval_time: 61m, alertname: OutboxRedisDataLost}
+
+  - name: an unfinished recovery keeps alerting, and an incomplete one alerts for a day
+    interval: 1m
+    input_series:
+      - {series: 'outbox_redis_loss_seconds{instance="a", recovery="unfinished"}', values: '85800+60x20'}
+      - {series: 'outbox_redis_loss_seconds{instance="b", recovery="incomplete"}', values: '85800+60x20'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxEventsNotRepublished
+        exp_alerts:
+          - &unfinished
+            exp_labels: {severity: critical, recovery: unfinished}
+            exp_annotations:
+              summary: The recovery from data loss in Redis is unfinished
+              description: "Some events have not been republished. To see their topics, run: outbox status"
+          - exp_labels: {severity: critical, recovery: incomplete}
+            exp_annotations:
+              summary: The recovery from data loss in Redis is incomplete
+              description: "Some events have not been republished. To see their topics, run: outbox status"
+      - eval_time: 15m
+        alertname: OutboxEventsNotRepublished
+        exp_alerts: [*unfinished]

@@ -8,6 +8,7 @@ from typing import get_args
 from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import Priority
+from outbox.operations.losses import repaired_losses
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
 from outbox.text.counts import format_count
@@ -85,6 +86,7 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
         yield "unknown here: the producers' relays, and the events that they have not published yet"
     if found.redis_error:
         yield "showing data from PostgreSQL only"
+    yield from map(plain, repaired_losses(found.redis_losses))
     for topic, (count, age) in sorted(found.unsealed.items()):
         yield f"topic {topic}: {format_count(count, 'event')} awaiting a relay (oldest {_seconds(age)})"
     yield from map(state_line, states)

@@ -243,6 +243,14 @@ METRICS: Final = (
         "Entries in a stream, or unfinished jobs in a queue.",
     ),
     Metric(
+        "outbox_redis_loss_seconds",
+        "gauge",
+        ("recovery",),
+        "seconds",
+        "state",
+        "Time since a relay detected that Redis lost data, for 7 days. recovery is complete, unfinished or incomplete.",
+    ),
+    Metric(
         "outbox_stream_paused",
         "gauge",
         ("stream", "reason"),

@@ -166,6 +166,9 @@ def _relay_gauges(overview: operations.Overview) -> GaugeValues:
         for schedule in consumer.schedules:
             overdue_seconds = 0.0 if describe_pause(consumer) else schedule.overdue_seconds
             add("outbox_schedule_overdue_seconds", (consumer.name, schedule.type), overdue_seconds)
+    for loss in status.redis_losses:
+        if loss.is_own:
+            add("outbox_redis_loss_seconds", (loss.recovery,), loss.seconds)
     for table, size in overview.table_bytes.items():
         add("outbox_table_bytes", (table,), size)
     add("outbox_oldest_transaction_seconds", (), overview.oldest_transaction_seconds)

@@ -15,6 +15,7 @@
 - `failures`: when a consumer counts as failing, and descriptions of its failures and pauses.
 - `problems`: the current problems, derived from a snapshot.
 - `schedules`, `stream_problems`: the problems of periodic jobs, and of paused or unusable streams.
+- `losses`: data loss in Redis, and whether everything was republished.
 - `trace`, `trace_report`: locating one event, and describing its progress.
 - `replay`: republishing retained events.
 - `record_rows`: recording a table's existing rows.

@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Final
+from typing import Final, Literal
 
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
 from outbox.envelope import QUEUE_PREFIX
@@ -162,6 +162,35 @@ class QueueBacklog:
         return self.foreign_stream or QUEUE_PREFIX + self.queue
 
 
+Recovery = Literal["complete", "unfinished", "incomplete"]
+
+
+@dataclass(frozen=True, slots=True)
+class RedisLoss:
+    """The latest data loss in Redis that an outbox's relays have detected.
+
+    Attributes:
+        detected_at: When a relay detected it, in ISO 8601 format. The loss itself may be earlier.
+        seconds: Time since then.
+        outbox: The outbox's name, if it has one.
+        is_own: Whether the outbox is in this database.
+        recovery: ``unfinished`` while there are `unfinished_topics`, and then ``incomplete`` if there are
+            `incomplete_topics`. ``complete`` means that every unacknowledged event in the outbox was republished.
+        topics: The topics, and queues as ``queue/NAME``, that are known to have lost data.
+        unfinished_topics: Those that have not caught up.
+        incomplete_topics: Those with unacknowledged events that the outbox no longer had.
+    """
+
+    detected_at: str
+    seconds: float
+    outbox: str | None
+    is_own: bool
+    recovery: Recovery
+    topics: list[str]
+    unfinished_topics: list[str]
+    incomplete_topics: list[str]
+
+
 @dataclass(frozen=True, slots=True)
 class Status:
     """The status of a database's outbox, of its streams, and of the foreign streams that its consumers read.
@@ -185,6 +214,7 @@ class Status:
         queues: The unfinished jobs of each queue, or None if Redis is unavailable.
         unrecorded_tables: By name, why the changes of a table that `outbox_record_changes` records can be missed.
         has_outbox: False if the database has only consumer tables. All streams are then foreign.
+        redis_losses: Recent data losses in Redis that concern this outbox or this database's consumers, newest first.
     """
 
     relays: int | None
@@ -205,6 +235,7 @@ class Status:
     queues: list[QueueBacklog] | None = None
     unrecorded_tables: dict[str, str] = field(default_factory=dict)
     has_outbox: bool = True
+    redis_losses: list[RedisLoss] = field(default_factory=list)
 
     @property
     def unpublished(self) -> int:

@@ -17,6 +17,7 @@ from outbox.doctor.table_checks import table_unrecorded
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import failures
 from outbox.operations.failures import causes, describe, in_state, total
+from outbox.operations.losses import loss_problems
 from outbox.operations.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
 from outbox.operations.models import Overview, Status, StreamStatus
 from outbox.operations.models import Thresholds as Thresholds
@@ -45,7 +46,7 @@ BY_HARM: Final = (
     # Publishing has stopped, which affects every consumer. Causes come before their symptoms.
     *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old"),
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
-    *("events-lost", "table-unrecorded", "database-copy", "consumer-gap", "doctor"),
+    *("events-lost", "redis-data-lost", "table-unrecorded", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
     *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
     *("operator-pause", "stream-paused"),
@@ -484,6 +485,7 @@ def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 _CHECKS: Final[Sequence[Callable[[Overview, Thresholds], Iterator[Finding]]]] = (
     _redis,
+    loss_problems,
     _failures,
     _relay,
     _outdated,

@@ -26,7 +26,8 @@ from outbox.operations.consumer_status import (
 )
 from outbox.operations.foreign_streams import ForeignStreams, LocalOutbox, Reader, read_foreign_streams
 from outbox.operations.leftovers import current_counts, leftover_consumers
-from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, Status, StreamStatus
+from outbox.operations.losses import redis_losses
+from outbox.operations.models import GroupStatus, QueueBacklog, RedisLoss, ReplayStreamStatus, Status, StreamStatus
 from outbox.postgres import connections
 from outbox.relay.recovery.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
@@ -170,6 +171,7 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
     consumers = merge_consumers(registered, {}, ())
     leftovers: set[str] = set()
     unknown: set[str] = set()
+    losses: list[RedisLoss] = []
     share, redis_error = None, None
     try:
         share = transport.memory_share()
@@ -180,6 +182,7 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
         consumers = [replace(each, workers=workers.get(each.name)) for each in consumers]
         subscribed = {topic for consumer in consumers for topic in consumer.topics}
         unknown = subscribed - published_topics(transport, subscribed, "").keys()
+        losses = redis_losses(transport, subscribed)
     except TransportError as error:
         redis_error = str(error)
     dead, waiting = site.count_failures(leftovers)
@@ -203,6 +206,7 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
         unknown_topics=sorted(unknown),
         queues=None if redis_error else [],
         has_outbox=False,
+        redis_losses=losses,
     )
     return found, stored
 
@@ -222,6 +226,7 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
     outdated: dict[str, list[str]] = {}
     workers: Mapping[str, int] = {}
     leftovers: set[str] = set()
+    losses: list[RedisLoss] = []
     markers: Mapping[str, Marker | TransportError | None] = {}
     states: Mapping[str, StreamState | TransportError] = {}
     try:
@@ -236,6 +241,7 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
         other_topics = published_topics(transport, subscribed - recorded, outbox)
         outdated = outdated_consumers(transport, states, reports)
         workers = count_workers(transport, {**consumers, **reports}.values(), listed)
+        losses = redis_losses(transport, {topic for each in consumers.values() for topic in each.topics}, outbox)
     except TransportError as error:
         redis_error = error
     namespace = transport.namespace
@@ -303,6 +309,7 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
         outdated,
         None if redis_error else _queues(transport, heads, listed),
         unrecorded_tables={table.name: table.fault for table in tables if table.fault},
+        redis_losses=losses,
     ), stored
 
 

@@ -150,9 +150,7 @@ def test_the_check_reads_few_rows_while_none_is_overdue(site: AgingOutbox) -> No
         assert site.one(read) - before < 10
 
 
-def test_an_emptied_outbox_publishes_again_after_a_flush(
-    site: AgingOutbox, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_emptied_outbox_publishes_again_after_a_flush(site: AgingOutbox, caplog: pytest.LogCaptureFixture) -> None:
     site.db.execute("SELECT setval(pg_get_serial_sequence('public.outbox', 'position'), 2500)")
     for name in ("outbox_0_1000", "outbox_1000_2000"):
         site.db.execute(f"DROP TABLE public.{name}")
