@@ -11,6 +11,9 @@ from typing import Any, Final
 KEY_FUNCTION: Final = "_outbox_key__call_outbox_stop_recording_first"
 PAYLOAD_FUNCTION: Final = "_outbox_payload__call_outbox_stop_recording_first"
 
+#: Planning `_RECORDED` takes far longer than this index scan, and most databases record no table.
+_ANY_RECORDED: Final = "SELECT 1 FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_changes_' LIMIT 1"
+
 #: A trigger function belongs to the table that has its triggers, or else to the table that its comment names. That
 #: table may have been dropped and created again. A member is the table or one of its partitions.
 _RECORDED: Final = """
@@ -101,5 +104,8 @@ class RecordedTable:
 def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
     """Return the tables that record into the outbox in `schema`, by name. Accepts Django's connection too."""
     with connection.cursor() as cursor:
+        cursor.execute(_ANY_RECORDED)
+        if cursor.fetchone() is None:
+            return []
         cursor.execute(_RECORDED, {"schema": schema, "key_function": KEY_FUNCTION})
         return [RecordedTable(*row) for row in cursor.fetchall()]
