@@ -67,7 +67,7 @@ def add_pages(
     configure_templates(app)
     protect(app, read_only=settings.dashboard_read_only)
     register_error_pages(app)
-    register_status_pages(app, cache)
+    register_status_pages(app, cache, databases)
     register_event_page(app, sources, cache, databases)
     app.register_blueprint(dead_letters.create_blueprint(databases))
     app.register_blueprint(consumers.create_blueprint(databases, cache.snapshot, cache.workers))

@@ -87,14 +87,14 @@ class ConsumerDatabase:
 
 
 class ConsumerDatabases:
-    """The outbox's database and those in ``OUTBOX_DASHBOARD_CONSUMER_DATABASES``. Construction does not connect.
+    """The dashboard's own database and those in ``OUTBOX_DASHBOARD_CONSUMER_DATABASES``. Construction does not connect.
 
     Args:
         schema: The schema of the consumer tables, unless a URL specifies another.
         snapshot: The status, which also names consumers that are in none of these databases.
 
     Attributes:
-        default: The outbox's database, which need not have consumer tables.
+        default: The database of ``DATABASE_URL``, which may lack either the consumer tables or the outbox.
     """
 
     def __init__(self, settings: DashboardSettings, schema: str, snapshot: CachedQuery[StatusSnapshot]) -> None:
@@ -177,6 +177,10 @@ class ConsumerDatabases:
 
         results, errors = self.query_all(read_current)
         return {name: value for result in results for name, value in result.items()}, errors
+
+    def names(self) -> set[str]:
+        """Return the last known consumers of all databases, and the topics of their queues."""
+        return {name for result in self._survey().values() for name in result.value or ()}
 
     def _survey(self) -> dict[ConsumerDatabase, CachedResult[set[str] | None]]:
         """Return the names in each database, read concurrently. A failing database keeps its last known names."""

@@ -10,6 +10,7 @@ from functools import partial
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery, History
 from outbox import doctor
+from outbox.doctor.consumer_database import examine_consumer_database
 from outbox.operations import rates
 from outbox.operations.trace import KeyTrace, Trace, trace, trace_key
 from outbox.settings import DashboardSettings
@@ -33,10 +34,14 @@ class Sources:
         return cls(
             lambda previous: rates.take_snapshot(settings, consumer_schema, previous),
             partial(_read_workers, settings),
-            lambda: doctor.examine(settings, None, consumer_schema),
+            partial(_examine, settings, consumer_schema),
             partial(trace, settings, consumer_schema=consumer_schema),
             partial(trace_key, settings, consumer_schema=consumer_schema),
         )
+
+
+def _examine(settings: DashboardSettings, consumer_schema: str) -> list[doctor.Finding]:
+    return examine_consumer_database(settings, consumer_schema) or doctor.examine(settings, None, consumer_schema)
 
 
 def _read_workers(settings: DashboardSettings) -> list[WorkerReport]:

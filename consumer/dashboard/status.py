@@ -6,16 +6,18 @@ from flask import Flask, Response, render_template, request
 from flask.typing import ResponseReturnValue
 
 from consumer.dashboard import problems, summary
+from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import sparkline_points
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
 from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.operations import Status
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10
 
 
-def register_status_pages(app: Flask, cache: StatusCache) -> None:
+def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDatabases) -> None:
     """Add the read-only pages to `app`."""
 
     @app.after_request
@@ -63,12 +65,23 @@ def register_status_pages(app: Flask, cache: StatusCache) -> None:
 
     @app.get("/workers")
     def workers() -> ResponseReturnValue:
-        return render_template("workers.html", result=cache.workers.get(), queue_prefix=QUEUE_PREFIX)
+        result, status = cache.workers.get(), _latest_status(cache)
+        listed = result.value or []
+        if status and not status.has_outbox:  # the other workers on this Redis belong to other services
+            own = {each.name for each in status.consumers} | databases.names()
+            listed = [worker for worker in listed if worker.consumer in own]
+        return render_template("workers.html", result=result, workers=listed, queue_prefix=QUEUE_PREFIX)
 
     @app.get("/doctor")
     def doctor() -> ResponseReturnValue:
         result = cache.findings.get(10)
         levels = {"error": 0, "warning": 1, "ok": 2}
-        return render_template(
-            "doctor.html", result=result, findings=sorted(result.value or [], key=lambda finding: levels[finding.level])
-        )
+        findings = sorted(result.value or [], key=lambda finding: levels[finding.level])
+        return render_template("doctor.html", result=result, findings=findings, status=_latest_status(cache))
+
+
+def _latest_status(cache: StatusCache) -> Status | None:
+    """Return the status for a page that can do without it. Waits only for the first attempt to read it."""
+    result = cache.snapshot.get(0)
+    snapshot = result.value if result.value or result.error else cache.snapshot.get().value
+    return snapshot.found.status if snapshot else None

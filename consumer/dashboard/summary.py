@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
+from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import problems, unpublished_seconds
 from outbox.operations.rates import StatusSnapshot
 from outbox.operations.states import ConsumerState, backlogs, consumer_states, failure_totals
@@ -26,6 +27,7 @@ class Topic:
     streams: list[StreamStatus] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     subscribers: list[str] = field(default_factory=list)  # only for a topic on which nothing was ever recorded
+    has_outbox: bool = True  # see `Status.has_outbox`
 
     @property
     def entries(self) -> int | None:
@@ -34,9 +36,9 @@ class Topic:
 
     @property
     def unpublished(self) -> int | None:
-        """The number of unpublished events, or None if Redis is unavailable."""
+        """The number of unpublished events, or None if Redis is unavailable or only other outboxes publish it."""
         sealed = sum_known(stream.unpublished for stream in self.streams)
-        return None if sealed is None else self.unsealed + sealed
+        return None if sealed is None or not self.has_outbox else self.unsealed + sealed
 
     @property
     def unpublished_seconds(self) -> float | None:
@@ -64,16 +66,18 @@ def topics(status: Status) -> list[Topic]:
     for name in status.unknown_topics:
         by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
     for topic in by_name.values():
+        topic.has_outbox = status.has_outbox
         topic.groups = [_merge_lanes(groups) for groups in _groups_by_name(topic.streams).values()]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
 
 
 def queues(status: Status) -> list[QueueStatus]:
     """Return the queues sorted by name. A snapshot has no priorities, due times or finished jobs."""
-    dead, waiting = failure_totals(status, lambda _, stream: stream)
-    streams, known = {each.stream: each for each in status.streams}, {each.name for each in status.consumers}
+    dead, waiting = failure_totals(status, lambda _, stream: topic_of(stream))
+    streams = {each.stream: each for each in status.streams if not each.is_foreign}
+    known = {each.name for each in status.consumers}
     rows = []
-    for queue in status.queues or ():
+    for queue in _merge_outboxes(status.queues or ()):
         topic = QUEUE_PREFIX + queue.queue
         stream = streams.get(topic)
         consumer = queue.group or (stream.groups[0].name if stream and stream.groups else None)
@@ -95,6 +99,23 @@ def queues(status: Status) -> list[QueueStatus]:
             )
         )
     return rows
+
+
+def _merge_outboxes(parts: Iterable[QueueBacklog]) -> list[QueueBacklog]:
+    """Add up each queue's jobs from several outboxes. The result is sorted by name."""
+    merged: dict[str, QueueBacklog] = {}
+    for part in parts:
+        if other := merged.get(part.queue):
+            merged[part.queue] = replace(
+                other,
+                group=other.group or part.group,
+                counts={status: count + part.counts.get(status, 0) for status, count in other.counts.items()},
+                orphaned=other.orphaned + part.orphaned,
+                oldest_ready_seconds=oldest([other.oldest_ready_seconds, part.oldest_ready_seconds]),
+            )
+        else:
+            merged[part.queue] = part
+    return [merged[name] for name in sorted(merged)]
 
 
 def states(snapshot: StatusSnapshot | None) -> dict[str, ConsumerState]:
@@ -189,6 +210,8 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
 
 
 def _unpublished_stage(status: Status, rate: float | None) -> Stage:
+    if not status.has_outbox:
+        return Stage("unpublished", None, "unknown: in the producers' databases")
     caption = f"in the outbox, oldest {format_duration(unpublished_seconds(status))}"
     if status.redis_error:
         caption = "or more: Redis is unavailable"
@@ -215,6 +238,8 @@ def _consumers_stage(status: Status, rate: float | None) -> Stage:
     caption = f"{_list_counts({'event': count - jobs, 'job': jobs})}, oldest {age}"
     if status.redis_error and not count:
         return Stage("consumers", None, "unknown: Redis is unavailable", rate)
+    if not count and any(status.is_backlog_unknown(each.name) for each in status.consumers):
+        return Stage("consumers", None, "unknown: a stream cannot be read", rate)
     return Stage("consumers", count, caption if count else "no backlog", rate)
 
 

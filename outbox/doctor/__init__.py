@@ -12,6 +12,7 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `outbox_checks`: checks of the outbox tables, retention, consumer groups and publishing.
 - `table_checks`: checks of the tables that record their own changes.
 - `relay`: the sequence of checks for a relay.
+- `consumer_database`: the checks that the dashboard runs on a database that has only consumer tables.
 - `preflight`: running the checks at startup.
 """
 

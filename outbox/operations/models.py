@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
 from outbox.envelope import QUEUE_PREFIX
-from outbox.transport import QueueState
+from outbox.transport import QueueState, topic_of
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -241,6 +241,12 @@ class Status:
     def unpublished(self) -> int:
         """The number of committed events known to be unpublished."""
         return sum(count for count, _ in self.unsealed.values()) + sum(each.unpublished or 0 for each in self.streams)
+
+    def is_backlog_unknown(self, name: str) -> bool:
+        """Return whether a consumer's backlog may be larger than the streams show, because Redis cannot be read."""
+        unreadable = {topic_of(each.stream) for each in self.streams if each.is_foreign and each.error}
+        reads_one = any(each.name == name and unreadable.intersection(each.topics) for each in self.consumers)
+        return bool(self.redis_error) or reads_one
 
 
 @dataclass(frozen=True, slots=True)

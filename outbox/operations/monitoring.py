@@ -168,6 +168,7 @@ def stored_consumer_states(
     with suppress(SchemaError, psycopg.ProgrammingError):  # the outbox is outdated, or this role may not read it
         found = status(settings, consumer_schema)
         readers = {each.consumer for each in backlogs(found)}
+        readers.update(each.name for each in found.consumers if each.is_local or not found.has_outbox)
         states |= {each.name: each for each in consumer_states(found) if each.name in readers}
     for name in leftovers:
         detail = f"{states[name].detail} It last ran with another database, so its rows in this one are out of date."

@@ -81,8 +81,9 @@ def consumer_states(status: Status, thresholds: Thresholds = DEFAULT_THRESHOLDS)
 def state_without_outbox(consumer: ConsumerStatus) -> ConsumerState:
     """Return a consumer's state where its outbox cannot be read, so that its backlog is unknown."""
     dead = sum(each.count for each in consumer.failures if each.state == "dead")
-    observation = _Observation(consumer, DEFAULT_THRESHOLDS, [], total(consumer.failures) - dead, dead)
-    return observation.state("for its backlog, run `outbox status` with the outbox's database")
+    waiting = total(consumer.failures) - dead
+    advice = "for its backlog, run `outbox status` with a role that can read the outbox"
+    return _Observation(consumer, DEFAULT_THRESHOLDS, [], waiting, dead, no_backlog=advice).state()
 
 
 def delays(status: Status, thresholds: Thresholds) -> list[Delay]:
@@ -130,7 +131,16 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
     for name, own in sorted(by_consumer.items()):
         consumer = consumers.get(name) or ConsumerStatus(name, [])
         is_outdated = any(name in names for names in status.outdated_consumers.values())
-        yield _Observation(consumer, thresholds, own, waiting[name], dead[name], is_outdated, bool(status.redis_error))
+        yield _Observation(
+            consumer,
+            thresholds,
+            own,
+            waiting[name],
+            dead[name],
+            is_outdated=is_outdated,
+            is_redis_unavailable=bool(status.redis_error),
+            no_backlog="its backlog is unknown" if status.is_backlog_unknown(name) else "no backlog",
+        )
 
 
 def failure_totals(status: Status, key: Callable[[str, str], str]) -> tuple[Counter[str], Counter[str]]:
@@ -161,13 +171,14 @@ class _Observation:
     dead: int
     is_outdated: bool = False
     is_redis_unavailable: bool = False
+    no_backlog: str = "no backlog"  # the words for a backlog of 0
 
-    def state(self, no_backlog: str = "no backlog") -> ConsumerState:
+    def state(self) -> ConsumerState:
         read = [each for each in self.backlogs if not self._is_unsubscribed(each)]
         count, lag = sum(each.count for each in read), max((each.seconds for each in read), default=0.0)
         noun = "job" if any(is_queue(each.stream) for each in read) else "event"
         backlog = f"{format_count(count, f'unprocessed {noun}')}, oldest {format_duration(lag)}"
-        state, clause = self._classify(backlog if count else no_backlog, lag)
+        state, clause = self._classify(backlog if count else self.no_backlog, lag)
         workers = (self.consumer.workers or None) if self._is_alive or self.is_redis_unavailable else 0
         if (age := report_age(self.consumer)) and not self.consumer.paused_at:  # a pause is already dated
             clause += f"; {' and '.join(self._failure_counts) or 'no failures'}{age}"
