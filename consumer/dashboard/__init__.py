@@ -13,6 +13,7 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `sources`, `cache`: status queries, their cached results and their history.
 - `database`: the consumers' databases, for pages that query PostgreSQL directly.
 - `summary`: aggregation of status for display.
+- `event_types`: the consumers that handle or ignore each type of a topic.
 - `problems`: the overview's problems and their links.
 - `charts`: the geometry of bar charts.
 - `formatting`: template filters, paging and sparklines.

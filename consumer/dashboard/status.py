@@ -5,7 +5,7 @@ from __future__ import annotations
 from flask import Flask, Response, render_template, request
 from flask.typing import ResponseReturnValue
 
-from consumer.dashboard import problems, summary
+from consumer.dashboard import event_types, problems, summary
 from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import sparkline_points
 from consumer.dashboard.security import is_read_only
@@ -30,7 +30,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
     def overview() -> ResponseReturnValue:
         result, findings = cache.snapshot.get(), cache.findings.get(0)
         status = result.value.found.status if result.value else None
-        topics = summary.topics(status) if status else []
+        topics = summary.topics(result.value.found) if result.value else []
         return render_template(
             "overview.html",
             result=result,
@@ -50,7 +50,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
     @app.get("/topics")
     def topics() -> ResponseReturnValue:
         result, search = cache.snapshot.get(), request.args.get("search", "").strip()
-        all_topics = summary.topics(result.value.found.status) if result.value else []
+        all_topics = summary.topics(result.value.found) if result.value else []
         matching = [
             topic for topic in all_topics if search in topic.name or any(search in group.name for group in topic.groups)
         ]
@@ -61,6 +61,8 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
             search=search,
             total=len(all_topics),
             topics=matching,
+            readers=event_types.readers,
+            type_rows=event_types.type_rows,
         )
 
     @app.get("/workers")

@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
+from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures
 from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import problems, unpublished_seconds
 from outbox.operations.rates import StatusSnapshot
@@ -19,13 +20,19 @@ from outbox.transport import topic_of
 
 @dataclass(slots=True)
 class Topic:
-    """A topic's status across all lanes."""
+    """A topic's status across all lanes.
+
+    Attributes:
+        groups: One per consumer. Its dead letters and waiting events include those of all the topic's streams.
+        former_groups: The totals of each consumer that has failures but no group.
+    """
 
     name: str
     unsealed: int = 0
     unsealed_seconds: float | None = None
     streams: list[StreamStatus] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
+    former_groups: list[UngroupedFailures] = field(default_factory=list)
     subscribers: list[str] = field(default_factory=list)  # only for a topic on which nothing was ever recorded
     has_outbox: bool = True  # see `Status.has_outbox`
 
@@ -56,8 +63,9 @@ def oldest(ages: Iterable[float | None]) -> float | None:
     return max((age for age in ages if age is not None), default=None)
 
 
-def topics(status: Status) -> list[Topic]:
+def topics(found: Overview) -> list[Topic]:
     """Return the topics sorted by name, excluding queues."""
+    status = found.status
     by_name: dict[str, Topic] = {}
     for name, (count, age) in status.unsealed.items():
         by_name[name] = Topic(name, count, age)
@@ -65,9 +73,19 @@ def topics(status: Status) -> list[Topic]:
         by_name.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
     for name in status.unknown_topics:
         by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
+    ungrouped = _ungrouped_by_topic(found)
+    counted = {each.name for each in status.consumers if each.is_local or each.reported_seconds is not None}
     for topic in by_name.values():
         topic.has_outbox = status.has_outbox
-        topic.groups = [_merge_lanes(groups) for groups in _groups_by_name(topic.streams).values()]
+        by_consumer = ungrouped.get(topic.name, {})
+        for name, lanes in _groups_by_name(topic.streams).items():
+            group = _merge_lanes(lanes)
+            if name not in counted:  # a zero shows only that this database has no rows of the consumer
+                group = replace(group, dead=group.dead or None, waiting=group.waiting or None)
+            if more := by_consumer.pop(name, None):
+                group = replace(group, dead=(group.dead or 0) + more.dead, waiting=(group.waiting or 0) + more.waiting)
+            topic.groups.append(group)
+        topic.former_groups = [by_consumer[name] for name in sorted(by_consumer)]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
 
 
@@ -130,6 +148,17 @@ def most_delayed(candidates: Sequence[Topic], limit: int) -> list[Topic]:
         return oldest([topic.unpublished_seconds, *(group.unacknowledged_seconds for group in topic.groups)]) or 0
 
     return sorted(sorted(candidates, key=backlog_age, reverse=True)[:limit], key=lambda topic: topic.name)
+
+
+def _ungrouped_by_topic(found: Overview) -> dict[str, dict[str, UngroupedFailures]]:
+    """Sum the failures that no group counts, by topic and consumer."""
+    totals: dict[str, dict[str, UngroupedFailures]] = {}
+    for each in ungrouped_failures(found):
+        topic = topic_of(each.stream)
+        by_consumer = totals.setdefault(topic, {})
+        total = by_consumer.get(each.consumer, UngroupedFailures(topic, each.consumer, 0, 0))
+        by_consumer[each.consumer] = replace(total, dead=total.dead + each.dead, waiting=total.waiting + each.waiting)
+    return totals
 
 
 def _groups_by_name(streams: Iterable[StreamStatus]) -> dict[str, list[GroupStatus]]:

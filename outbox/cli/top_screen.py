@@ -27,6 +27,7 @@ from outbox.doctor.findings import Level
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
+from outbox.operations.consumer_status import ungrouped_failures
 from outbox.operations.problems import problems
 from outbox.operations.rates import (
     RESPONSE_TIMEOUT_SECONDS,
@@ -173,11 +174,15 @@ _QUEUE_COLUMNS = {
 
 
 def _streams(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
-    """Build a table with one row per group, largest backlog first."""
+    """Build a table with one row per group, largest backlog first, and then the failures that no group counts."""
     streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
-    return _table(_STREAM_COLUMNS, [_cells(last, states, *row) for row in rows], width, height)
+    cells = [_cells(last, states, *row) for row in rows]
+    for each in ungrouped_failures(last.found):
+        failures = [_number(each.waiting), _number(each.dead)]
+        cells.append([each.stream, each.consumer, states.get(each.consumer, "-"), *["-"] * 4, *failures, "-", "-"])
+    return _table(_STREAM_COLUMNS, cells, width, height)
 
 
 def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:

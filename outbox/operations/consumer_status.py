@@ -8,14 +8,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import combinations
 
 from outbox.envelope import is_queue
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.extension import consumer_extension
+from outbox.operations.models import Overview
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
+from outbox.text.counts import LowerBound
 from outbox.transport import Router, StreamState, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
@@ -133,7 +135,42 @@ def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:
     for each in consumer.failures:
         if each.stream == stream:
             counts[each.state == "dead"] += each.count
+        elif isinstance(each.count, LowerBound):  # the rows that the summary omits may be in this stream
+            counts[each.state == "dead"] += LowerBound(0)
     return counts[True], counts[False]
+
+
+@dataclass(frozen=True, slots=True)
+class UngroupedFailures:
+    """A consumer's dead letters and waiting events in a stream for which `Status.streams` has no group of its name."""
+
+    stream: str
+    consumer: str
+    dead: int
+    waiting: int
+
+
+def ungrouped_failures(found: Overview) -> list[UngroupedFailures]:
+    """Return the failures that no `GroupStatus` counts, sorted by stream and consumer. Omits queues.
+
+    A failure keeps the name of the stream that delivered it. That may be a replay stream, a stream of an earlier lane
+    count, or a stream from which the group was dropped. A topic's total is the sum of its groups and of these.
+    """
+    reported = {each.name: each for each in found.status.consumers if not each.is_local}
+    dead = found.failures.dead or {}
+    waiting = found.failures.waiting or {}
+    sources = {*dead, *waiting}
+    sources.update((each.stream, name) for name, consumer in reported.items() for each in consumer.failures)
+    grouped = {(stream.stream, group.name) for stream in found.status.streams for group in stream.groups}
+    ungrouped = []
+    for stream, name in sorted(sources - grouped):
+        if name in reported:
+            counts = reported_counts(reported[name], stream)
+        else:
+            counts = dead.get((stream, name), 0), waiting.get((stream, name), 0)
+        if any(counts) and not is_queue(stream):
+            ungrouped.append(UngroupedFailures(stream, name, *counts))
+    return ungrouped
 
 
 def localize_consumer(consumer: ConsumerStatus, namespace: Namespace) -> ConsumerStatus:
