@@ -17,6 +17,8 @@ from outbox.transport.reports import LOST, LOST_APPLIED
 
 #: The doctor's codes for conditions that a snapshot also shows. Its findings are older, and could contradict it.
 _IN_SNAPSHOT: Final = frozenset({*BY_HARM, "database-unavailable", "group-silent"})
+#: The doctor's codes for the relay's privileges, which a read-only login is meant to lack.
+_RELAY_PRIVILEGES: Final = frozenset({"database-rights", "redis-rights"})
 #: The status of the jobs that a problem of a queue concerns.
 _JOB_STATUSES: Final = {
     "dead-letters": "failed",
@@ -43,10 +45,12 @@ _REMEDIES: Final = {
 }
 
 
-def merge(snapshot: StatusSnapshot | None, findings: Iterable[Finding]) -> list[Finding]:
+def merge(snapshot: StatusSnapshot | None, findings: Iterable[Finding], *, read_only: bool = False) -> list[Finding]:
     """Merge current problems with the doctor's other findings, most harmful first. Its warnings become one entry."""
     merged = problems(snapshot.found) if snapshot else []
     additional = [finding for finding in findings if not snapshot or finding.code not in _IN_SNAPSHOT]
+    if read_only and snapshot:
+        additional = [finding for finding in additional if finding.code not in _RELAY_PRIVILEGES]
     merged += [finding for finding in additional if finding.level == "error"]
     if codes := [finding.code for finding in additional if finding.level == "warning"]:
         message = f"doctor reports {format_count(len(codes), 'warning')}"

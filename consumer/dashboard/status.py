@@ -40,7 +40,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
             states=summary.states(result.value),
             queues=summary.queues(status) if status else [],
             has_queues=status and any(is_queue(stream.stream) for stream in status.streams),
-            problems=problems.merge(result.value, findings.value or []),
+            problems=problems.merge(result.value, findings.value or [], read_only=is_read_only()),
             findings=findings,
             remedy=problems.remedy,
             links=problems.links,

@@ -16,6 +16,7 @@ from consumer import Consumer, Reject
 from consumer.cli import app as consumer_cli
 from consumer.dashboard import wsgi_app
 from outbox import Event, Job
+from outbox.postgres import schema
 from outbox.settings import DashboardSettings
 from tests.support import cached_cli
 from tests.support.probing import refusing_port
@@ -97,6 +98,16 @@ def test_pages_show_the_teams_own_consumers_to_the_monitoring_role(store: Team, 
     assert re.search(r"[23] unacknowledged", pages["/"])
     assert re.search(r"mail mailer \w+( up)? 2 ", pages["/jobs/"])
     assert "consumer doctor" in pages["/doctor"]
+
+
+def test_overview_does_not_ask_the_monitoring_role_for_a_relays_privileges(store: Team, monitor_url: str) -> None:
+    schema.upgrade(store.url, "outbox")
+    store.sql(f"GRANT SELECT ON ALL TABLES IN SCHEMA public TO {make_url(monitor_url).username}")
+    browser = mounted(store, database_url=monitor_url)
+
+    assert "this role lacks" in text_of(browser, "/doctor")
+    overview = text_of(browser, "/")
+    assert ("1 dead letter" in overview, "this role lacks" in overview) == (True, False)
 
 
 def test_backlog_is_unknown_while_redis_is_unavailable(store: Team) -> None:
