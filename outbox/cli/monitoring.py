@@ -90,7 +90,8 @@ def status(
         derived = {"states": [asdict(each) for each in states], "problems": [asdict(each) for each in current]}
         typer.echo(json.dumps(asdict(found.status) | derived, indent=2))
     elif check:
-        typer.echo("\n".join(check_lines(current, states, backlogs(found.status))))
+        lines = check_lines(current, states, backlogs(found.status), has_outbox=found.status.has_outbox)
+        typer.echo("\n".join(lines))
     else:
         typer.echo("\n".join([*problem_lines(current), *[""] * bool(current), *status_lines(found, states)]))
     if check and any(each.level == "error" for each in current):

@@ -26,7 +26,11 @@ def problem_lines(problems: Sequence[Finding]) -> Iterator[str]:
 
 
 def check_lines(
-    problems: Sequence[Finding], states: Sequence[ConsumerState] = (), backlogs: Sequence[Backlog] = ()
+    problems: Sequence[Finding],
+    states: Sequence[ConsumerState] = (),
+    backlogs: Sequence[Backlog] = (),
+    *,
+    has_outbox: bool = True,
 ) -> Iterator[str]:
     """Format the result of ``status --check``. The first line is the verdict or the most important error."""
     if all(problem.level != "error" for problem in problems):
@@ -34,7 +38,7 @@ def check_lines(
         if holdups := list(_holdups(problems, states, backlogs)):
             verdict += f", but {plain(' and '.join(holdups))}"
         elif not problems:
-            verdict = "events are flowing"
+            verdict = "events are flowing" if has_outbox else "published events are flowing"
         if problems:
             verdict += f" ({format_count(len(problems), 'warning')})"
         yield f"ok    {verdict}"

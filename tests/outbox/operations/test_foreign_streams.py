@@ -144,8 +144,10 @@ def test_round_trips_do_not_depend_on_the_number_of_streams(team: NewTeam, shop:
     assert counts[0] == counts[1] > 0
 
 
-def test_backlog_counts_pending_trimmed_and_deleted_entries(team: NewTeam, shop: Team, redis_url: str) -> None:
-    store = team("consumer")
+@pytest.mark.parametrize("server", ["valkey9", "redis7"])
+def test_backlog_counts_pending_trimmed_and_deleted_entries(team: NewTeam, own_valkey: Any, server: str) -> None:
+    redis_url = own_valkey(server).url
+    shop, store = team("outbox", redis_url=redis_url), team("consumer", redis_url=redis_url)
     store.start(consumer()).close()
     shop.publish(*orders(8))
     key = store.servers["key_prefix"] + "{orders}"
@@ -163,6 +165,28 @@ def test_backlog_counts_pending_trimmed_and_deleted_entries(team: NewTeam, shop:
         assert counts() == (7, 2, 5)
         client.xdel(key, ids[5])
         assert counts() == (6, 2, None)
+
+
+def test_topic_that_the_consumer_has_left(team: NewTeam, shop: Team) -> None:
+    store = team("consumer")
+    store.start(consumer(topics=["orders", "invoices"])).close()
+    worker = store.start(consumer(topics=["invoices"]))
+    shop.publish(*orders(), Event(topic="invoices", type="issued", payload={}))
+    eventually(lambda: worker.run_once() is not None and backlogs(store.status())["invoices", "store"] == 0)
+    eventually(lambda: store.levels(max_age_seconds=0.001) == {"consumer-absent": "error"})
+
+    result = shop.run("drop-group", "store", "--topic", "orders", "--yes")
+    assert result.exit_code == 0, result.output
+    assert store.levels(max_age_seconds=0.001) == {}
+
+
+def test_gap_and_pause(team: NewTeam, shop: Team) -> None:
+    store = team("consumer")
+    shop.publish(*orders())
+    worker = store.start(Consumer("store", topics=["orders"], start="earliest"))
+    eventually(lambda: worker.run_once() is not None and "consumer-gap" in store.levels())
+    store.sql("INSERT INTO consumer_pauses (consumer) VALUES ('store')")
+    assert store.levels()["operator-pause"] == "warning"
 
 
 def test_queue_of_another_outbox(team: NewTeam, shop: Team) -> None:
