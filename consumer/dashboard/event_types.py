@@ -75,8 +75,8 @@ def _reader(consumer: ConsumerStatus, topic: str) -> Reader:
     if consumer.reported_seconds is None:
         note = f"Redis has no report from {name}. A running worker writes one within seconds."
         return Reader(name, "no report", [note])
-    if consumer.is_name_shared:
-        note = f"Several services run as {name}, and each overwrites the others' report."
+    if consumer.is_name_shared or consumer.is_refused:
+        note = f"Workers on several databases run as {name}, and its report describes only one of them."
         return Reader(name, "shared name", [note])
     if consumer.has_left(topic):
         note = f"{name} still has a group on this topic, but its last report does not list the topic."

@@ -8,6 +8,7 @@ from typing import get_args
 from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import Priority
+from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures
 from outbox.operations.losses import repaired_losses
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
@@ -112,7 +113,9 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
         absence = "nothing recorded yet in the outbox" if found.has_outbox else "no events in Redis"
         yield f"stream {plain(topic)}  {absence}"
         yield from (f"  group {plain(each.name)}: subscribed" for each in found.consumers if topic in each.topics)
-    if found.side_streams:
+    replays = {(side.stream, side.group) for side in found.side_streams}
+    ungrouped = [each for each in ungrouped_failures(overview) if (each.stream, each.consumer) not in replays]
+    if found.side_streams or ungrouped:
         yield ""
     for side in found.side_streams:
         entries, waiting = ("?" if n is None else f"{n:,}" for n in (side.entries, side.undelivered))
@@ -121,6 +124,8 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
             f"stream {side.stream}  replay for group {side.group}: {entries} entries, {waiting} undelivered, "
             f"{pending} pending{_oldest(side.oldest_pending_seconds)}{_failure_counts(side)}"
         )
+    for each in ungrouped:
+        yield plain(f"stream {each.stream}  consumer {each.consumer}: no group{_failure_counts(each)}")
 
 
 def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
@@ -221,7 +226,7 @@ def table_lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
         yield "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
 
 
-def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatus) -> str:
+def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatus | UngroupedFailures) -> str:
     """Format the consumer's counts of waiting events and dead letters."""
     dead = (
         ", ? dead letters"

@@ -94,6 +94,7 @@ def test_catch_all_handles_every_type_that_its_consumer_does_not_name():
         ("old report", [reported("billing", workers=0)], {}),
         ("old report", [reported("billing", reported_seconds=3600)], {}),
         ("shared name", [reported("billing", ignored=["viewed"], is_name_shared=True)], {}),
+        ("shared name", [reported("billing", refused_seconds=1)], {}),
         ("unsubscribed", [reported("billing", ["sent"], topics=["mail"])], {"groups": [group("billing", 0, None)]}),
     ],
 )
@@ -223,6 +224,8 @@ def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, sto
     assert command(harness, "drop-group", "store", "--yes", "--force").exit_code == 0
     if is_local:  # dropping its last group deletes a consumer's report
         assert failures(page(harness, "/topics"), TOPIC) == {"store": ("2", "4")}
+        lines = command(harness, "status").stdout
+        assert sorted(re.findall(r"^stream .* (\d+) dead letter", lines, re.MULTILINE)) == ["1", "3"]
 
 
 @pytest.mark.long
