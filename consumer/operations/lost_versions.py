@@ -7,7 +7,7 @@ ledger knows of the others, and only by ID.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -17,7 +17,6 @@ from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.ledger.versions import SEQUENCE, SHARED
 from outbox.store import Store
-from outbox.transport import topic_of
 
 #: Events per ledger lookup.
 _PAGE = 5000
@@ -54,14 +53,16 @@ def find_lost_versions(
     queries: LostEvents,
     ledger: Connection,
     extra: Sequence[uuid.UUID],
+    *,
+    topics: Collection[str],
     others: Sequence[Connection] = (),
 ) -> Iterator[LostVersion]:
     """Yield the keys that were last changed by one of the `extra` events. All connections must be in a transaction.
 
     Args:
+        topics: The topics that this outbox publishes.
         others: The other outboxes. Their keys are omitted, because this outbox does not show the correct version.
     """
-    topics = {topic_of(head.stream) for head in store.batches.heads(outbox)}  # another outbox may publish the others
     versions = queries.versions_set_by(ledger, extra)
     found = {entity: LostVersion(entity, version) for entity, version in versions if entity.topic in topics}
     for other in others:

@@ -233,7 +233,9 @@ def reconcile(
         raise wrong_outbox_error(consumer.name, consumer.topics, "the consumer has processed events that it lacks")
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
-        report.lost_versions += find_lost_versions(consumer, store, outbox, queries, ledger, ids, others)
+        report.lost_versions += find_lost_versions(
+            consumer, store, outbox, queries, ledger, ids, topics=own_topics, others=others
+        )
     lost = {each.entity for each in report.lost_versions}
     candidates = missing_or_stale.positions()
     while positions := list(islice(candidates, _UNAPPLIED_BATCH)):

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 import redis
 
-from consumer import Consumer
+from consumer import Consumer, Order
 from consumer.ledger.schedules import Schedules
 from outbox import Event, Job, jobs, record
 from outbox.postgres import schema as schemas
@@ -157,6 +157,23 @@ def test_producer_restored_to_before_its_first_event_has_extra_events(teams, def
     teams.empty("eu", "outbox_group")
     report = teams.report("eu", code=3)
     assert (report["extra"], report["uncompared_topics"]) == (lost, {"refunds": "unpublished"})
+
+
+def test_restored_producer_resets_only_the_versions_of_its_own_topics(teams, define):
+    consumer = define("orders", "invoices")
+    consumer.on("set", order=Order.LATEST)(lambda event: None)
+    teams.start_unnamed("eu", "us")
+    teams.start_worker(consumer)
+    for database, topic in (("eu", "orders"), ("us", "invoices")):
+        teams.deliver(database, topic)
+        teams.await_applied(teams.record(database, Event(topic=topic, type="set", key="k", version=3, payload={})))
+    teams.stop()
+    teams.empty("eu", "outbox_group")
+    teams.sql("us", "DELETE FROM outbox WHERE version = 3")
+    teams.sql("us", "UPDATE outbox SET created_at = now() - interval '1 hour'")
+    report = teams.report("eu", "--repair", f"--other-outbox={teams.urls['us']}", code=3)
+    assert report["lost_versions"] == [{"topic": "orders", "key": "k"}]
+    assert dict(teams.sql(None, "SELECT topic, version FROM entity_versions")) == {"orders": None, "invoices": 3}
 
 
 def test_topic_whose_events_have_expired_is_compared_after_a_flush(teams, define):

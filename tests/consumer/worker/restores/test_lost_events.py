@@ -20,7 +20,7 @@ from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
-from outbox.errors import AccessDenied, DatabaseUnavailable, TransportUnavailable
+from outbox.errors import AccessDenied, DatabaseUnavailable, SettingsError, TransportUnavailable
 from outbox.operations.problems import consumer_problems
 from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store
@@ -564,5 +564,5 @@ def test_versions_from_another_outbox_are_not_lost(failover):
     failover.outbox.db.execute("DELETE FROM outbox WHERE topic = %s", (TOPIC,))
     failover.outbox.db.execute("DELETE FROM outbox_stream WHERE stream = %s", (TOPIC,))
     failover.outbox.db.execute("UPDATE outbox SET created_at = now() - interval '1 hour'")
-    report = failover.reconcile()
-    assert (len(report.extra), report.lost_versions) == (2, [])
+    with pytest.raises(SettingsError, match="nothing was compared"):
+        failover.reconcile()
