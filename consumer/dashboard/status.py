@@ -12,6 +12,7 @@ from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import Status
+from outbox.operations.losses import repaired_losses
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10
@@ -41,6 +42,7 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
             queues=summary.queues(status) if status else [],
             has_queues=status and any(is_queue(stream.stream) for stream in status.streams),
             problems=problems.merge(result.value, findings.value or [], read_only=is_read_only()),
+            repaired_losses=repaired_losses(status.redis_losses) if status else [],
             findings=findings,
             remedy=problems.remedy,
             links=problems.links,

@@ -209,7 +209,7 @@ class Stage:
 #: The problems that color each stage.
 _STAGE_PROBLEMS: Final = {
     "unpublished": ("stale-relay", "relay-missing", "backlog-old", "stream-paused"),
-    "streams": ("redis-unavailable", "stream-unusable"),
+    "streams": ("redis-unavailable", "redis-data-lost", "stream-unusable"),
     "consumers": ("consumer-absent", "consumer-stalled", "consumer-paused", "operator-pause", "group-behind"),
     "failures": (
         "consumer-failing",

@@ -27,6 +27,7 @@ from outbox.transport.losses import EXPIRY_SECONDS
 from outbox.transport.redis import acl
 from outbox.transport.reports import REPORTS_KEY
 from tests.outbox.relay.groups import ManualGroup
+from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.teams import Team
 
@@ -321,6 +322,23 @@ def test_consuming_team_sees_the_loss_without_the_producers_database(
     run(relay)
     assert "redis-data-lost" not in team.levels()
     assert loss_of(harness).detected_at in team.run("status").stdout
+
+
+def test_overview_shows_the_recovery(harness: RelayHarness) -> None:
+    def overview() -> str:
+        browser = client(harness.database_url, harness.redis_url, key_prefix=harness.prefix, sources=None)
+        return log_in(browser).get("/").text
+
+    relay = harness.relay()
+    publish(harness, relay, 2)
+    assert "Redis lost data" not in overview()
+    flush(harness)
+    start_recovery(harness, relay)
+    assert "Republishing is unfinished" in overview()
+    run(relay)
+    page = overview()
+    assert page.count(loss_of(harness).detected_at) == 1
+    assert "was republished" in page
 
 
 @pytest.mark.parametrize("topic", [TOPIC, QUEUE])
