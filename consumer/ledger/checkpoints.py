@@ -149,6 +149,7 @@ class Checkpoints(ConsumerQueries):
 
         A stored position is kept if the new one is None or the stream has a pending gap. In the latter case the new one
         takes effect if the gap is dismissed, and ``updated_at`` still tells how long the consumer was absent.
+        ``start`` stays NULL unless the consumer has skipped events, because it marks where its database begins.
         """
         statement = """
             INSERT INTO {consumer_positions} AS p (consumer, stream, acknowledged, position)
@@ -163,7 +164,11 @@ class Checkpoints(ConsumerQueries):
             )
             ORDER BY stream
             ON CONFLICT (consumer, stream) DO UPDATE
-            SET position = coalesce(excluded.position, p.position), start = coalesce(p.start, p.position),
+            SET position = coalesce(excluded.position, p.position),
+                start = coalesce(p.start, CASE WHEN EXISTS (
+                    SELECT FROM {consumer_gaps} g
+                    WHERE g.consumer = p.consumer AND g.stream = p.stream AND g.state = 'skipped' AND g.events > 0
+                ) THEN p.position END),
                 acknowledged = coalesce(excluded.acknowledged, p.acknowledged),
                 updated_at = CASE WHEN EXISTS (
                     SELECT FROM {consumer_gaps} g

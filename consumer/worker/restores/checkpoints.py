@@ -111,6 +111,7 @@ class Checkpointer:
         self._takeover_seconds = context.settings.takeover_seconds
         self._read_stream_states = context.capabilities.look
         self._gateway = context.gateway
+        self._pace = context.pace
         self._observe = context.observe
         self._gaps = context.gateway.ledger.gaps
         self._queries = Checkpoints(self._group, context.settings.schema_name)
@@ -127,6 +128,7 @@ class Checkpointer:
         self._rejected: dict[str, Timer] = {}  # streams whose checkpoints Redis rejects, and when to try again
         self._touch_timer = Timer()  # `touch` takes a second connection, so each check postpones it
         self._stored_positions: dict[str, Timer] = {}  # by stream, when to refresh the position
+        self._advanced: set[str] = set()  # streams with acknowledgements since their positions were read
         self._refusal_log = Throttle(_REMIND_SECONDS)
 
     def verify(self, *, has_unacknowledged: bool) -> None:
@@ -176,6 +178,7 @@ class Checkpointer:
             self._check(self._store, has_unacknowledged=True)
         if not self._writer:
             return streams.difference(self._rejected)
+        self._advanced |= streams
         return self._handle_errors(self._store.save(self._group, list(streams), self._writer.id, self._writer.seq))
 
     def touch(self) -> None:
@@ -272,13 +275,21 @@ class Checkpointer:
         return failed | unsaved
 
     def _take_due_positions(self) -> list[str]:
-        """Return the streams whose positions to read: all that this worker has not stored, and the most outdated."""
+        """Return the streams whose positions to read: all that this worker has not stored, and the most outdated.
+
+        A resting worker checks rarely, so it reads all that have advanced. Producers learn the outcomes from them.
+        """
         timers = self._stored_positions
         published = self._subscription.published
         due = [name for name in published if name in timers and timers[name].is_due()]
         for name in sorted(due, key=lambda name: timers[name].due_at)[:_POSITIONS_PER_CHECK]:
             del timers[name]
-        return [name for name in published if name not in timers]
+        if self._pace.is_resting:
+            for name in self._advanced:
+                timers.pop(name, None)
+        streams = [name for name in published if name not in timers]
+        self._advanced.difference_update(streams)
+        return streams
 
     def _read_positions(self, streams: list[str]) -> dict[str, str | None]:
         """Return the batch through which the group has acknowledged each stream, or None where that is unknown."""
