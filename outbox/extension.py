@@ -45,6 +45,7 @@ class FailureRecord:
         next_attempt_at: None for a dead letter.
         blocked_by: For a parked event, the unfinished event that blocks its key.
         awaited_version: For a parked event, the missing version, if known.
+        topic, type, key, version: The event's.
     """
 
     consumer: str
@@ -59,6 +60,10 @@ class FailureRecord:
     next_attempt_at: datetime | None
     blocked_by: uuid.UUID | None = None
     awaited_version: int | None = None
+    topic: str | None = None
+    type: str | None = None
+    key: str | None = None
+    version: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

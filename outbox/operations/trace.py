@@ -21,6 +21,7 @@ from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, KeyVersion, consumer_extension
 from outbox.operations import Status, opened
 from outbox.operations.leftovers import current_records, leftover_consumers
+from outbox.operations.reported_outcomes import ReportedOutcomes
 from outbox.operations.states import consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
 from outbox.operations.trace_report import GroupTrace, Trace, creation_time
@@ -93,7 +94,7 @@ class KeyTrace:
         traces: Up to `MAX_LISTED` events, newest first. The first page adds other events that failed, without
             `Trace.event`.
         searched, next_before: See `Newest`.
-        database_errors, versions: See `Trace`.
+        database_errors, versions, has_outbox: See `Trace`.
         searched_since: The time back to which the search has read the outbox.
         has_more_failures: Whether the search for failed events reached its limit.
     """
@@ -105,6 +106,7 @@ class KeyTrace:
     next_before: int | None = None
     searched_since: datetime | None = None
     has_more_failures: bool = False
+    has_outbox: bool = True
 
 
 def trace_key(
@@ -192,8 +194,22 @@ class _Tracer:
                 except TransportError as error:
                     redis_error = str(error)
                     found = replace(found, redis_error=redis_error)
-            results.append(_mark_skipped(found, status))
-        return KeyTrace(_add_consumer_states(results, status, records), database_errors=errors, versions=versions)
+            results.append(_mark_origin(_mark_skipped(found, status), status))
+        results = _add_consumer_states(results, status, records)
+        if not redis_error:
+            results = self._add_reported_outcomes(results)
+        return KeyTrace(results, database_errors=errors, versions=versions)
+
+    def _add_reported_outcomes(self, traces: list[Trace]) -> list[Trace]:
+        """Add what the consumers whose databases were not read have reported."""
+        if not any(found.unreadable for found in traces):
+            return traces
+        try:
+            with connections.response_timeout(self.connection, _DATABASE_SECONDS):
+                outcomes = ReportedOutcomes(self.store, self.connection, self.transport)
+        except TransportError:
+            return traces
+        return [_with_outcomes(found, outcomes) for found in traces]
 
     def _collect_status(self) -> Status:
         status, _ = collect_status(
@@ -262,7 +278,7 @@ class _Tracer:
             waiting=rows(each.waiting for each in records),
             history=rows(each.history for each in records),
         )
-        if found.stream is None and (failure := next(iter([*(found.dead or ()), *(found.waiting or ())]), None)):
+        if found.stream is None and (failure := found.failure):
             stream = self.transport.namespace.localize(failure.stream)
             return replace(found, stream=stream, foreign_stream=None if stream else failure.stream)
         return found
@@ -280,6 +296,36 @@ def _add_consumer_states(traces: list[Trace], status: Status, records: list[Even
         )
         for found in traces
     ]
+
+
+def _with_outcomes(found: Trace, outcomes: ReportedOutcomes) -> Trace:
+    event, stream = found.event, found.stream
+    if event is None or stream is None or is_queue(stream) or not found.sealed:
+        return found
+    groups = []
+    for group in found.groups:
+        reported = outcomes.of(group.name, event, stream, found.batch) if group.name in found.unreadable else None
+        groups.append(replace(group, reported=reported))
+    return replace(found, groups=groups)
+
+
+def _mark_origin(found: Trace, status: Status) -> Trace:
+    """Decide whether another outbox recorded an event that only consumers know. A ledger row has no topic."""
+    if found.event or found.delayed or not found.recorded_by:
+        return found
+    if found.foreign_stream or not found.has_outbox:
+        return replace(found, is_foreign=True)
+    if found.stream:
+        topics = {topic_of(found.stream)}
+    else:
+        topics = {topic for each in status.consumers if each.name in found.recorded_by for topic in each.topics}
+    own = {topic_of(each.stream) for each in status.streams if not getattr(each, "is_foreign", False)}
+    foreign = {topic_of(each.stream) for each in status.streams if getattr(each, "is_foreign", False)}
+    if topics & foreign and not topics & own:
+        return replace(found, is_foreign=True)
+    if topics and topics <= own - foreign and not found.outbox:  # a named outbox may have retired peers
+        return replace(found, is_foreign=False)
+    return found
 
 
 def _mark_skipped(found: Trace, status: Status) -> Trace:

@@ -11,6 +11,7 @@ from typing import Literal
 from outbox.envelope import is_queue
 from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
 from outbox.operations.failures import describe_reason
+from outbox.operations.reported_outcomes import ReportedOutcome, describe_decided, describe_undecided
 from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
@@ -65,6 +66,7 @@ class GroupTrace:
             before the consumer first started) or ``unknown``.
         by: The process that has owned the pending delivery for `seconds`, after `count` deliveries.
         gap: For ``skipped``, the gap that contains the event.
+        reported: What the consumer's report says, if its database was not read.
     """
 
     name: str
@@ -73,6 +75,7 @@ class GroupTrace:
     seconds: float | None = None
     count: int = 0
     gap: GapSummary | None = None
+    reported: ReportedOutcome | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +107,8 @@ class Trace:
         unreadable: The groups whose consumer tables are in none of the databases that were read.
         database_errors: The reasons why consumer databases were not read.
         versions: The consumers' current versions of the event's key.
+        has_outbox: False if the database has only consumer tables.
+        is_foreign: For an event that is not in this outbox, whether another outbox recorded it. None if unknown.
     """
 
     id: uuid.UUID
@@ -134,6 +139,18 @@ class Trace:
     unreadable: list[str] = field(default_factory=list)
     database_errors: list[str] = field(default_factory=list)
     versions: list[KeyVersion] = field(default_factory=list)
+    has_outbox: bool = True
+    is_foreign: bool | None = None
+
+    @property
+    def failure(self) -> FailureRecord | None:
+        """One of the event's dead letters or waiting rows."""
+        return next(iter([*(self.dead or ()), *(self.waiting or ())]), None)
+
+    @property
+    def subject(self) -> OutboxRow | FailureRecord | None:
+        """The row that has the event's topic, type, key and version."""
+        return self.event or self.failure
 
     @property
     def recorded_by(self) -> set[str]:
@@ -180,43 +197,59 @@ def _recorded(found: Trace) -> Iterator[TraceStep]:
             event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
         )
         return
-    if found.foreign_stream:
-        source = f"outbox {name}" if (name := outbox_of(found.foreign_stream)) else "the unnamed outbox"
-        yield TraceStep(None, "outbox", f"recorded in {source}", "unknown", "trace it with that outbox's DATABASE_URL")
+    if found.is_foreign:
+        do = "its producer can trace it with that outbox's DATABASE_URL"
+        yield TraceStep(None, "outbox", f"recorded in {_other_outbox(found)}", "unknown", do)
         return
-    where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
+    if not found.has_outbox:
+        if not found.job:
+            yield _unrecorded_step(found)
+        return
     if found.job:
         yield TraceStep(found.job.added_at, "queue", "enqueued directly to Redis, bypassing the outbox")
         return
+    yield _absence_step(found)
+
+
+def _other_outbox(found: Trace) -> str:
+    if name := outbox_of(found.foreign_stream or ""):
+        return f"outbox {name}"
+    if found.foreign_stream and found.outbox:
+        return "the unnamed outbox"
+    return "another database's outbox"
+
+
+def _unrecorded_step(found: Trace) -> TraceStep:
+    """Describe an event of which a database without an outbox has no row."""
+    do = (
+        "it may not have been delivered yet (see `outbox status`), its type may be ignored, its ledger row may have "
+        "expired, or the ID may be wrong; its producer can trace it"
+    )
+    return TraceStep(None, "consumer", "no consumer of this database has a record of it", "unknown", do)
+
+
+def _absence_step(found: Trace) -> TraceStep:
+    """Describe an event that was not found in the outbox. Only an event of its own topics can have expired from it."""
+    where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
     if not found.searched:
         do = "see: outbox trace with a larger --seconds"
-        yield TraceStep(None, "outbox", f"older than the events searched in {where}, or not in it", "unknown", do)
-        return
+        return TraceStep(None, "outbox", f"older than the events searched in {where}, or not in it", "unknown", do)
     created = creation_time(found.id)
     kept = f"{found.kept_since.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z" if found.kept_since else None
-    is_expired = created and found.kept_since and created < found.kept_since
-    if found.outbox and found.known and not is_expired:
-        do = "it has expired, or another outbox recorded it: trace it with that outbox's DATABASE_URL"
-        yield TraceStep(None, "outbox", f"not in {where}", "unknown", do)
-        return
-    if found.known or is_expired:
-        yield TraceStep(
-            None,
-            "outbox",
-            f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty",
-            "done" if found.known else "unknown",
-        )
-        return
+    if found.is_foreign is False:
+        text = f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty"
+        return TraceStep(None, "outbox", text)
+    if found.known:
+        do = "another outbox may have recorded it; otherwise retention has removed it"
+        return TraceStep(None, "outbox", f"not in {where}", "unknown", do)
     # The outbox keeps nothing of an uncommitted transaction, so no cause can be confirmed.
-    older = f", it may predate the oldest retained event ({kept})" if kept and not created else ""
-    yield TraceStep(
-        None,
-        "outbox",
-        f"not in {where}",
-        "unknown",
-        f"its transaction may not have committed{older}, or the ID, schema (--schema) or database (DATABASE_URL) may "
-        "be wrong",
+    is_recent = created and found.kept_since and created >= found.kept_since
+    older = f", it may predate the oldest retained event ({kept})" if kept and not is_recent else ""
+    do = (
+        f"its transaction may not have committed{older}, another outbox may have recorded it, or the ID, schema "
+        "(--schema) or database (DATABASE_URL) may be wrong"
     )
+    return TraceStep(None, "outbox", f"not in {where}", "unknown", do)
 
 
 def _published(found: Trace) -> Iterator[TraceStep]:
@@ -426,6 +459,8 @@ def _awaiting_consumer(found: Trace, name: str, text: str) -> TraceStep:
 def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     """Describe a group that has no ledger row for the event or has not acknowledged it."""
     name = group.name
+    if group.reported and (step := _reported_step(found, name, group.reported)):
+        return step
     if group.state == "pending":
         what = (
             f"{'not acknowledged yet' if done else 'pending'} in group {name}: claimed by {group.by} for "
@@ -448,15 +483,36 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     if group.state != "acknowledged":
         return _awaiting_consumer(found, name, f"no acknowledgement is recorded from {name}")
     if name in found.unreadable:
-        return TraceStep(
-            None,
-            "consumer",
-            f"acknowledged by {name}; the outcome is unknown, because its database is not available here",
-            "unknown",
-            f"see: consumer dead list {name} --id {found.id}, and consumer waiting, with the consumer's settings",
-        )
+        return _unknown_outcome_step(found, group)
     do = "the consumer ignores this type, the row has expired, or the event predates the consumer"
     return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
+
+
+def _reported_step(found: Trace, name: str, outcome: ReportedOutcome) -> TraceStep | None:
+    """Describe the outcome that a consumer has reported. It holds even if Redis delivers the event again."""
+    text = describe_decided(outcome, name)
+    if text is None:
+        return None
+    if outcome.state != "finished":
+        state: State = "open" if outcome.state == "waiting" else "wrong"
+        return TraceStep(None, "consumer", text, state, _ask(found, name, "the details"))
+    if outcome.is_key_reused:
+        do = f"{name} reports a reused version of this key, so its state may be outdated: see `outbox status`"
+        return TraceStep(None, "consumer", text, "wrong", do)
+    return TraceStep(None, "consumer", text)
+
+
+def _unknown_outcome_step(found: Trace, group: GroupTrace) -> TraceStep:
+    """Describe an acknowledged event of a consumer whose database was not read."""
+    reason = "its database is not available here"
+    if group.reported:
+        reason = describe_undecided(group.reported)
+    text = f"acknowledged by {group.name}; the outcome is unknown, because {reason}"
+    return TraceStep(None, "consumer", text, "unknown", _ask(found, group.name, "the outcome"))
+
+
+def _ask(found: Trace, name: str, subject: str) -> str:
+    return f"the database of {name} has {subject}: its team can run `outbox trace {found.id}`"
 
 
 def _job(found: Trace) -> Iterator[TraceStep]:

@@ -4,8 +4,8 @@
 * `capabilities`: the optional features that a transport declares.
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
-* `reports`, `workers`: consumers' status reports, and the list of running workers.
 * `losses`: the record of each outbox's latest data loss in Redis.
+* `reports`, `outcomes`, `workers`: consumers' status reports, their events' outcomes, and the list of running workers.
 * `memory`: an in-process implementation for tests.
 """
 

@@ -17,9 +17,12 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal
 
+import msgspec
+
 from outbox.defaults import SUMMARY_ROWS as SUMMARY_ROWS
 from outbox.errors import AccessDenied, WrongKeyType
 from outbox.text.counts import LowerBound
+from outbox.transport.outcomes import Outcomes
 from outbox.transport.redis.servers import Servers, run_command
 
 #: The key, after the prefix. No topic starts with ``@``.
@@ -279,6 +282,7 @@ class ConsumerReports:
         reused_versions: Sequence[ReuseSummary] = (),
         handled_types: Iterable[str] = (),
         ignored_types: Iterable[str] = (),
+        outcomes: Outcomes | None = None,
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -295,6 +299,7 @@ class ConsumerReports:
                 "reused_versions": [asdict(each) for each in reused_versions],
                 "handled_types": sorted(handled_types),
                 "ignored_types": sorted(ignored_types),
+                "outcomes": msgspec.to_builtins(outcomes),
             }
         )
         run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
@@ -330,6 +335,17 @@ class ConsumerReports:
             refusal, name = reports.pop(field_name), field_name.removesuffix(_REFUSED)
             report = reports.get(name) or ConsumerStatus(name, refusal.topics)
             reports[name] = replace(report, refused_seconds=refusal.reported_seconds)
+        return reports
+
+    def read_outcomes(self) -> dict[str, tuple[ConsumerStatus, Outcomes | None]]:
+        """Return each consumer's report with its outcomes, if it has any. See `read`."""
+        now, values = self._read_all()
+        reports = {}
+        for raw, value in values.items():
+            with suppress(ValueError, KeyError, TypeError, OverflowError, msgspec.ValidationError):
+                report = _parse(raw.decode(), value, now)
+                _, members = _decode(value, now)
+                reports[report.name] = report, msgspec.convert(members.get("outcomes"), Outcomes | None)
         return reports
 
     def is_transactional(self, name: str) -> bool:

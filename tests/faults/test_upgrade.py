@@ -5,20 +5,23 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
+import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from itertools import count, permutations, product
 from pathlib import Path
 from typing import NamedTuple
 
+import psycopg
 import pytest
 
 from consumer.ledger.schedules import Schedules, tick_id
+from outbox.operations.trace import trace
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
 from tests.faults.scheduled import after
 from tests.faults.versioned import LATEST_TYPES, NEXT_TYPE, TOPIC
-from tests.support.relay_harness import ROOT, RelayHarness
+from tests.support.relay_harness import ROOT, TABLES, RelayHarness
 from tests.support.waiting import eventually
 
 #: The schema revisions of each release, by commit.
@@ -162,6 +165,27 @@ def test_upgrade_and_rollback_under_load(commit: str, deployment: Deployment, re
     eventually(lambda: deployment.harness.violations() == {}, message="all guarantees hold", poll_seconds=0.1)
     assert [process.poll() for process in old[:2]] == [None, None]
     assert deployment.logged_problems() == set()
+
+
+@pytest.mark.parametrize("commit", ["f21d2eee"])
+def test_outcome_is_unknown_until_the_worker_is_upgraded(deployment, release, empty_databases):
+    harness, own_url = deployment.harness, empty_databases()
+    schemas.upgrade(harness.database_url, "outbox")
+    schemas.upgrade(own_url, "consumer")
+    with psycopg.connect(own_url) as connection:
+        connection.execute(TABLES)
+    event_id = uuid.UUID(harness.write(1)[0])
+    worker = "consumer run tests.support.relay_harness:ledger"
+
+    def outcome():
+        return trace(harness.settings(), event_id).steps[-1].text
+
+    deployment.start(ROOT, "outbox relay")
+    old = deployment.start(release, worker, DATABASE_URL=own_url)
+    eventually(lambda: "the outcome is unknown, because its reports have no outcomes" in outcome(), poll_seconds=0.2)
+    deployment.stop(old)
+    deployment.start(ROOT, worker, DATABASE_URL=own_url)
+    eventually(lambda: outcome() == "finished by ledger", 60, poll_seconds=0.2)
 
 
 @pytest.mark.parametrize("commit", ["2dbd95b"])

@@ -6,4 +6,5 @@
 * `activity`: counts of the last day, for the dashboard's charts.
 * `inspection`, `event_records`: read-only queries for the outbox commands, on consumers and on single events.
 * `gap_reports`: descriptions of gaps.
+* `outcome_reports`: the outcomes that a worker reports to producers.
 """

@@ -29,7 +29,7 @@ _LEDGER: LiteralString = """
 """
 _DEAD: LiteralString = """
     SELECT event_id, consumer, id, stream, reason, attempts, error_class, error, first_failed_at, created_at,
-           NULL::timestamptz
+           NULL::timestamptz, NULL::uuid, NULL::bigint, topic, type, key, version
     FROM {dead_letters} WHERE event_id = ANY (%(ids)s) ORDER BY id
 """
 _WAITING: LiteralString = """
@@ -40,7 +40,8 @@ _WAITING: LiteralString = """
             ORDER BY position LIMIT 1),
            (SELECT v.version + 1 FROM {entity_versions} v
             WHERE f.reason = 'gap' AND (v.consumer, v.topic, v.type, v.key) = (f.consumer, f.topic, '', f.key)
-                AND v.version < f.version - 1)
+                AND v.version < f.version - 1),
+           topic, type, key, version
     FROM {message_failures} f WHERE consumer = ANY (%(consumers)s) AND event_id = ANY (%(ids)s) ORDER BY id
 """
 _HISTORY: LiteralString = """

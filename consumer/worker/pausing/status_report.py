@@ -1,10 +1,11 @@
-"""Report the consumer's topics, failures, gaps and pause state to Redis, for `outbox status` and the dashboard."""
+"""Report the consumer's topics, failures, gaps, outcomes and pause state to Redis, for the monitoring commands."""
 
 from __future__ import annotations
 
 from consumer.handlers import Order
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
+from consumer.ledger.operator.outcome_reports import OutcomeSnapshot, read_outcomes
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
@@ -43,8 +44,15 @@ class StatusReporter:
             return
         consumer = self._consumer
         ledger = self._gateway.ledger
-        failures = self._gateway.query(summarize_failures, ledger.schema, consumer.name)
-        gaps = [summary for gap in self._gateway.query(ledger.gaps.all) if (summary := summarize_gap(gap))]
+        snapshot = OutcomeSnapshot(None)
+        if not consumer.has_queues:  # Redis has each job's own state
+            snapshot = self._gateway.query(read_outcomes, ledger.schema, consumer.name, consumer.topics)
+        failures = []
+        if snapshot.may_have_failures:
+            failures = self._gateway.query(summarize_failures, ledger.schema, consumer.name)
+        gaps = []
+        if snapshot.may_have_gaps:
+            gaps = [summary for gap in self._gateway.query(ledger.gaps.all) if (summary := summarize_gap(gap))]
         reused_versions = []
         if any(consumer.handler_table.order(type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
             reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
@@ -65,6 +73,7 @@ class StatusReporter:
                 reused_versions=reused_versions,
                 handled_types=consumer.handler_table.handlers,
                 ignored_types=consumer.handler_table.ignored,
+                outcomes=snapshot.outcomes,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)
