@@ -131,8 +131,13 @@ class ConsumerDatabases:
             abort(409, _describe_conflict(name, found))
         return found[0]
 
-    def query_all(self, function: Callable[[Connection, str], T]) -> tuple[list[T], list[str]]:
+    def query_all(
+        self, function: Callable[[Connection, str], T], *, allow_elsewhere: bool = False
+    ) -> tuple[list[T], list[str]]:
         """Call ``function(connection, schema)`` on each database that has consumer tables, with a time limit.
+
+        Args:
+            allow_elsewhere: Whether the caller does without the databases of other teams' consumers.
 
         Returns:
             The results, and a message for each reason that they are incomplete or ambiguous: a database that failed,
@@ -163,7 +168,7 @@ class ConsumerDatabases:
             found = [database for database, names in survey.items() if name in (names.value or ())]
             if len(found) > 1:
                 errors.append(_describe_conflict(name, found))
-            elif not found and all_available:
+            elif not found and all_available and not allow_elsewhere:
                 errors.append(str(ConsumerElsewhere(name)))
         return results, errors
 

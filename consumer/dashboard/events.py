@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from functools import partial
 from typing import Final
 
 from flask import Flask, abort, render_template, request
@@ -42,7 +43,7 @@ def register_event_page(app: Flask, sources: Sources, cache: StatusCache, databa
         options = {
             "before": position("before"),
             "search_seconds": _LONG_SECONDS if "older" in request.args else _QUICK_SECONDS,
-            "databases": databases.query_all,
+            "databases": partial(databases.query_all, allow_elsewhere=True),  # their reports give the outcomes
             "cached_status": current_status,
         }
         event_id = None if key else _parse_id(query)

@@ -24,6 +24,7 @@ from outbox.text.formatting import plain
 
 if TYPE_CHECKING:
     from outbox.operations.trace import Newest, Trace
+    from outbox.settings import RelaySettings
 
 
 def trace(
@@ -47,6 +48,8 @@ def trace(
     """Trace an event through the outbox, batch, stream or queue, and consumers. Read-only.
 
     Shows the next step or the problem. To find an ID, use --topic or --key, which list the newest 20 matching events.
+    For a consumer with another database, it shows the outcome that its workers report. On a consumer's database, it
+    shows that consumer's outcome, and --key shows the key's versions and failed events.
 
     Exit code 0: the event was found; 3: it was not.
 
@@ -61,9 +64,33 @@ def trace(
     if id is not None:
         _trace_id(id, schema, payload, seconds, as_json)
         return
+    settings = relay_settings(schema)
     with report_elapsed("searching the outbox"):
-        found = newest_events(relay_settings(schema), topic, key, search_seconds=seconds)
-    _list_events(found, as_json)
+        found = newest_events(settings, topic, key, search_seconds=seconds, consumer_schema=consumer_schema_name())
+    consumed = []
+    if key is not None and not as_json:
+        consumed = list(_consumer_lines(settings, topic, key, found))
+    if consumed:
+        typer.echo("\n".join(map(plain, consumed)))
+    if found.has_outbox or not consumed:
+        _list_events(found, as_json)
+
+
+def _consumer_lines(settings: RelaySettings, topic: str | None, key: str, listed: Newest) -> Iterator[str]:
+    """Describe a key's versions and failed events in the topics of which no event is listed."""
+    from outbox.operations.trace import trace_key
+
+    history = trace_key(settings, key, consumer_schema_name(), search_seconds=0)
+    listed_topics = {event.topic for event in listed.events}
+    for each in history.versions:
+        if topic in (None, each.topic) and each.topic not in listed_topics:
+            scope = f"{each.topic} {each.type}" if each.type else each.topic
+            source = f", from event {each.event_id}" if each.event_id else ""
+            yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
+    for found in history.traces:
+        failed_topic = found.subject.topic if found.subject else None
+        if topic in (None, failed_topic) and failed_topic not in listed_topics and found.event is None:
+            yield from _trace_lines(found)
 
 
 def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
@@ -78,7 +105,9 @@ def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_j
     settings = relay_settings(schema)
     with report_elapsed("searching the outbox"):
         found = trace_event(settings, event_id, consumer_schema_name(), payload=payload, search_seconds=seconds)
-        by_key = Newest() if found.known else newest_events(settings, None, text, search_seconds=seconds)
+        by_key = Newest()
+        if found.has_outbox and not found.known:
+            by_key = newest_events(settings, None, text, search_seconds=seconds)
     if as_json:
         record = _trace_record(found) | {"key_events": [asdict(event) for event in by_key.events]}
         typer.echo(json.dumps(record, indent=2, default=str))
@@ -112,6 +141,13 @@ def _list_events(found: Newest, as_json: bool) -> None:
         typer.echo("the search timed out; increase --seconds to search older events", err=True)
     elif found.next_before:
         typer.echo("older events also match; `outbox dashboard` shows the whole history of a key", err=True)
+    if not found.has_outbox:
+        typer.echo(
+            "this database has no outbox, so its events cannot be listed; search by ID, or use --key without --json "
+            "to see a key's versions and failed events",
+            err=True,
+        )
+        raise typer.Exit(3)
     if not found.events:
         typer.echo("no matching event was found in the outbox", err=True)
         raise typer.Exit(3)
@@ -132,13 +168,13 @@ _MARKS = {"done": " ", "open": "…", "wrong": "!", "unknown": "?", "past": " "}
 
 
 def _trace_lines(found: Trace) -> Iterator[str]:
-    event = found.event
+    event = found.subject
     if found.outbox:
         yield f"outbox {found.outbox}"
     yield f"event {found.id}" + (
         f"  {event.type} of topic {event.topic}, key {plain(event.key)}, version "
         f"{'-' if event.version is None else event.version}"
-        if event
+        if event and event.type
         else ""
     )
     for step in found.steps:

@@ -17,6 +17,7 @@
 - `schedules`, `stream_problems`: the problems of periodic jobs, and of paused or unusable streams.
 - `losses`: data loss in Redis, and whether everything was republished.
 - `trace`, `trace_report`: locating one event, and describing its progress.
+- `reported_outcomes`: what became of an event, according to a consumer's report.
 - `replay`: republishing retained events.
 - `record_rows`: recording a table's existing rows.
 """

@@ -19,10 +19,11 @@ from outbox import clock
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, KeyVersion, consumer_extension
-from outbox.operations import Status, opened
+from outbox.operations import Status
+from outbox.operations.connections import opened_site
 from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.reported_outcomes import ReportedOutcomes
-from outbox.operations.states import consumer_states
+from outbox.operations.states import ConsumerState, consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
 from outbox.operations.trace_report import GroupTrace, Trace, creation_time
 from outbox.postgres import connections
@@ -65,7 +66,7 @@ def trace(
     """Trace one event. Read-only.
 
     Args:
-        consumer_schema: Schema of the consumer tables, if they are in the same database.
+        consumer_schema: Schema of the consumer tables, if this database has them. It then needs no outbox.
         payload: Include `Trace.payload`.
         before: Scan only the positions below this one.
         search_seconds: Time limit for scanning the outbox when the ID's timestamp does not locate the event.
@@ -76,11 +77,11 @@ def trace(
         SchemaError: The tables are missing or at an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable. Redis errors are returned in `Trace.redis_error`.
     """
-    with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        event, searched = _find(store, connection, event_id, before, search_seconds)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
+        event, searched = _find(store, connection, event_id, before, search_seconds) if store else (None, True)
         tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
         [found] = tracer.trace({event_id: event}, event.key if event else None, searched).traces
-        if event and payload:
+        if store and event and payload:
             with connections.response_timeout(connection, _DATABASE_SECONDS):
                 found = replace(found, payload=store.events.payload(connection, event.position))
         return found
@@ -97,6 +98,7 @@ class KeyTrace:
         database_errors, versions, has_outbox: See `Trace`.
         searched_since: The time back to which the search has read the outbox.
         has_more_failures: Whether the search for failed events reached its limit.
+        consumers: The current states of the consumers in `versions`.
     """
 
     traces: list[Trace] = field(default_factory=list)
@@ -107,6 +109,7 @@ class KeyTrace:
     searched_since: datetime | None = None
     has_more_failures: bool = False
     has_outbox: bool = True
+    consumers: list[ConsumerState] = field(default_factory=list)
 
 
 def trace_key(
@@ -120,8 +123,8 @@ def trace_key(
     cached_status: Callable[[], Status | None] = lambda: None,
 ) -> KeyTrace:
     """Trace a page of a key's events. Failed ones are found even if the outbox no longer has them. See `trace`."""
-    with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        newest = _newest(store, connection, None, key, before, search_seconds)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
+        newest = _newest(store, connection, None, key, before, search_seconds) if store else Newest(has_outbox=False)
         tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
         limit = len(events) + MAX_LISTED
@@ -129,7 +132,7 @@ def trace_key(
         events |= {event_id: None for event_id in failed if event_id not in events}
         page = tracer.trace(events, key, searched=newest.next_before is None)
         with connections.response_timeout(connection, _DATABASE_SECONDS):
-            searched_since = store.events.time_at(connection, newest.next_before or 0)
+            searched_since = store.events.time_at(connection, newest.next_before or 0) if store else None
         return replace(
             page,
             traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
@@ -138,6 +141,7 @@ def trace_key(
             next_before=newest.next_before,
             searched_since=searched_since,
             has_more_failures=len(failed) >= limit,
+            has_outbox=newest.has_outbox,
         )
 
 
@@ -146,7 +150,7 @@ class _Tracer:
     """Traces several events together, so that each consumer table and the status are read once."""
 
     settings: RelaySettings
-    store: Store
+    store: Store | None
     connection: Connection
     transport: Router
     consumer_schema: str
@@ -164,8 +168,9 @@ class _Tracer:
         """Trace events of one key, given their outbox rows. `searched` says whether the missing rows were sought."""
         store, connection = self.store, self.connection
         with connections.response_timeout(connection, _DATABASE_SECONDS):
-            traces = self._read_outbox(events, searched)
-            groups, pauses = store.groups.all(connection), store.pauses.all(connection)
+            traces = self._read_outbox(store, events, searched) if store else self._without_outbox(events)
+            groups = store.groups.all(connection) if store else []
+            pauses = store.pauses.all(connection) if store else {}
         names = {group.name for group in groups}
 
         def read_records(database: Connection, schema: str) -> EventRecords | None:
@@ -195,14 +200,16 @@ class _Tracer:
                     redis_error = str(error)
                     found = replace(found, redis_error=redis_error)
             results.append(_mark_origin(_mark_skipped(found, status), status))
-        results = _add_consumer_states(results, status, records)
+        states = consumer_states(status)
+        results = _add_consumer_states(results, states, records)
         if not redis_error:
             results = self._add_reported_outcomes(results)
-        return KeyTrace(results, database_errors=errors, versions=versions)
+        with_version = [state for state in states if any(each.consumer == state.name for each in versions)]
+        return KeyTrace(results, database_errors=errors, versions=versions, consumers=with_version)
 
     def _add_reported_outcomes(self, traces: list[Trace]) -> list[Trace]:
         """Add what the consumers whose databases were not read have reported."""
-        if not any(found.unreadable for found in traces):
+        if self.store is None or not any(found.unreadable for found in traces):
             return traces
         try:
             with connections.response_timeout(self.connection, _DATABASE_SECONDS):
@@ -229,8 +236,12 @@ class _Tracer:
                 results, errors = [function(self.connection, self.consumer_schema)], []
         return [result for result in results if result is not None], errors
 
-    def _read_outbox(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
-        store, connection = self.store, self.connection
+    def _without_outbox(self, ids: Iterable[uuid.UUID]) -> list[Trace]:
+        [(now,)] = self.connection.execute("SELECT clock_timestamp()", binary=True)
+        return [Trace(event_id, now, self.settings.schema_name, has_outbox=False) for event_id in ids]
+
+    def _read_outbox(self, store: Store, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
+        connection = self.connection
         rows, heads = [event for event in events.values() if event], store.batches.heads(connection)
         streams = [] if len(rows) == len(events) else [head.stream for head in heads]
         kept_since = store.events.retained_since(connection, store.retention.expired_position(connection, streams))
@@ -284,9 +295,8 @@ class _Tracer:
         return found
 
 
-def _add_consumer_states(traces: list[Trace], status: Status, records: list[EventRecords]) -> list[Trace]:
+def _add_consumer_states(traces: list[Trace], states: list[ConsumerState], records: list[EventRecords]) -> list[Trace]:
     """Add the states of each event's consumers, and name those whose databases were not read."""
-    states = consumer_states(status)
     readable = {name for each in records for name in each.consumers}
     return [
         replace(
@@ -319,8 +329,8 @@ def _mark_origin(found: Trace, status: Status) -> Trace:
         topics = {topic_of(found.stream)}
     else:
         topics = {topic for each in status.consumers if each.name in found.recorded_by for topic in each.topics}
-    own = {topic_of(each.stream) for each in status.streams if not getattr(each, "is_foreign", False)}
-    foreign = {topic_of(each.stream) for each in status.streams if getattr(each, "is_foreign", False)}
+    own = {topic_of(each.stream) for each in status.streams if not each.is_foreign}
+    foreign = {topic_of(each.stream) for each in status.streams if each.is_foreign}
     if topics & foreign and not topics & own:
         return replace(found, is_foreign=True)
     if topics and topics <= own - foreign and not found.outbox:  # a named outbox may have retired peers
@@ -347,15 +357,22 @@ class Newest:
     Attributes:
         searched: False if the search timed out. The outbox has no index on keys.
         next_before: The position below which the search continues. None if no older event matches.
+        has_outbox: See `Trace`.
     """
 
     events: list[OutboxRow] = field(default_factory=list)
     searched: bool = True
     next_before: int | None = None
+    has_outbox: bool = True
 
 
 def newest_events(
-    settings: RelaySettings, topic: str | None, key: str | None, *, search_seconds: float = 10.0
+    settings: RelaySettings,
+    topic: str | None,
+    key: str | None,
+    *,
+    search_seconds: float = 10.0,
+    consumer_schema: str = "public",
 ) -> Newest:
     """Return the newest events of a topic, a key or both.
 
@@ -363,7 +380,9 @@ def newest_events(
         SchemaError: The tables are missing or at an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable.
     """
-    with opened(settings, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
+        if store is None:
+            return Newest(has_outbox=False)
         return _newest(store, connection, topic, key, None, search_seconds)
 
 

@@ -239,12 +239,12 @@ def _absence_step(found: Trace) -> TraceStep:
     if found.is_foreign is False:
         text = f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty"
         return TraceStep(None, "outbox", text)
+    may_be_older = found.kept_since and not (created and created >= found.kept_since)
     if found.known:
-        do = "another outbox may have recorded it; otherwise retention has removed it"
-        return TraceStep(None, "outbox", f"not in {where}", "unknown", do)
+        other = f"it predates the oldest retained event ({kept})" if may_be_older else "a restore has removed it"
+        return TraceStep(None, "outbox", f"not in {where}", "unknown", f"either another outbox recorded it, or {other}")
     # The outbox keeps nothing of an uncommitted transaction, so no cause can be confirmed.
-    is_recent = created and found.kept_since and created >= found.kept_since
-    older = f", it may predate the oldest retained event ({kept})" if kept and not is_recent else ""
+    older = f", it may predate the oldest retained event ({kept})" if may_be_older else ""
     do = (
         f"its transaction may not have committed{older}, another outbox may have recorded it, or the ID, schema "
         "(--schema) or database (DATABASE_URL) may be wrong"

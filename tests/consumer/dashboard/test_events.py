@@ -98,8 +98,8 @@ def test_outcomes_come_from_further_databases(harness: RelayHarness, empty_datab
     assert [state for state, _ in outcomes(page)[event_id]] == ["wrong", "done"]
     assert ("unknown recipient" in page, "incomplete" in page) == (True, False)
     page = dashboard(harness).get("/event?id=123").text
-    assert [state for state, _ in outcomes(page)[event_id]] == ["unknown", "done"]
-    assert "OUTBOX_DASHBOARD_CONSUMER_DATABASES" in page
+    assert [text for _, text in outcomes(page)[event_id]] == ["dead-lettered by mailer (Reject)", "applied by wallet"]
+    assert ("unknown recipient" in page, "incomplete" in page) == (False, False)
 
 
 @pytest.mark.long
