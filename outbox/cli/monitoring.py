@@ -125,7 +125,7 @@ def top(
     found = sampling.sample_rates(settings, consumer_schema)
     rates = found.rates or sampling.Rates()
     applied = [{"stream": stream, "group": group, "rate": rate} for (stream, group), rate in rates.applied.items()]
-    record = {
+    record: dict[str, object] = {
         "problems": [asdict(each) for each in problems(found.found)],
         "states": [asdict(each) for each in consumer_states(found.found.status)],
         "recorded": rates.recorded if found.found.status.has_outbox else None,
