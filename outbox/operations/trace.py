@@ -452,7 +452,7 @@ def _pages_newest_first(positions: range, deadline: float) -> Iterator[int]:
 
 
 def _add_redis_state(transport: Router, found: Trace) -> Trace:
-    """Add the event's state in Redis. If it has a stream entry, that replaces the groups' stored progress.
+    """Add the event's state in Redis. If it has a stream entry, that replaces its groups' stored progress.
 
     Raises:
         TransportError: Redis is unavailable or the stream cannot be used.
@@ -483,6 +483,8 @@ def _add_redis_state(transport: Router, found: Trace) -> Trace:
         )
         for one in transport.streams.standings(stream, entry)
     ]
+    in_redis = {group.name for group in groups}
+    groups += [group for group in found.groups if group.name not in in_redis]  # lost while their workers were stopped
     return replace(found, entry=entry, groups=groups)
 
 

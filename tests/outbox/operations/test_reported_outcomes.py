@@ -256,6 +256,17 @@ def test_outcomes_are_unknown_after_redis_loses_data_until_the_next_report(scene
     assert [outcome(scene, event_id) for event_id in (*ids, unread)] == expected
 
 
+def test_stopped_consumer_is_still_listed_after_redis_loses_its_group(scene):
+    worker = scene.worker()
+    publish(scene)
+    settle(scene, worker)
+    worker.close()
+    [unread] = publish(scene)
+    scene.redis.delete(*scene.redis.scan_iter(f"{scene.outbox.prefix}*"))
+    eventually(lambda: (scene.relay.run_once(), scene.outbox.length())[1])
+    assert outcome(scene, unread) == "no acknowledgement is recorded from ledger, which is absent"
+
+
 def test_event_that_a_restored_database_lacks_is_not_finished(scene):
     worker = scene.worker()
     [kept] = publish(scene)
@@ -313,8 +324,12 @@ def test_trimmed_event_finishes_only_if_it_is_backfilled(scene, start):
 def test_position_in_another_history_of_the_outbox_decides_nothing(scene):
     [event_id] = publish(scene)
     settle(scene, scene.worker())
-    scene.outbox.db.execute("UPDATE outbox_batch SET token = gen_random_uuid()")  # as if restored, and sealed again
-    assert "finished" not in outcome(scene, event_id)
+    assert outcome(scene, event_id) == FINISHED
+    _, _, label = reported(scene)["batches"][TOPIC]
+    report = scene.redis.hget(report_key(scene), "ledger")
+    lost_label = b"1:00000000"  # of a batch that a restored outbox has numbered again
+    scene.redis.hset(report_key(scene), "ledger", report.replace(label.encode(), lost_label))
+    assert outcome(scene, event_id) == UNKNOWN + "its reports do not cover the event yet"
 
 
 def test_resting_worker_has_reported_every_lane(scene):
