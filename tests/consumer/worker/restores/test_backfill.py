@@ -240,7 +240,7 @@ def test_unverified_gap_is_quiet_if_nothing_is_missing(site: BackfillHarness, ca
     site.run_until(lambda: len(site.applied()) == 21 and not site.gaps())
     assert site.applied() == ids
     assert site.router.inspect(REPLAY).marker is None
-    assert not warnings(caplog)
+    assert warnings(caplog) == ["redis_data_lost"]
 
 
 @pytest.mark.long
@@ -253,7 +253,7 @@ def test_unverified_gap_is_refilled_if_events_are_missing(
     site.start_worker(handlers())
     site.run_until(lambda: not site.gaps())
     assert site.applied() == ids
-    assert warnings(caplog) == ["gap_backfilling"]
+    assert sorted(warnings(caplog)) == ["gap_backfilling", "redis_data_lost"]
 
 
 @pytest.mark.long
@@ -355,7 +355,7 @@ def test_start_earliest_backfills_a_new_consumer_in_order(
     site.start_worker(handlers("late", start="earliest"))
     site.run_until(lambda: len(site.applied()) == 17 and not site.gaps())
     assert site.applied() == ids
-    assert not warnings(caplog)
+    assert warnings(caplog) == (["redis_data_lost"] if redis_lost else [])
 
 
 @pytest.mark.long
