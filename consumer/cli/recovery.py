@@ -22,7 +22,6 @@ from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.operations.lost_versions import repair_lost_version
 from consumer.operations.outboxes import published_outboxes, stream_owners
-from consumer.operations.publishers import wrong_outbox_error
 from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
@@ -69,11 +68,10 @@ _NOT_COMPARED = {
 
 
 class _RedisFacts(NamedTuple):
-    """The arguments of a comparison that come from Redis. They are empty if there is an `error`."""
+    """The arguments of a comparison that come from Redis. They are empty if it is unavailable."""
 
     published: list[KnownOutbox]
     owners: dict[str, set[str]]
-    error: TransportError | None = None
 
 
 def reconcile(
@@ -102,7 +100,7 @@ def reconcile(
 ) -> None:
     """Compare an outbox (OUTBOX_DATABASE_URL, else DATABASE_URL) with this consumer's ledger (DATABASE_URL).
 
-    Only the topics that the outbox publishes are compared, and the command fails if other outboxes publish them all.
+    Only the topics that the outbox publishes are compared, and the command fails if there is none.
 
     With several outboxes, run it for each. Extra events are found only if --other-outbox lists all the others.
 
@@ -158,9 +156,6 @@ def reconcile(
                 clock_offsets=clock_offsets,
                 owners=redis.owners,
             )
-        if redis.error and len(report.uncompared_topics) == len(consumer.topics):
-            cause = f"whether another outbox does is unknown until Redis is available ({redis.error})"
-            raise wrong_outbox_error(consumer.name, consumer.topics, cause)
         sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer)))
         sys.stdout.flush()
         missing = Found()
@@ -214,8 +209,8 @@ def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> _RedisFacts
     try:
         with closing(doctor.transport(settings)) as router:
             return _RedisFacts(list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes))
-    except TransportError as error:
-        return _RedisFacts([], {}, error)
+    except TransportError:
+        return _RedisFacts([], {})
 
 
 def _check_other_outbox(other: Connection, schema: str) -> None:

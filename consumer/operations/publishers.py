@@ -57,10 +57,14 @@ class Publishers:
         return published
 
 
-def wrong_outbox_error(consumer: str, topics: Collection[str], cause: str) -> SettingsError:
+def wrong_outbox_error(consumer: str, topics: Collection[str], *, is_published_elsewhere: bool) -> SettingsError:
     """Return the error for an outbox that publishes none of a consumer's topics."""
+    if is_published_elsewhere:
+        cause = "and another outbox has published them. Set"
+    else:
+        cause = "or has no events of them yet. If another service produces them, set"
     return SettingsError(
         f"nothing was compared: this outbox publishes none of the topics of consumer {consumer} "
-        f"({', '.join(topics)}), and {cause}. Set OUTBOX_DATABASE_URL to the producer's database, "
+        f"({', '.join(topics)}), {cause} OUTBOX_DATABASE_URL to the producer's database, "
         "and --outbox-schema if its outbox is in another schema"
     )

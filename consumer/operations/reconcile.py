@@ -153,7 +153,7 @@ def reconcile(
             outbox's tables decide which topics it publishes.
 
     Raises:
-        SettingsError: The outbox publishes none of the topics, and the consumer has another source of events.
+        SettingsError: The outbox publishes none of the topics, or another outbox publishes the consumer's queues.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     ledger_since = since - _CLOCK_SKEW
@@ -167,8 +167,9 @@ def reconcile(
     for topic in consumer.topics:
         if topic not in own_topics:
             report.uncompared_topics[topic] = "other_outbox" if topic in publishers.topics else "unpublished"
-    if not topics and "other_outbox" in report.uncompared_topics.values():
-        raise wrong_outbox_error(consumer.name, consumer.topics, "another outbox has published them")
+    is_published_elsewhere = "other_outbox" in report.uncompared_topics.values()
+    if not topics and (is_published_elsewhere or not consumer.has_queues):  # only jobs can bypass every outbox
+        raise wrong_outbox_error(consumer.name, consumer.topics, is_published_elsewhere=is_published_elsewhere)
     for other in others:
         searched |= publishers.of_outbox(store, other, ledger_topics)
     report.unchecked_outboxes = sorted({name for topic, name in publishers.known - searched if topic in ledger_topics})
@@ -228,9 +229,6 @@ def reconcile(
                 report.unchecked += 1
             else:
                 report.extra.add(event_id)
-    if not topics and report.unchecked and not report.unchecked_outboxes and not consumer.has_queues:
-        # Unlike jobs, events cannot bypass every outbox.
-        raise wrong_outbox_error(consumer.name, consumer.topics, "the consumer has processed events that it lacks")
     extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
         report.lost_versions += find_lost_versions(

@@ -188,24 +188,24 @@ def test_topic_whose_events_have_expired_is_compared_after_a_flush(teams, define
     assert teams.report("eu")["uncompared_topics"] == {}
 
 
-def test_new_site_passes_unless_redis_is_unavailable(teams, define, no_redis):
+def test_new_site_fails_until_it_has_an_event(teams, define, no_redis):
     consumer = define("orders")
-    assert teams.report(None)["uncompared_topics"] == {"orders": "unpublished"}
+    assert "or has no events of them yet" in teams.refusal()
     teams.start_unnamed(None)
     teams.start_worker(consumer)
     teams.record(None, Event(topic="invoices", type="issued", payload={}))
     teams.run(lambda: teams.sql(None, "SELECT FROM consumer_positions, outbox_stream"))
-    assert "orders was not compared" in teams.command(*COMMAND).stdout
-    assert "until Redis is available" in teams.refusal(**no_redis)
+    assert "nothing was compared" in teams.refusal()
+    assert "nothing was compared" in teams.refusal(**no_redis)
     teams.stop()
     unpublished = teams.record(None, Event(topic="orders", type="changed", payload={}))
     assert teams.report(None, code=3)["missing"] == unpublished
 
 
-def test_ledger_rows_alone_show_that_the_events_come_from_elsewhere(teams, define):
-    define("orders")
-    teams.sql(None, "INSERT INTO processed_messages (consumer, event_id) VALUES ('billing', gen_random_uuid())")
-    assert "has processed events" in teams.refusal()
+def test_unpublished_topic_is_named_beside_a_compared_one(teams, define):
+    define("orders", "returns")
+    teams.record(None, Event(topic="orders", type="changed", payload={}))
+    assert teams.report(None, code=3)["uncompared_topics"] == {"returns": "unpublished"}
 
 
 def enqueue_job(teams, database):
