@@ -61,7 +61,8 @@ def merge_consumers(
 
     Args:
         stored: Excludes the consumers whose rows are left over (see `outbox.operations.leftovers`).
-        foreign_topics: Topics of other outboxes that share this Redis. Consumers that read only those are omitted.
+        foreign_topics: Topics of other outboxes that share this Redis. A consumer without tables here is omitted if it
+            reads only those, and otherwise keeps only its failures and gaps in the other topics.
     """
     merged = dict(stored)
     for name, report in reports.items():
@@ -78,8 +79,17 @@ def merge_consumers(
                 ignored_types=report.ignored_types,
             )
         elif any(topic not in foreign_topics for topic in report.topics):
-            merged[name] = report
+            merged[name] = _without_topics(report, foreign_topics)
     return [merged[name] for name in sorted(merged)]
+
+
+def _without_topics(report: ConsumerStatus, topics: Collection[str]) -> ConsumerStatus:
+    return replace(
+        report,
+        failures=[each for each in report.failures if topic_of(each.stream) not in topics],
+        gaps=[each for each in report.gaps if topic_of(each.stream) not in topics],
+        reused_versions=[each for each in report.reused_versions if each.topic not in topics],
+    )
 
 
 def listed_workers(transport: Router) -> list[WorkerReport]:
@@ -194,6 +204,8 @@ def localize_counts(counts: Counts | None, namespace: Namespace) -> Counts | Non
 def published_topics(transport: Router, topics: Collection[str], identity: str) -> dict[str, bool]:
     """Return the topics that a relay has ever published to this Redis, each with whether only other outboxes have.
 
+    A topic that the Redis user may not read counts as another outbox's.
+
     Raises:
         TransportError: Redis failed.
     """
@@ -207,7 +219,7 @@ def published_topics(transport: Router, topics: Collection[str], identity: str) 
         owners = transport.owners(streams)
     for stream, owner in owners.items():
         if owner:
-            is_foreign = isinstance(owner, str) and is_other_outbox(owner, identity)
+            is_foreign = is_other_outbox(owner, identity) if isinstance(owner, str) else isinstance(owner, AccessDenied)
             found[topic_of(stream)] = is_foreign and found.get(topic_of(stream), True)
     return found
 

@@ -279,7 +279,11 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
-        yield from consumer_problems(consumer, thresholds)
+        for problem in consumer_problems(consumer, thresholds):
+            if not consumer.is_local and "`consumer " in problem.do:
+                yield replace(problem, do=f"{problem.do} The `consumer` commands need its own database.")
+            else:
+                yield problem
 
 
 def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:

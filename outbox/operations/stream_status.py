@@ -262,7 +262,8 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
     )
     recorded |= {*unsealed, *map(topic_of, stored.groups)}
     local = LocalOutbox(outbox, namespace, recorded)
-    merged = merge_consumers(consumers, reports, {topic for topic, is_foreign in other_topics.items() if is_foreign})
+    foreign_topics = {topic for topic, is_foreign in other_topics.items() if is_foreign}
+    merged = merge_consumers(consumers, reports, foreign_topics - unsealed.keys())
     merged = [
         local.rename_streams(each) if each.is_local and with_foreign else localize_consumer(each, namespace)
         for each in merged
