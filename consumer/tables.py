@@ -310,7 +310,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("refused_since", time, doc="start of the conflict in which this database is refused as a copy"),
         Column("refused_until", time, doc="when it was last refused"),
         Column("updated_at", time, nullable=False, server_default=text("now()"), doc="its last check without a gap"),
-        Column("start", Text, doc="a position after the events that were skipped or dismissed, if any were"),
+        Column("start", Text, doc="a position after any skipped or dismissed events; empty while unknown"),
         Column("acknowledged", Text, doc="the group's position, which also advances while a gap is pending"),
         PrimaryKeyConstraint("consumer", "stream"),
         info={"doc": "Each consumer's position in each stream, from which a restored database is backfilled."},

@@ -149,7 +149,8 @@ class Checkpoints(ConsumerQueries):
 
         A stored position is kept if the new one is None or the stream has a pending gap. In the latter case the new one
         takes effect if the gap is dismissed, and ``updated_at`` still tells how long the consumer was absent.
-        ``start`` stays NULL unless the consumer has skipped events, because it marks where its database begins.
+        ``start`` marks where the database begins, so a topic has none unless events were skipped. A dismissal empties
+        it, and the next position fills it.
         """
         statement = """
             INSERT INTO {consumer_positions} AS p (consumer, stream, acknowledged, position)
@@ -165,10 +166,13 @@ class Checkpoints(ConsumerQueries):
             ORDER BY stream
             ON CONFLICT (consumer, stream) DO UPDATE
             SET position = coalesce(excluded.position, p.position),
-                start = coalesce(p.start, CASE WHEN EXISTS (
-                    SELECT FROM {consumer_gaps} g
-                    WHERE g.consumer = p.consumer AND g.stream = p.stream AND g.state = 'skipped' AND g.events > 0
-                ) THEN p.position END),
+                start = CASE
+                    WHEN p.start = '' THEN coalesce(excluded.position, '')
+                    WHEN p.start IS NOT NULL THEN p.start
+                    WHEN starts_with(p.stream, 'queue/') OR EXISTS (
+                        SELECT FROM {consumer_gaps} g
+                        WHERE g.consumer = p.consumer AND g.stream = p.stream AND g.state = 'skipped' AND g.events > 0
+                    ) THEN p.position END,
                 acknowledged = coalesce(excluded.acknowledged, p.acknowledged),
                 updated_at = CASE WHEN EXISTS (
                     SELECT FROM {consumer_gaps} g

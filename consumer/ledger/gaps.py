@@ -8,7 +8,8 @@ Invariants:
   takes effect at most once, and never on a gap that was reopened since.
 * A stream's position (``consumer_positions``) is not past its pending gap. If a failover undoes a page of the backfill
   and the gap is closed regardless, the gap that the failover opens therefore covers that page.
-* A dismissal moves the position past the gap, so no later gap includes the dismissed events.
+* A dismissal moves the position past the gap, so no later gap includes the dismissed events. It also moves the start,
+  which is the lower bound of the outcomes that workers report.
 * Each write is one transaction and one round trip, so a frozen worker holds no lock on this table. Connections use
   autocommit. A write that times out on another session's lock raises ``LockNotAvailable``.
 """
@@ -136,7 +137,7 @@ class Gaps(ConsumerQueries):
         # Without a position, this database is not known to be complete through any batch, and the stream may never
         # have had an event.
         statement = """
-            SELECT CASE WHEN position IS NOT NULL THEN start END, newest_batch,
+            SELECT CASE WHEN position IS NOT NULL THEN nullif(start, '') END, newest_batch,
                    CASE WHEN position IS NOT NULL OR cause = 'restored'
                         THEN extract(epoch FROM opened_at - updated_at)::float8 END
             FROM {consumer_gaps} LEFT JOIN {consumer_positions} USING (consumer, stream)
@@ -214,7 +215,8 @@ class Gaps(ConsumerQueries):
     def dismiss(self, connection: Connection, gap: Gap) -> bool:
         """Delete a gap even if it has advanced. Return whether it still existed.
 
-        Unless a pending gap remains, the group's position becomes the consumer's position and start.
+        Unless a pending gap remains, the group's position becomes the consumer's position and start. That position may
+        predate a pending gap's end, so the dismissal of one leaves the start empty until the next position is stored.
         """
         statement = """
             WITH dismissed AS (
@@ -224,8 +226,12 @@ class Gaps(ConsumerQueries):
                 UPDATE {consumer_positions} p SET position = acknowledged, start = acknowledged FROM dismissed
                 WHERE consumer = %(consumer)s AND stream = %(stream)s AND acknowledged IS NOT NULL AND NOT EXISTS (
                     SELECT FROM {consumer_gaps} g
-                    WHERE (g.consumer, g.stream, g.state) = (p.consumer, p.stream, 'pending') AND g.state <> %(state)s
+                    WHERE (g.consumer, g.stream, g.state) = (p.consumer, p.stream, 'pending')
                 )
+            ), abandoned AS (
+                INSERT INTO {consumer_positions} AS p (consumer, stream, start)
+                SELECT %(consumer)s, %(stream)s, '' FROM dismissed WHERE %(state)s = 'pending'
+                ON CONFLICT (consumer, stream) DO UPDATE SET position = coalesce(p.acknowledged, p.position), start = ''
             )
             SELECT 1 FROM dismissed
         """

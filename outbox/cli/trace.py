@@ -67,29 +67,32 @@ def trace(
     settings = relay_settings(schema)
     with report_elapsed("searching the outbox"):
         found = newest_events(settings, topic, key, search_seconds=seconds, consumer_schema=consumer_schema_name())
-    consumed = []
+    foreign = []
     if key is not None and not as_json:
-        consumed = list(_consumer_lines(settings, topic, key, found))
-    if consumed:
-        typer.echo("\n".join(map(plain, consumed)))
-    if found.has_outbox or not consumed:
+        foreign = list(_foreign_lines(settings, topic, key))
+        if not (foreign or found.has_outbox):
+            typer.echo("no consumer of this database has a version or a failed event of this key", err=True)
+    if found.events or not foreign:
         _list_events(found, as_json)
+    for line in foreign:
+        typer.echo(plain(line))
 
 
-def _consumer_lines(settings: RelaySettings, topic: str | None, key: str, listed: Newest) -> Iterator[str]:
-    """Describe a key's versions and failed events in the topics of which no event is listed."""
+def _foreign_lines(settings: RelaySettings, topic: str | None, key: str) -> Iterator[str]:
+    """Describe a key's versions and failed events in the topics of other outboxes."""
     from outbox.operations.trace import trace_key
 
     history = trace_key(settings, key, consumer_schema_name(), search_seconds=0)
-    listed_topics = {event.topic for event in listed.events}
     for each in history.versions:
-        if topic in (None, each.topic) and each.topic not in listed_topics:
+        is_foreign = each.topic in history.foreign_topics or not history.has_outbox
+        if is_foreign and topic in (None, each.topic):
             scope = f"{each.topic} {each.type}" if each.type else each.topic
             source = f", from event {each.event_id}" if each.event_id else ""
             yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
     for found in history.traces:
-        failed_topic = found.subject.topic if found.subject else None
-        if topic in (None, failed_topic) and failed_topic not in listed_topics and found.event is None:
+        # The topic of a requeued or discarded event is not known here.
+        is_selected = topic is None or found.subject is None or found.subject.topic == topic
+        if found.is_foreign and is_selected:
             yield from _trace_lines(found)
 
 
@@ -142,11 +145,7 @@ def _list_events(found: Newest, as_json: bool) -> None:
     elif found.next_before:
         typer.echo("older events also match; `outbox dashboard` shows the whole history of a key", err=True)
     if not found.has_outbox:
-        typer.echo(
-            "this database has no outbox, so its events cannot be listed; search by ID, or use --key without --json "
-            "to see a key's versions and failed events",
-            err=True,
-        )
+        typer.echo("this database has no outbox; only the producer can list the events of a topic or key", err=True)
         raise typer.Exit(3)
     if not found.events:
         typer.echo("no matching event was found in the outbox", err=True)

@@ -18,8 +18,8 @@ from outbox.transport.reports import ConsumerStatus
 _AGE_ERROR_SECONDS: Final = 1.0
 
 #: Why a report does not decide: there is none; it has no outcomes; the event's batch is before or after the complete
-#: ones; the event precedes the consumer's start time; or the list of failures ends too early.
-Undecided = Literal["unreported", "unsupported", "before", "after", "before_start", "unlisted"]
+#: ones; or the list of failures ends too early.
+Undecided = Literal["unreported", "unsupported", "before", "after", "unlisted"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,14 +27,15 @@ class ReportedOutcome:
     """What a consumer's last report says about an event.
 
     Attributes:
-        state: ``finished`` means applied, skipped as stale or ignored. See also `FailureState` and `Undecided`.
+        state: ``finished`` means applied, skipped as stale or ignored, and ``before_start`` that the event precedes
+            the consumer's start time. See also `FailureState` and `Undecided`.
         cause: For a failure, the exception class or the reason code.
         report_seconds: The report's age, if it is not current.
         is_ignored: Whether the consumer ignores the event's type.
         is_key_reused: Whether the consumer reports a reused version of the event's key.
     """
 
-    state: Literal["finished", FailureState, Undecided]
+    state: Literal["finished", "before_start", FailureState, Undecided]
     cause: str | None = None
     report_seconds: float | None = None
     is_ignored: bool = False
@@ -51,7 +52,9 @@ class ReportedOutcomes:
     def __init__(self, store: Store, connection: Connection, transport: Router) -> None:
         self._namespace = transport.namespace
         self._reports = transport.reports.read_outcomes() if transport.reports else {}
-        self._now: datetime = store.events.now(connection)  # after the reports, so that no event seems too young
+        # In this order, a delay makes no event seem younger than it is, and no start time earlier.
+        self._redis_now = transport.reports.now() if transport.reports and self._reports else 0.0
+        self._now: datetime = store.events.now(connection)
         self._own_labels: Collection[str] = store.batches.known_labels(connection, self._labels())
 
     def _labels(self) -> set[str]:
@@ -83,17 +86,19 @@ class ReportedOutcomes:
                 return ReportedOutcome(failure.state, failure.cause)
         if batch is None:
             return ReportedOutcome("before")
-        if batch.sealed_at.timestamp() < outcomes.start_times.get(event.topic, 0):
+        # Only durations pass between the servers, whose clocks may differ.
+        age_seconds = (self._now - batch.sealed_at).total_seconds()
+        start_time = outcomes.start_times.get(event.topic)
+        if start_time is not None and age_seconds > self._redis_now - start_time:
             return ReportedOutcome("before_start")
         complete = outcomes.batches.get(self._namespace.qualify(stream))
         if complete is None or complete.label not in self._own_labels or batch.seq > complete.through:
             return ReportedOutcome("after")
         if batch.seq <= complete.after:
             return ReportedOutcome("before")
-        if outcomes.listed_seconds is not None:
-            # An event fails only after it was sealed. Only durations pass between the servers.
+        if outcomes.listed_seconds is not None:  # an event fails only after it was sealed
             listed_seconds = outcomes.listed_seconds + (report.reported_seconds or 0) - _AGE_ERROR_SECONDS
-            if (self._now - batch.sealed_at).total_seconds() >= listed_seconds:
+            if age_seconds >= listed_seconds:
                 return ReportedOutcome("unlisted")
         return ReportedOutcome("finished")
 
@@ -111,6 +116,8 @@ def describe_decided(outcome: ReportedOutcome, consumer: str) -> str | None:
         text = f"dead-lettered by {consumer} ({cause})"
     elif outcome.state == "discarded":
         text = f"dead-lettered by {consumer} ({cause}), and then discarded"
+    elif outcome.state == "before_start":
+        return f'published before {consumer} first started, with start="latest"'
     else:
         return None
     if outcome.report_seconds is not None:
@@ -124,9 +131,8 @@ def describe_undecided(outcome: ReportedOutcome) -> str:
         return f"its last report, from {format_duration(outcome.report_seconds)} ago, does not cover the event"
     return {
         "unreported": "Redis has no report from it",
-        "unsupported": "its reports have no outcomes: it runs 0.5.0 or earlier, or may not read failure_history",
+        "unsupported": "its worker runs version 0.5.0 or earlier, or may not read failure_history",
         "before": "its reports begin after the event",
         "after": "its reports do not cover the event yet",
-        "before_start": 'it started later, with start="latest", and skips earlier events unless they are replayed',
         "unlisted": "its report lists only the newest failures, and cannot rule out this one",
     }[outcome.state]

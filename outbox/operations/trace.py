@@ -8,7 +8,7 @@ backwards from the newest event for a limited time. So are keys, and each search
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final, Protocol, TypeVar
@@ -99,6 +99,7 @@ class KeyTrace:
         searched_since: The time back to which the search has read the outbox.
         has_more_failures: Whether the search for failed events reached its limit.
         consumers: The current states of the consumers in `versions`.
+        foreign_topics: The topics of other outboxes that this database's consumers read.
     """
 
     traces: list[Trace] = field(default_factory=list)
@@ -110,6 +111,7 @@ class KeyTrace:
     has_more_failures: bool = False
     has_outbox: bool = True
     consumers: list[ConsumerState] = field(default_factory=list)
+    foreign_topics: Collection[str] = ()
 
 
 def trace_key(
@@ -205,7 +207,13 @@ class _Tracer:
         if not redis_error:
             results = self._add_reported_outcomes(results)
         with_version = [state for state in states if any(each.consumer == state.name for each in versions)]
-        return KeyTrace(results, database_errors=errors, versions=versions, consumers=with_version)
+        return KeyTrace(
+            results,
+            database_errors=errors,
+            versions=versions,
+            consumers=with_version,
+            foreign_topics=_foreign_topics(status),
+        )
 
     def _add_reported_outcomes(self, traces: list[Trace]) -> list[Trace]:
         """Add what the consumers whose databases were not read have reported."""
@@ -330,12 +338,16 @@ def _mark_origin(found: Trace, status: Status) -> Trace:
     else:
         topics = {topic for each in status.consumers if each.name in found.recorded_by for topic in each.topics}
     own = {topic_of(each.stream) for each in status.streams if not each.is_foreign}
-    foreign = {topic_of(each.stream) for each in status.streams if each.is_foreign}
+    foreign = _foreign_topics(status)
     if topics & foreign and not topics & own:
         return replace(found, is_foreign=True)
     if topics and topics <= own - foreign and not found.outbox:  # a named outbox may have retired peers
         return replace(found, is_foreign=False)
     return found
+
+
+def _foreign_topics(status: Status) -> set[str]:
+    return {topic_of(each.stream) for each in status.streams if each.is_foreign}
 
 
 def _mark_skipped(found: Trace, status: Status) -> Trace:

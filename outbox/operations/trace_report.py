@@ -493,6 +493,8 @@ def _reported_step(found: Trace, name: str, outcome: ReportedOutcome) -> TraceSt
     text = describe_decided(outcome, name)
     if text is None:
         return None
+    if outcome.state == "before_start":
+        return TraceStep(None, "consumer", text, "past", f"{name} receives such events only in a replay")
     if outcome.state != "finished":
         state: State = "open" if outcome.state == "waiting" else "wrong"
         return TraceStep(None, "consumer", text, state, _ask(found, name, "the details"))

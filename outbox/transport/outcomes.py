@@ -1,7 +1,7 @@
 """The part of a consumer's report that tells a producer what became of its events.
 
-It comes from one snapshot of the consumer's database, and does not depend on acknowledgements, which Redis can lose and
-a restore can invalidate. An event had finished if its batch is complete and a full list of failures omits it.
+It comes from one snapshot of the consumer's database, so it stays right if that database is restored. An event has
+finished if its batch is complete there and the list of failures, which must reach back to that batch, omits it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 import msgspec
 
-#: Failures that a report lists.
+#: Unresolved failures that a report lists, and likewise discarded ones.
 LISTED_FAILURES: Final = 100
 
 FailureState = Literal["waiting", "dead", "discarded"]
@@ -42,9 +42,9 @@ class Outcomes(msgspec.Struct, frozen=True):
 
     Attributes:
         batches: By qualified stream.
-        failures: The newest `LISTED_FAILURES`, newest first.
+        failures: The newest unresolved ones, followed by the newest discarded ones.
         listed_seconds: Every event that first failed within this time before the snapshot is listed. None if all are.
-        start_times: By topic, the Unix time before which a consumer with ``start="latest"`` skips events.
+        start_times: By topic, the Redis time before which a consumer with ``start="latest"`` skips events.
     """
 
     batches: dict[str, CompleteBatches]

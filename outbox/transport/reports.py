@@ -49,6 +49,7 @@ _GAPS: Final = " gaps"
 #: Scripts that write a field with the Redis time, and read that time with all fields.
 WRITE_SCRIPT: Final = "return redis.call('HSET', KEYS[1], ARGV[1], redis.call('TIME')[1] .. ' ' .. ARGV[2])"
 READ_SCRIPT: Final = "return {redis.call('TIME')[1], redis.call('HGETALL', KEYS[1])}"
+_TIME_SCRIPT: Final = "return redis.call('TIME')"
 #: Works when Redis is out of memory, because dropping a group is a remedy for that.
 _REPLACE_SCRIPT: Final = "#!lua flags=allow-oom\nreturn redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])"
 
@@ -347,6 +348,11 @@ class ConsumerReports:
                 _, members = _decode(value, now)
                 reports[report.name] = report, msgspec.convert(members.get("outcomes"), Outcomes | None)
         return reports
+
+    def now(self) -> float:
+        """Return the Unix time by the clock of the reports' server."""
+        seconds, microseconds = run_command(self._servers, self._key, (b"EVAL", _TIME_SCRIPT, 1, self._key))
+        return int(seconds) + int(microseconds) / 1_000_000
 
     def is_transactional(self, name: str) -> bool:
         """Return whether a consumer has reported that all its handlers have a transaction. Redis may lose that."""

@@ -182,7 +182,7 @@ def test_outcome_is_unknown_until_the_worker_is_upgraded(deployment, release, em
 
     deployment.start(ROOT, "outbox relay")
     old = deployment.start(release, worker, DATABASE_URL=own_url)
-    eventually(lambda: "the outcome is unknown, because its reports have no outcomes" in outcome(), poll_seconds=0.2)
+    eventually(lambda: "the outcome is unknown, because its worker runs version 0.5.0" in outcome(), poll_seconds=0.2)
     deployment.stop(old)
     deployment.start(ROOT, worker, DATABASE_URL=own_url)
     eventually(lambda: outcome() == "finished by ledger", 60, poll_seconds=0.2)

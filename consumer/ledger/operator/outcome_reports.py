@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import LiteralString
 
@@ -27,12 +27,13 @@ _OUTCOMES: LiteralString = """
     ), dead AS (
         SELECT event_id, created_at, error_class, reason
         FROM {dead_letters} WHERE consumer = %(consumer)s ORDER BY created_at DESC LIMIT %(failures)s
-    ), failures (event_id, state, cause, failed_at) AS (
+    ), unresolved (event_id, state, cause, failed_at) AS (
         SELECT event_id, 'waiting', coalesce(error_class, reason), first_failed_at FROM waiting
         UNION ALL SELECT event_id, 'dead', coalesce(error_class, reason), created_at FROM dead
-        UNION ALL SELECT event_id, 'discarded', coalesce(error_class, reason), failed_at FROM history
-                  WHERE action = 'discarded'
         UNION ALL SELECT NULL, 'waiting', '', now() FROM waiting HAVING count(*) = %(rows)s
+        ORDER BY 4 DESC LIMIT %(failures)s
+    ), discarded AS (
+        SELECT event_id, 'discarded', coalesce(error_class, reason), failed_at FROM history WHERE action = 'discarded'
         UNION ALL SELECT NULL, 'discarded', '', min(failed_at) FROM history HAVING count(*) = %(rows)s
         ORDER BY 4 DESC LIMIT %(failures)s
     )
@@ -40,13 +41,13 @@ _OUTCOMES: LiteralString = """
         EXISTS (SELECT FROM {consumer_gaps} WHERE consumer = %(consumer)s),
         ARRAY(
             SELECT json_build_array(event_id, state, left(cause, 200), extract(epoch FROM now() - failed_at))
-            FROM failures ORDER BY failed_at DESC
+            FROM (TABLE unresolved UNION ALL TABLE discarded) AS failures ORDER BY failed_at DESC
         ),
         ARRAY(
             SELECT json_build_array(p.stream, p.position, p.start, skipped.through)
             FROM {consumer_positions} p LEFT JOIN {consumer_gaps} skipped
                 ON (skipped.consumer, skipped.stream, skipped.state) = (p.consumer, p.stream, 'skipped')
-            WHERE p.consumer = %(consumer)s AND p.position IS NOT NULL
+            WHERE p.consumer = %(consumer)s AND p.position IS NOT NULL AND p.start IS DISTINCT FROM ''
                 AND (skipped.stream IS NULL OR skipped.through IS NOT NULL)
         ),
         ARRAY(
@@ -84,10 +85,12 @@ def read_outcomes(connection: Connection, schema: str, consumer: str, topics: Se
     for stream, position, start, last_skipped in positions:
         if topic_of(stream) in topics:
             batches[stream] = _complete_batches(position, start, last_skipped)
+    unresolved = [each for each in failures if each[1] != "discarded"]
+    discarded = [each for each in failures if each[1] == "discarded"]
     outcomes = Outcomes(
         batches=batches,
-        failures=_listed(failures[:LISTED_FAILURES]),
-        listed_seconds=_listed_seconds(failures),
+        failures=_listed(unresolved) + _listed(discarded),
+        listed_seconds=min(_unlisted_ages(unresolved) + _unlisted_ages(discarded), default=None),
         start_times={topic: float(seconds) for topic, seconds in start_times},
     )
     return OutcomeSnapshot(outcomes, has_failures, has_gaps)
@@ -100,13 +103,15 @@ def _complete_batches(position: str, start: str | None, last_skipped: int | None
     return CompleteBatches(max(last_dismissed, last_skipped or 0), int(through), label)
 
 
-def _listed(failures: Iterable[_Failure]) -> list[ListedFailure]:
-    return [ListedFailure(uuid.UUID(event_id), state, cause) for event_id, state, cause, _ in failures if event_id]
+def _listed(failures: Sequence[_Failure]) -> list[ListedFailure]:
+    newest = failures[:LISTED_FAILURES]
+    return [ListedFailure(uuid.UUID(event_id), state, cause) for event_id, state, cause, _ in newest if event_id]
 
 
-def _listed_seconds(failures: Iterable[_Failure]) -> float | None:
-    """Return the age of the newest failure that is not listed, if there is one."""
-    for index, (event_id, _, _, seconds) in enumerate(failures):
-        if event_id is None or index == LISTED_FAILURES:
-            return float(seconds)
-    return None
+def _unlisted_ages(failures: Sequence[_Failure]) -> list[float]:
+    """Return the ages of the failures that `_listed` omits."""
+    return [
+        float(seconds)
+        for index, (event_id, _, _, seconds) in enumerate(failures)
+        if event_id is None or index >= LISTED_FAILURES
+    ]

@@ -7,9 +7,14 @@ from contextlib import ExitStack
 import pytest
 
 from consumer import Consumer, Order, Reject
+from consumer.cli import app as consumer_cli
 from outbox import Event
+from outbox.errors import AccessDenied
+from outbox.transport import Router
 from tests.consumer.dashboard.searching import outcomes
+from tests.support import cached_cli
 from tests.support.dashboard import client, log_in
+from tests.support.restores import check
 from tests.support.teams import Team
 
 pytestmark = pytest.mark.long
@@ -72,6 +77,7 @@ def test_command_shows_outcomes_and_never_calls_the_event_expired(incident):
     unknown = store.run("trace", str(uuid.UUID(int=applied.id.int - 1)))
     assert (unknown.exit_code, "no longer" in unknown.stdout) == (3, False)
 
+    assert store.run("trace", "--key", "tea", "--topic", "products").exit_code == 0
     by_key = store.run("trace", "--key", "tea").stdout
     assert f"store has applied version 1 of products saved, from event {applied.id}" in by_key
     assert "dead-lettered by store as number 1" in by_key
@@ -88,6 +94,29 @@ def test_history_explains_a_stale_copy(incident):
     assert (str(applied.id) in page, "version 2" in page, "store is absent" in page) == (True, True, True)
     assert "History of this key" in browser.get(f"/event?id={dead.id}").text
     assert "applied by store" in browser.get(f"/event?id={applied.id}").text
+
+
+def test_command_shows_a_discarded_event_of_the_key(incident):
+    store, *_ = incident
+    discard = ["dead", "discard", "store", "--id", "1", "--yes"]
+    assert cached_cli.invoke(consumer_cli, discard, env=store.environment).exit_code == 0
+    assert "discarded for store" in store.run("trace", "--key", "tea", "--topic", "products").stdout
+
+
+@pytest.mark.parametrize("may_read_products", [True, False])
+def test_producer_sees_only_the_failures_in_its_own_topics(team, monkeypatch, may_read_products):
+    shop, billing = team("outbox"), team("outbox")
+    shop.publish(saved(1, -1))
+    billing.publish(saved(1, 300, "invoices"))
+    worker = consume(team("consumer"), prices("products", "invoices"))
+    check(worker)
+    assert "dead-letters" in shop.levels()
+    assert "The `consumer` commands need its own database" in shop.run("status").stdout
+    if not may_read_products:
+        denied = AccessDenied("products", "NOPERM no permissions")
+        monkeypatch.setattr(Router, "owners", lambda _, streams: dict.fromkeys(streams, denied))
+    [store] = billing.status().consumers
+    assert store.failures == []
 
 
 def test_events_cannot_be_listed_without_an_outbox(team):

@@ -18,7 +18,7 @@ from consumer.worker.restores import gaps as gap_tracking
 from outbox.operations.trace import trace, trace_key
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.outcomes import LISTED_FAILURES
-from outbox.transport.reports import REPORTS_KEY
+from outbox.transport.reports import REPORTS_KEY, ConsumerReports
 from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.restores import Scene, check
@@ -213,6 +213,19 @@ def test_rows_beyond_a_scan_are_unknown(scene, monkeypatch):
     assert FINISHED not in [outcome(scene, event_id) for event_id in (applied, *waiting)]
 
 
+def test_discarded_events_do_not_displace_unresolved_ones(scene, monkeypatch):
+    monkeypatch.setattr(outcome_reports, "LISTED_FAILURES", 2)
+    worker = scene.worker()
+    [waiting] = publish(scene, "failing")
+    settle(scene, worker)
+    discarded = publish(scene, "rejected", 3)
+    settle(scene, worker)
+    act(scene, dead_letters.discard)
+    check(worker)
+    assert outcome(scene, waiting) == "waiting in ledger (KeyError)"
+    assert sorted(outcome(scene, each).split()[0] for each in discarded) == ["acknowledged", *["dead-lettered"] * 2]
+
+
 def test_undecodable_event_is_unknown(scene):
     [event_id] = scene.outbox.write(1)
     scene.outbox.db.execute("UPDATE outbox SET data = 'not JSON'")
@@ -284,7 +297,8 @@ def test_event_that_a_restored_database_lacks_is_not_finished(scene):
     assert (scene.production.effects(), outcome(scene, lost)) == ([kept, lost], FINISHED)
 
 
-def test_events_of_a_dismissed_gap_are_not_finished(scene):
+@pytest.mark.parametrize("checks", [1, 2])
+def test_events_of_a_dismissed_gap_are_not_finished(scene, checks):
     worker = scene.worker()
     publish(scene)
     settle(scene, worker)
@@ -292,11 +306,13 @@ def test_events_of_a_dismissed_gap_are_not_finished(scene):
     [lost] = publish(scene)
     settle(scene, worker)
     scene.production.restore(backup)
-    check(worker)  # opens the gap
-    check(worker)  # stores the group's position
+    for _ in range(checks):  # the first opens the gap, and the second stores the group's position
+        check(worker)
     for gap in list_gaps(scene.production.db, "public"):
         Gaps("ledger", "public").dismiss(scene.production.db, gap)
     scene.redis.delete(f"{scene.outbox.key()}:backfill")  # before the relay serves it
+    assert outcome(scene, lost).startswith(UNKNOWN)
+    check(worker)
     [later] = publish(scene)
     settle(scene, worker)
     assert lost not in scene.production.effects()
@@ -319,6 +335,21 @@ def test_trimmed_event_finishes_only_if_it_is_backfilled(scene, start):
         Gaps("ledger", "public").dismiss(scene.production.db, gap)
     check(worker)
     assert (outcome(scene, trimmed) == FINISHED) == is_applied
+
+
+def test_start_time_is_compared_by_the_redis_clock(scene, monkeypatch):
+    [old] = publish(scene)
+    age_history(scene, 2)
+    worker = scene.worker(consumer=store(start="latest"))
+    settle(scene, worker)
+    [new] = publish(scene)
+    settle(scene, worker)
+    scene.production.db.execute("UPDATE consumer_retention SET start_time = start_time - interval '1 hour'")
+    check(worker)
+    now = ConsumerReports.now
+    monkeypatch.setattr(ConsumerReports, "now", lambda reports: now(reports) - 3600)  # Redis is an hour behind
+    expected = ['published before ledger first started, with start="latest"', FINISHED]
+    assert [outcome(scene, old), outcome(scene, new)] == expected
 
 
 def test_position_in_another_history_of_the_outbox_decides_nothing(scene):
@@ -370,7 +401,7 @@ def test_worker_that_may_not_read_the_history_reports_everything_else(scene):
         database.execute(f"DROP OWNED BY {role}")
         database.execute(f"DROP ROLE {role}")
     found = trace(scene.outbox.settings(), uuid.UUID(event_id))
-    assert found.steps[-1].text.startswith(UNKNOWN + "its reports have no outcomes")
+    assert found.steps[-1].text.startswith(UNKNOWN + "its worker runs version 0.5.0 or earlier, or may not read")
     assert [consumer.dead for consumer in found.consumers] == [1]
 
 

@@ -88,13 +88,19 @@ def levels(harness: RelayHarness) -> list[str]:
 
 def assert_quiet(harness: RelayHarness, caplog: pytest.LogCaptureFixture, **options: Any) -> None:
     assert warnings(caplog) == 0
-    assert operations.status(harness.settings(**options)).redis_losses == []
+    status = operations.status(harness.settings(**options))
+    assert (status.redis_losses, status.redis_error) == ([], None)
 
 
 def shift_record(router: Router, seconds: int) -> None:
     assert router.losses
     [(identity, record)] = router.losses.read().items()
     router.losses.write(identity, replace(record, detected_at=record.detected_at - seconds))
+
+
+@pytest.fixture(autouse=True)
+def _long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("outbox.operations.stream_status.REDIS_TIMEOUT_SECONDS", 30)
 
 
 @pytest.fixture
