@@ -327,7 +327,7 @@ def _unpublished(router: Router, consumer: Consumer, topic: str) -> Finding:
             "If events were recorded, their producer needs a relay on its own database, with the same REDIS_URL and "
             "OUTBOX_KEY_PREFIX. Otherwise no action is needed.",
         )
-    return unknown_topic(consumer.name, topic, {*(published or ())} - {*consumer.topics}, "published")
+    return unknown_topic(consumer.name, topic, {*(published or ())} - {*consumer.topics}, has_outbox=False)
 
 
 def _retention(topic: str, published: StreamInfo, days: int) -> Finding:

@@ -207,14 +207,15 @@ def gap_problem(gap: GapSummary) -> Finding:
     return warning("consumer-gap", gap.problem, gap.remedy)
 
 
-def unknown_topic(consumer: str, topic: str, existing: Iterable[str], verb: str) -> Finding:
+def unknown_topic(consumer: str, topic: str, existing: Iterable[str], *, has_outbox: bool) -> Finding:
     """Report a subscription to a topic without events, and suggest the most similar of the `existing` topics."""
+    fact = "on which nothing was ever recorded in this outbox" if has_outbox else "of which Redis has no events"
     return warning(
         "topic-unknown",
-        f"consumer {consumer} reads {_source(topic)}, on which nothing was ever {verb}",
+        f"consumer {consumer} reads {_source(topic)}, {fact}",
         f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
         "another database needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
-        "If the producer has not started yet, no action is needed.",
+        "If the producer has not published since Redis was started or emptied, no action is needed.",
     ).about(consumer, [topic])
 
 
@@ -443,21 +444,10 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     for consumer in status.consumers:
         for topic in consumer.topics:
             if topic in status.unknown_topics and not consumer.schedules:  # ticks bypass the outbox
-                finding = _absent_topic(consumer.name, topic)
-                if status.has_outbox:
-                    finding = unknown_topic(consumer.name, topic, recorded - {*consumer.topics}, "recorded")
+                existing = recorded - {*consumer.topics}
+                finding = unknown_topic(consumer.name, topic, existing, has_outbox=status.has_outbox)
                 forget = f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
                 yield replace(finding, do=remedies.remedy(consumer.name, topic, finding.do, forget))
-
-
-def _absent_topic(consumer: str, topic: str) -> Finding:
-    """Report a topic without a stream where no outbox can tell whether it ever had events."""
-    return warning(
-        "topic-unknown",
-        f"consumer {consumer} reads {_source(topic)}, of which Redis has no events",
-        "If the name is wrong, correct it and restart the consumer. Check that the producer has the same REDIS_URL "
-        "and OUTBOX_KEY_PREFIX. If it has not published since Redis was started or emptied, no action is needed.",
-    ).about(consumer, [topic])
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -10,7 +10,7 @@ from typing import LiteralString
 import psycopg
 from psycopg.rows import tuple_row
 
-from consumer.ledger.statements import Connection, qualify
+from consumer.ledger.statements import Connection, execute, qualify, uuid_array
 from outbox.transport.naming import topic_of
 from outbox.transport.outcomes import LISTED_FAILURES, CompleteBatches, FailureState, ListedFailure, Outcomes
 from outbox.transport.reports import SUMMARY_ROWS
@@ -89,7 +89,7 @@ def read_outcomes(connection: Connection, schema: str, consumer: str, topics: Se
     discarded = [each for each in failures if each[1] == "discarded"]
     outcomes = Outcomes(
         batches=batches,
-        failures=_listed(unresolved) + _listed(discarded),
+        failures=_listed(unresolved) + _still_unapplied(connection, schema, consumer, _listed(discarded)),
         listed_seconds=min(_unlisted_ages(unresolved) + _unlisted_ages(discarded), default=None),
         start_times={topic: float(seconds) for topic, seconds in start_times},
     )
@@ -101,6 +101,21 @@ def _complete_batches(position: str, start: str | None, last_skipped: int | None
     through, _, label = position.partition("/")
     last_dismissed = int(start.partition("/")[0]) if start else 0
     return CompleteBatches(max(last_dismissed, last_skipped or 0), int(through), label)
+
+
+def _still_unapplied(
+    connection: Connection, schema: str, consumer: str, discarded: list[ListedFailure]
+) -> list[ListedFailure]:
+    """Omit the events that have finished since, as after ``--forget`` and a replay. Uses the primary key."""
+    if not discarded:
+        return []
+    statement = """
+        SELECT event_id FROM {processed_messages}
+        WHERE consumer = %s AND event_id = ANY (%s::uuid[]) AND outcome IN ('applied', 'stale')
+    """
+    rows = execute(connection, qualify(schema, statement), (consumer, uuid_array(each.id for each in discarded)))
+    finished = {event_id for (event_id,) in rows}
+    return [each for each in discarded if each.id not in finished]
 
 
 def _listed(failures: Sequence[_Failure]) -> list[ListedFailure]:

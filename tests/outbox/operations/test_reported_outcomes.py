@@ -5,6 +5,7 @@ import random
 import secrets
 import uuid
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from sqlalchemy import make_url
@@ -163,12 +164,17 @@ def test_requeued_dead_letter_waits_and_a_discarded_one_never_finishes(scene):
     assert outcome(scene, event_id) == "dead-lettered by ledger (Reject), and then discarded"
 
 
-def test_event_that_is_applied_after_a_requeue_finishes(scene):
+@pytest.mark.parametrize("repair", ["requeue", "forget and replay"])
+def test_dead_letter_that_is_applied_later_finishes(scene, repair):
     [event_id] = publish(scene, "rejected")
     broken = scene.worker()
     settle(scene, broken)
     broken.close()
-    act(scene, dead_letters.requeue)
+    if repair == "requeue":
+        act(scene, dead_letters.requeue)
+    else:
+        act(scene, partial(dead_letters.discard, forget=True))
+        scene.redis.xgroup_setid(scene.outbox.key(), "ledger", "0")
     fixed = Consumer("ledger", topics=[TOPIC])
     fixed.on("rejected")(note)
     settle(scene, scene.worker(consumer=fixed))
