@@ -153,7 +153,7 @@ def reconcile(
             outbox's tables decide which topics it publishes.
 
     Raises:
-        SettingsError: The outbox publishes none of the topics, or another outbox publishes the consumer's queues.
+        SettingsError: The outbox publishes none of the topics, except on a new site or for jobs that bypass it.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     ledger_since = since - _CLOCK_SKEW
@@ -168,7 +168,9 @@ def reconcile(
         if topic not in own_topics:
             report.uncompared_topics[topic] = "other_outbox" if topic in publishers.topics else "unpublished"
     is_published_elsewhere = "other_outbox" in report.uncompared_topics.values()
-    if not topics and (is_published_elsewhere or not consumer.has_queues):  # only jobs can bypass every outbox
+    # Jobs can bypass every outbox, and a new site has no events at all.
+    may_have_none = consumer.has_queues or store.events.retained_since(outbox) is None
+    if not topics and (is_published_elsewhere or not may_have_none):
         raise wrong_outbox_error(consumer.name, consumer.topics, is_published_elsewhere=is_published_elsewhere)
     for other in others:
         searched |= publishers.of_outbox(store, other, ledger_topics)

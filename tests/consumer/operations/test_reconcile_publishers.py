@@ -188,14 +188,14 @@ def test_topic_whose_events_have_expired_is_compared_after_a_flush(teams, define
     assert teams.report("eu")["uncompared_topics"] == {}
 
 
-def test_new_site_fails_until_it_has_an_event(teams, define, no_redis):
+def test_new_site_passes_until_it_has_events_of_other_topics_only(teams, define, no_redis):
     consumer = define("orders")
-    assert "or has no events of them yet" in teams.refusal()
+    assert teams.report(None)["uncompared_topics"] == {"orders": "unpublished"}
     teams.start_unnamed(None)
     teams.start_worker(consumer)
     teams.record(None, Event(topic="invoices", type="issued", payload={}))
     teams.run(lambda: teams.sql(None, "SELECT FROM consumer_positions, outbox_stream"))
-    assert "nothing was compared" in teams.refusal()
+    assert "or has no events of them yet" in teams.refusal()
     assert "nothing was compared" in teams.refusal(**no_redis)
     teams.stop()
     unpublished = teams.record(None, Event(topic="orders", type="changed", payload={}))

@@ -74,7 +74,7 @@ def test_reconcile_leaves_other_outboxes_alone(shared: SharedTopics) -> None:
     assert versions(shared) == {"None": 2, "eu": 2, "us": 2}
     text = shared.command("reconcile", f"{__name__}:wallet", OUTBOX_DATABASE_URL=shared.urls["eu"]).stdout
     assert "2 events of outbox eu compared" in text
-    assert "other outboxes ((unnamed), us)" in text
+    assert "other outboxes (the unnamed one, us)" in text
     report = reconcile(shared, "eu", None, "us")
     assert (report["extra"], report["older"], report["unchecked"], report["unchecked_outboxes"]) == ([], 0, 0, [])
 
