@@ -71,6 +71,7 @@ def test_check_sample_matches_the_output() -> None:
 
 def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
     streams = [stream("customers", 5823, 500, 4), stream("payments", 5812, 0, 0)]
+    rejected = FailureSummary("customers", "dead", "Reject", 4, 540.0)
     status = Status(
         relays=0,
         epoch=1,
@@ -80,7 +81,7 @@ def test_top_sample_matches_the_screen(monkeypatch: pytest.MonkeyPatch) -> None:
         unsealed={"payments": (2162, 11.0)},
         streams=streams,
         side_streams=[],
-        consumers=[ConsumerStatus("wallet", ["customers"], [FailureSummary("customers", "dead", "Reject", 4, 540.0)])],
+        consumers=[ConsumerStatus("wallet", ["customers"], [rejected], is_local=True)],
     )
     counts = {"ready": 2, "running": 1, "delayed": 0}
     queue = QueueBacklog("mail", "mailer", counts, orphaned=0, oldest_ready_seconds=0.1, overdue_seconds=0)
