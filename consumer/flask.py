@@ -18,8 +18,8 @@ from sqlalchemy.orm import Session, scoped_session
 from consumer.handlers import Consumer
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.table import Wrapper
+from consumer.processing.calls.wrapper import Wrapped
 from consumer.processing.own.sessions import HandlerSession, before_commit, is_select, mark_committed
-from consumer.processing.wrapper import Wrapped
 from outbox.errors import HandlerMisuse, SettingsError
 from outbox.postgres import drivers
 

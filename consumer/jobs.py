@@ -10,7 +10,7 @@ from consumer.handlers import Consumer, tasks
 from consumer.ledger import Operations
 from consumer.operations.jobs import Cancelled, cancel, open_queues
 from consumer.operations.jobs.cancellation import Cancellation
-from consumer.processing.django_requests import is_configured
+from consumer.processing.django_support.requests import is_configured
 from consumer.processing.joined.startup import default_settings, open_database
 from consumer.settings import ConsumerSettings
 from outbox.errors import SettingsError

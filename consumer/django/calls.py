@@ -1,7 +1,7 @@
 """One call of a task in a worker: load it, run it, and record its attempts and its outcome.
 
-The worker executes the statements; see `consumer.processing.journal`. They use the primary keys and the index of
-``call_id``.
+The worker executes the statements; see `consumer.processing.django_support.journal`. They use the primary keys
+and the index of ``call_id``.
 
 Invariants:
 
@@ -37,7 +37,7 @@ from consumer.ledger import Connection
 from consumer.ledger.processed import Insert
 from consumer.ledger.statements import execute, uuid_array
 from consumer.processing.aio.event_loop import with_own_loop
-from consumer.processing.django_requests import RequestCycle
+from consumer.processing.django_support.requests import RequestCycle
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, Item, Outcome
 from outbox.envelope import Envelope

@@ -19,11 +19,11 @@ from consumer.django.options import parse_options
 from consumer.django.results import CONSUMER_PREFIX, task_of
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
-from consumer.processing.errors import brief
+from consumer.processing.calls.wrapper import Contained
+from consumer.processing.django_support.journal import JournaledConsumer
+from consumer.processing.failures.errors import brief
 from consumer.processing.gateway import Gateway
-from consumer.processing.journal import JournaledConsumer
 from consumer.processing.outcomes import Item
-from consumer.processing.wrapper import Contained
 from consumer.settings import ConsumerSettings
 from outbox.envelope import QUEUE_PREFIX, Envelope
 from outbox.errors import Reject, SettingsError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from consumer.handlers import Consumer
-from consumer.processing.journal import JournaledConsumer
+from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.settings import ConsumerSettings
 from outbox.doctor import Finding, ok, warning
 from outbox.store import DatabaseFacts

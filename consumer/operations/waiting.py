@@ -2,7 +2,7 @@
 
 Giving up is final once its transaction commits, whether or not a worker runs. An `on_dead` callback must commit
 together with the dead letter, so for a consumer that has one, the dead letter is stored by the next worker; see
-`consumer.processing.on_dead`.
+`consumer.processing.failures.on_dead`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,9 @@ from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
 from consumer.ledger import KEY_BLOCKED, Connection, InsertResult, Ledger
-from consumer.processing.on_dead import resolve_dead_letters
+from consumer.processing.failures.on_dead import resolve_dead_letters
+from consumer.processing.failures.policy import ProcessingLimits, park, park_or_dead_letter, retry_or_dead_letter
+from consumer.processing.ordering.version_rules import VersionRules
 from consumer.processing.outcomes import (
     APPLIED,
     DEAD,
@@ -25,13 +27,8 @@ from consumer.processing.outcomes import (
     STALE,
     Item,
     Outcome,
-    ProcessingLimits,
-    park,
-    park_or_dead_letter,
-    retry_or_dead_letter,
 )
 from consumer.processing.planning import Unit
-from consumer.processing.version_rules import VersionRules
 
 _MIN_LOCK_WAIT_SECONDS = 0.01
 

@@ -11,7 +11,7 @@ import psycopg
 import sqlalchemy
 
 from consumer.ledger import Connection, LeasedRetry, Ledger
-from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres import watchdog
 

@@ -1,46 +1,30 @@
-"""A delivery's processing state, and the rules that decide between retry, parking and dead-lettering."""
+"""An item, which is a delivery with its processing state, and the outcomes in which it can end."""
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
-import msgspec
-
-from consumer.handlers import Consumer, Order, Registered, Retry
+from consumer.handlers import Registered
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.retry_later import requested_delay
 from consumer.ledger import (
-    KEY_BLOCKED,
-    MAX_EVENT_BYTES,
     DeadLetter,
     Entity,
     LeasedRetry,
     OrderingKey,
     ScheduledRetry,
-    size,
 )
 from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.origins import Origin
 from consumer.ledger.processed import Insert
-from consumer.ledger.retries import POSTPONED
-from consumer.ledger.versions import SEQUENCE, SHARED, StoredVersion
-from consumer.processing.errors import class_name, is_transient, location
+from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope
-from outbox.errors import PayloadMismatch, UndecodableEntry
-from outbox.text.exceptions import SafeError, storable
-from outbox.text.redaction import redact
 from outbox.transport import Delivery, Settled
 
-#: Starts of an `on_dead` callback that end in a crash or a transient error, after which it is given up.
-MAX_CALLBACK_STARTS: Final = 3
-#: Minimum delay of `RetryLater`, so that ``Retry-After: 0`` does not cause a busy loop.
-_MIN_DELAY_SECONDS = 0.1
-_MAX_ERROR_CHARACTERS = 1000
-_VERSIONED = (Order.LATEST, Order.NEXT)
 #: A finished job's status, by its outcome in the ledger. Any other outcome means ``completed``.
 JOB_STATUS: Final[Mapping[str | None, Literal["completed", "failed", "cancelled"]]] = {
     "dead": "failed",
@@ -68,19 +52,6 @@ class Outcome(enum.StrEnum):
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
 
 
-@dataclass(frozen=True, slots=True)
-class ProcessingLimits:
-    """Limits on crashes and parking time; see `consumer.settings.ConsumerSettings`."""
-
-    max_deliveries: int = 5
-    no_handler_seconds: float = 3600.0
-    gap_seconds: float = 3600.0
-
-
-class ProcessDied(Exception):
-    """The process died while handling the event."""
-
-
 class Cause(enum.Enum):
     """The cause of a failure, which decides the limit that it counts against."""
 
@@ -88,15 +59,6 @@ class Cause(enum.Enum):
     TRANSIENT = enum.auto()  # no limit
     CONNECTION = enum.auto()  # ProcessingLimits.max_deliveries
     PROCESS = enum.auto()  # ProcessingLimits.max_deliveries
-
-
-#: Dead-letter reasons of the causes that count against `ProcessingLimits.max_deliveries`.
-CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
-
-
-def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> Cause:
-    """Classify a handler's error."""
-    return Cause.TRANSIENT if isinstance(error, retry_on) or is_transient(error) else Cause.EVENT
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +109,7 @@ READY, CALLED, SET_ASIDE, INVALID, FAILED = Stage
 
 
 class Entry(Protocol):
-    """A job's record in a `consumer.processing.journal`. Its statements may be repeated or rolled back."""
+    """A job's record in a `django_support.journal`. Its statements may be repeated or rolled back."""
 
     #: The application waits for `announce`, which must then follow the outcome's commit at once, like a commit hook.
     has_receivers: bool
@@ -171,7 +133,7 @@ class Item:
         ordering_key: Its topic and key, if it is subject to `Order.KEY`. Items that share them run in order.
         outcome: None until it is decided and, if it needs a transaction, committed.
         failure: The error of the handler or, for an INVALID item, of `on_dead`.
-        on_dead: The callback to run with the dead letter; see `consumer.processing.on_dead`.
+        on_dead: The callback to run with the dead letter; see `consumer.processing.failures.on_dead`.
         next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
         ledger_outcome: For a duplicate, the outcome in the existing ledger row.
         awaits_barrier: Its commit is durable, but a barrier must still find its ledger row before it is acknowledged.
@@ -312,154 +274,3 @@ class Item:
     def version(self) -> int:
         """The event's version; 0 if it has none."""
         return (self.event.version or 0) if self.event else 0
-
-
-def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> Item:
-    """Decode a delivery and validate it for its handler."""
-    item = Item(delivery)
-    try:
-        event = item.event = delivery.event()
-    except UndecodableEntry as error:
-        return _invalid(item, "undecodable", str(error))
-    if delivery.precedes_start:
-        item.outcome = IGNORED
-        return item
-    if item.leased_retry:
-        event = item.event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
-    handler = item.handler = consumer.handler(event.type)
-    if event.key is not None and _keeps_key_order(item, event, consumer):
-        item.ordering_key = event.topic, event.key
-    order = handler.order if handler else consumer.handler_table.order(event.type)
-    if order in _VERSIONED and event.key is not None:
-        scope = event.type
-        if order is Order.NEXT:
-            scope = SEQUENCE
-        elif handler and handler.across_types:
-            scope = SHARED
-            item.sharing_types = consumer.handler_table.sharing_types
-        item.entity = Entity(event.topic, scope, event.key)
-    starts = item.leased_retry.starts if item.leased_retry else delivery.count
-    crashes = starts - 1
-    if item.leased_retry and (letter := item.pending_dead_letter):
-        item.advance(INVALID)
-        item.dead_letter = letter
-        item.on_dead = consumer.dead_callback
-        if crashes >= MAX_CALLBACK_STARTS:
-            item.fail(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
-        return item
-    if crashes >= limits.max_deliveries:
-        text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
-        return _invalid(item, "process_died", text, crashes)
-    if order is not Order.ANY and event.key is None:
-        return _invalid(item, "no_key", f"a handler with {order} needs events with a key")
-    if order in _VERSIONED:
-        if event.version is None:
-            return _invalid(item, "no_version", f"a handler with {order} needs events with a version")
-        if order is Order.NEXT and event.version < 1:
-            return _invalid(item, "no_version", f"a handler with {order} needs versions starting at 1")
-    if handler is None:
-        if consumer.ignores(event.type) and not item.leased_retry and not item.entity:
-            item.outcome = IGNORED  # needs no transaction
-        return item
-    try:
-        item.event = handler.typed(event)
-    except PayloadMismatch as error:
-        return _invalid(item, "payload", str(error))
-    return item
-
-
-def _keeps_key_order(item: Item, event: Envelope, consumer: Consumer) -> bool:
-    if item.leased_retry and item.leased_retry.reason == KEY_BLOCKED:  # the handler's order may have changed since
-        return True
-    if item.handler:
-        return item.handler.order is Order.KEY
-    return consumer.has_key_order and not consumer.ignores(event.type)  # its future handler may have Order.KEY
-
-
-def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -> Item:
-    error = storable(redact(error)[:_MAX_ERROR_CHARACTERS])
-    letter = DeadLetter(item.delivery, item.event, reason, error, item.delivery.count if attempts is None else attempts)
-    if letter.cut:
-        letter = replace(letter, error=f"{error}; only the beginning of its {size(item.delivery)} bytes is kept")
-    item.advance(INVALID)
-    item.dead_letter = letter
-    return item
-
-
-def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
-    """Apply the retry policy to a failure, and set the row to store on the item."""
-    if (delay := failure.requested_delay) is not None and size(item.delivery) <= MAX_EVENT_BYTES:
-        return _postpone(item, max(delay, _MIN_DELAY_SECONDS))
-    counted = failure.cause is Cause.EVENT
-    attempts, tries = _earlier_failures(item)
-    tries += 1
-    if counted:
-        attempts += 1
-    starts = 0
-    if failure.cause in CRASH_REASONS:
-        starts = item.leased_retry.starts if item.leased_retry else item.delivery.count
-    safe = SafeError(failure.error)
-    text = safe.summary() + _location_suffix(failure.error, item.handler) + failure.advice_suffix
-    kind = class_name(failure.error)
-    causes = safe.causes()
-    traceback = safe.traceback()
-    if size(item.delivery) > MAX_EVENT_BYTES:
-        reason = "too_large"
-    elif counted and retry.rejects(failure.error):
-        reason = "rejected"
-    elif counted and attempts >= retry.attempts:
-        reason = "attempts"
-    elif starts >= limits.max_deliveries:
-        reason = CRASH_REASONS[failure.cause]
-        attempts = starts
-    else:
-        delay = retry.pause_seconds(tries)
-        item.next_retry = ScheduledRetry(
-            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text, causes, traceback
-        )
-        return RETRY
-    item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
-    return DEAD
-
-
-def _earlier_failures(item: Item) -> tuple[int, int]:
-    """Return the failures that count towards the retry limit, and all failures."""
-    row = item.leased_retry
-    return (row.attempts, row.tries) if row else (0, 0)
-
-
-def _postpone(item: Item, seconds: float) -> Outcome:
-    """Schedule a retry that changes neither the attempts nor the backoff, and replaces any stored error."""
-    attempts, tries = _earlier_failures(item)
-    text = f"the handler postponed the event by {seconds:g} s"
-    item.next_retry = ScheduledRetry(
-        item.delivery, item.event, "failed", seconds, attempts, tries, 0, POSTPONED, text, [], ""
-    )
-    return RETRY
-
-
-def park_or_dead_letter(item: Item, reason: str, seconds: float, error: str, advice: str | None = None) -> Outcome:
-    """Park an event for up to `seconds`, or dead-letter it with `error` if that time has expired.
-
-    Args:
-        advice: The likely cause, which is stored in both cases.
-    """
-    row = item.leased_retry
-    if row and row.expired and row.reason == reason:
-        if advice:
-            error = f"{error}; {advice}"
-        item.dead_letter = DeadLetter(item.delivery, item.event, reason, error, row.attempts)
-        return DEAD
-    return park(item, reason, seconds, advice)
-
-
-def park(item: Item, reason: str, seconds: float | None, advice: str | None = None) -> Outcome:
-    """Park an event for up to `seconds`, or without a deadline."""
-    attempts, tries = _earlier_failures(item)
-    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries, error=advice)
-    return PARKED
-
-
-def _location_suffix(error: BaseException, handler: Registered | None) -> str:
-    where = location(error, str(getattr(handler.function, "__module__", ""))) if handler else ""
-    return f" ({where[:_MAX_ERROR_CHARACTERS]})" if where else ""

@@ -14,21 +14,23 @@ from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.direct_jobs import DirectCaller
+from consumer.processing.calls.wrapper import Contained, check_thread
 from consumer.processing.containment.child_processes import exit_after, exit_now
-from consumer.processing.errors import unavailable
+from consumer.processing.decoding import decode
+from consumer.processing.django_support.journal import JournaledConsumer
+from consumer.processing.failures.errors import unavailable
+from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
+from consumer.processing.failures.reporting import Reporter
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.join_check import JoinCheck
 from consumer.processing.joined.startup import check_database, check_handlers, open_database
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.journal import JournaledConsumer
-from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome, ProcessDied, ProcessingLimits, decode
+from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
 from consumer.processing.own.transactions import OwnTransactions
-from consumer.processing.reporting import Reporter
 from consumer.processing.runner import Callbacks, UnitRunner
 from consumer.processing.transactions import Transactions
-from consumer.processing.wrapper import Contained, check_thread
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
 

@@ -20,15 +20,15 @@ from functools import partial
 import psycopg
 
 from consumer.handlers import Consumer
-from consumer.processing import errors
 from consumer.processing.bookkeeping import Bookkeeper
 from consumer.processing.durability import Durability
-from consumer.processing.key_order import StoppedKeys, set_aside
-from consumer.processing.on_dead import bound_callback
+from consumer.processing.failures import errors
+from consumer.processing.failures.on_dead import bound_callback
+from consumer.processing.failures.recovery import Recovery
+from consumer.processing.failures.reporting import Reporter, has_log_records
+from consumer.processing.ordering.key_order import StoppedKeys, set_aside
 from consumer.processing.outcomes import APPLIED, CALLED, DEAD, DUPLICATE, LOCKED, READY, Item, Outcome
 from consumer.processing.planning import Unit, plan
-from consumer.processing.recovery import Recovery
-from consumer.processing.reporting import Reporter, has_log_records
 from consumer.processing.transactions import Invocation, Transactions
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextvars import copy_context
 
 from consumer.handlers import Consumer
-from consumer.processing.wrapper import thread_context
+from consumer.processing.calls.wrapper import thread_context
 from consumer.runtime.slots import ConsumerSlot, heartbeats
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker

@@ -20,7 +20,7 @@ from sqlalchemy.util import await_only
 
 from consumer.handlers import enqueueing, tasks
 from consumer.handlers.enqueueing import running_loop
-from consumer.processing import django_requests
+from consumer.processing.django_support import requests as django_requests
 from consumer.testing.driver_calls import DriverCalls
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job

@@ -9,8 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from consumer.processing.failures.reporting import Reporter
 from consumer.processing.outcomes import Item, Outcome
-from consumer.processing.reporting import Reporter
 from outbox.envelope import (
     Envelope,
     Event,

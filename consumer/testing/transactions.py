@@ -16,13 +16,13 @@ import sqlalchemy
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from consumer.handlers import Execute, Registered
-from consumer.processing.errors import brief
+from consumer.processing.calls.wrapper import execute
+from consumer.processing.failures.errors import brief
 from consumer.processing.own.django_orm import AliasFinder
 from consumer.processing.own.guard import ENDED
 from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
-from consumer.processing.wrapper import execute
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import Recorder
 from outbox.envelope import (

@@ -7,7 +7,8 @@ from functools import partial
 
 import sqlalchemy
 
-from consumer.processing.outcomes import Item, ProcessingLimits
+from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.outcomes import Item
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.context import WorkerContext

@@ -11,7 +11,7 @@ import sqlalchemy
 from consumer.handlers.options import DAY_SECONDS, Order
 from consumer.ledger import Connection
 from consumer.ledger.operator.actions import OperatorActions
-from consumer.processing.errors import brief
+from consumer.processing.failures.errors import brief
 from consumer.processing.gateway import driver_connection
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker

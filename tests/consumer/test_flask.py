@@ -15,7 +15,7 @@ from sqlalchemy import NullPool, event, text
 
 from consumer import Consumer, Execute, Reject
 from consumer.flask import init_app
-from consumer.processing import other_connections
+from consumer.processing.calls import other_connections
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event, Job, SettingsError, record

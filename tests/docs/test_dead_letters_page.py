@@ -6,7 +6,7 @@ import re
 
 from consumer.cli.options import REASONS
 from consumer.ledger.dead_letters import GIVEN_UP
-from consumer.processing.outcomes import CRASH_REASONS
+from consumer.processing.failures.policy import CRASH_REASONS
 from tests.support.paths import ROOT
 
 #: Reasons that appear as literals in the source.

@@ -16,9 +16,9 @@ from contextlib import suppress
 from typing import Any
 
 from consumer.processing.aio.event_loop import selected_loop, task_factory
+from consumer.processing.calls.wrapper import copy_decimal_context
 from consumer.processing.containment import timeouts
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
-from consumer.processing.wrapper import copy_decimal_context
 from outbox import clock
 from outbox.posix import register_at_fork
 

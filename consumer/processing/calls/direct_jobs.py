@@ -11,10 +11,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from consumer.handlers import Consumer
-from consumer.processing import errors
 from consumer.processing.aio.event_loop import handler_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
-from consumer.processing.outcomes import CALLED, Item, cause_of
+from consumer.processing.failures import errors
+from consumer.processing.failures.policy import cause_of
+from consumer.processing.outcomes import CALLED, Item
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 #: Called with the items of a handler call when it starts, and with none when it is over.

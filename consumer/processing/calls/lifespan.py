@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from consumer.handlers import Consumer
 from consumer.processing.aio.event_loop import handler_loop
-from consumer.processing.errors import brief
+from consumer.processing.failures.errors import brief
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.posix import register_at_fork

@@ -8,11 +8,11 @@ from functools import partial
 from typing import Any, cast
 
 from consumer.handlers import Execute, Registered
-from consumer.processing import django_requests
 from consumer.processing.aio.calls import AsyncCall
+from consumer.processing.calls.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from consumer.processing.containment import timeouts
+from consumer.processing.django_support import requests as django_requests
 from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse
 

@@ -42,7 +42,7 @@ from psycopg.pq import TransactionStatus
 
 from consumer.processing.containment import child_processes
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
-from consumer.processing.errors import chain
+from consumer.processing.failures.errors import chain
 from outbox import clock
 from outbox.errors import HandlerTimeout
 from outbox.loggers import Logger

@@ -16,7 +16,7 @@ from consumer.processing.joined.loan import Loan, is_separate
 from consumer.processing.joined.pipelines import ImmediatePipeline
 from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.sql_text import Effect, ParsedSql
+from consumer.processing.sql.text import Effect, ParsedSql
 
 #: These make the driver raise its own error for a statement that a connection of its own would refuse.
 _RAISE_ABORTED = """DO $$ BEGIN RAISE in_failed_sql_transaction USING

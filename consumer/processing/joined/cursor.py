@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 import psycopg
 
 from consumer.processing.joined.proxy import Proxy
-from consumer.processing.sql_text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
+from consumer.processing.sql.text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
 
 if TYPE_CHECKING:
     from consumer.processing.joined.connection import LentConnection

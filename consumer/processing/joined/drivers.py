@@ -14,10 +14,10 @@ from psycopg import generators
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
-from consumer.processing import pipeline
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.greenlets import TaskLock, in_greenlet
 from consumer.processing.joined.watches import AsyncpgWatch, Psycopg2Watch, Unwatched
+from consumer.processing.sql import pipeline
 from outbox.postgres.connections import shut_down
 from outbox.postgres.watchdog import Watch
 

@@ -12,18 +12,10 @@ import psycopg
 import sqlalchemy
 
 from consumer.handlers import Execute, Registered
-from consumer.processing import errors
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.aio.tasks import OwningCall
-from consumer.processing.containment import timeouts
-from consumer.processing.joined.connection import LentConnection
-from consumer.processing.joined.database import Database, current_scope
-from consumer.processing.joined.greenlets import outside_loop
-from consumer.processing.joined.leftovers import Attempt, current_attempt
-from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
-from consumer.processing.other_connections import OtherConnections
-from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.wrapper import (
+from consumer.processing.calls.other_connections import OtherConnections
+from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
     call_each,
@@ -32,6 +24,14 @@ from consumer.processing.wrapper import (
     own_context,
     refuse_unexecuted,
 )
+from consumer.processing.containment import timeouts
+from consumer.processing.failures import errors
+from consumer.processing.joined.connection import LentConnection
+from consumer.processing.joined.database import Database, current_scope
+from consumer.processing.joined.greenlets import outside_loop
+from consumer.processing.joined.leftovers import Attempt, current_attempt
+from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
+from consumer.processing.outcomes import NO_RESULT, JobResult
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject
 

@@ -18,7 +18,7 @@ import psycopg
 from consumer.handlers import Consumer, Registered
 from consumer.handlers.session_config import SessionConfig
 from consumer.ledger.session import IDENTIFY_TRANSACTION, identify_transaction
-from consumer.processing import errors
+from consumer.processing.failures import errors
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.joined.database import Database, active_scope
 from consumer.processing.joined.transactions import JoinedTransactions

@@ -11,15 +11,15 @@ from typing import NoReturn, TypeVar, cast
 
 from consumer.ledger.catalog import COUNT_TRANSACTION_IDS, Catalog, write_evidence
 from consumer.ledger.statements import with_literals
-from consumer.processing import errors
 from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.containment import timeouts
+from consumer.processing.failures import errors
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.local_settings import LocalSettings
 from consumer.processing.joined.replies import REPLIES
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.turns import Turns
-from consumer.processing.sql_text import Effect
+from consumer.processing.sql.text import Effect
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 
 timeouts.never_interrupt(os.path.dirname(__file__))

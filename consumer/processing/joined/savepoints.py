@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 from consumer.ledger import advisory_locks
 from consumer.processing.joined.local_settings import Applied, LocalSettings, Values
-from consumer.processing.sql_text import Effect
+from consumer.processing.sql.text import Effect
 
 FIRST_SAVEPOINT = "SAVEPOINT consumer_0"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from consumer.processing import errors, other_connections
+from consumer.processing.calls import other_connections
+from consumer.processing.failures import errors
 from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.loan import is_separate
 from outbox import clock

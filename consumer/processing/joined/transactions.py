@@ -28,8 +28,8 @@ from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts, forget_prepared
 from consumer.ledger.session import describe
 from consumer.ledger.statements import ApplicationConnection
-from consumer.processing import errors
 from consumer.processing.bookkeeping import LockWait
+from consumer.processing.failures import errors
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop

@@ -25,11 +25,11 @@ from sqlalchemy.orm import Session, scoped_session
 from consumer.handlers import Registered
 from consumer.processing.aio.event_loop import handler_loop, is_on_loop, run_in_this_thread
 from consumer.processing.aio.tasks import OwningCall
+from consumer.processing.calls.wrapper import Contained
 from consumer.processing.containment import timeouts
 from consumer.processing.own import driver_lock, sessions
 from consumer.processing.own.async_savepoints import SavepointTracker
 from consumer.processing.own.suspension import SuspendableSteps
-from consumer.processing.wrapper import Contained
 from outbox.errors import HandlerMisuse
 from outbox.postgres import watchdog
 

@@ -17,9 +17,9 @@ from psycopg.adapt import AdaptersMap
 
 from consumer.ledger import Connection
 from consumer.ledger.session import identify, set_local
-from consumer.processing.django_atomic import OuterBlocks
-from consumer.processing.django_requests import install_connections, is_configured, run_with_connections
-from consumer.processing.errors import brief
+from consumer.processing.django_support.atomic import OuterBlocks
+from consumer.processing.django_support.requests import install_connections, is_configured, run_with_connections
+from consumer.processing.failures.errors import brief
 from consumer.processing.own.guard import guarded_cursor
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, HandlerMisuse, SettingsError

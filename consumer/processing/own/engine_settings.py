@@ -18,8 +18,8 @@ from psycopg.types.json import set_json_dumps, set_json_loads
 
 from consumer.ledger import Connection
 from consumer.ledger.session import inherited_settings
-from consumer.processing.errors import brief
-from consumer.processing.other_connections import read_separately
+from consumer.processing.calls.other_connections import read_separately
+from consumer.processing.failures.errors import brief
 from outbox.errors import DatabaseUnavailable
 from outbox.loggers import Logger
 

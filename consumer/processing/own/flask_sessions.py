@@ -16,7 +16,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session
 
-from consumer.processing.other_connections import has_unflushed_work
+from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.own.sessions import HandlerSession
 from outbox.errors import HandlerMisuse
 

@@ -15,10 +15,10 @@ from psycopg.pq import TransactionStatus
 from consumer.ledger import Connection, advisory_locks
 from consumer.ledger.session import transaction_tag
 from consumer.processing.containment import timeouts
-from consumer.processing.errors import chain
+from consumer.processing.failures.errors import chain
 from consumer.processing.own import driver_lock
-from consumer.processing.pipeline import Statement, bind
-from consumer.processing.sql_text import names_unlock, parse, text_of
+from consumer.processing.sql.pipeline import Statement, bind
+from consumer.processing.sql.text import names_unlock, parse, text_of
 from outbox.errors import HandlerMisuse
 from outbox.postgres import watchdog
 

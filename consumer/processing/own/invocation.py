@@ -14,19 +14,9 @@ import sqlalchemy
 
 from consumer.handlers import Execute, Registered
 from consumer.processing.aio.event_loop import run_on_loop
+from consumer.processing.calls.other_connections import OtherConnections
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
-from consumer.processing.containment import timeouts
-from consumer.processing.django_atomic import OuterBlocks, is_atomic_wrapped
-from consumer.processing.django_thread import serve_async_orm
-from consumer.processing.other_connections import OtherConnections
-from consumer.processing.outcomes import NO_RESULT, JobResult
-from consumer.processing.own import sessions
-from consumer.processing.own.django_orm import Aliases, DjangoScope
-from consumer.processing.own.flask_sessions import refuse_lost_work
-from consumer.processing.own.guard import Guard
-from consumer.processing.own.text_statements import driver_sql
-from consumer.processing.pipeline import Statement
-from consumer.processing.wrapper import (
+from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
     call_each,
@@ -35,6 +25,16 @@ from consumer.processing.wrapper import (
     own_context,
     refuse_unexecuted,
 )
+from consumer.processing.containment import timeouts
+from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped
+from consumer.processing.django_support.thread import serve_async_orm
+from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.own import sessions
+from consumer.processing.own.django_orm import Aliases, DjangoScope
+from consumer.processing.own.flask_sessions import refuse_lost_work
+from consumer.processing.own.guard import Guard
+from consumer.processing.own.text_statements import driver_sql
+from consumer.processing.sql.pipeline import Statement
 from outbox.envelope import Envelope
 from outbox.postgres.watchdog import unproxied
 

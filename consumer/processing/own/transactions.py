@@ -22,13 +22,13 @@ from consumer.ledger.processed import Insert
 from consumer.ledger.session import set_local
 from consumer.ledger.statements import execute, numbered
 from consumer.processing.bookkeeping import LockWait
-from consumer.processing.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.gateway import connect, driver_connection
 from consumer.processing.own.django_orm import Aliases, AliasFinder
 from consumer.processing.own.engine_settings import EngineSettings, read_engine_settings
 from consumer.processing.own.invocation import OwnInvocation
-from consumer.processing.pipeline import Pipeline, Statement, begin_statement
 from consumer.processing.planning import Unit, has_handler
+from consumer.processing.sql.pipeline import Pipeline, Statement, begin_statement
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox import clock
 from outbox.errors import DatabaseUnavailable

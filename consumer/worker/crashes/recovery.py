@@ -12,7 +12,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from consumer.processing.outcomes import Outcome, ProcessingLimits, decode
+from consumer.processing.decoding import decode
+from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.isolation import SUSPECT_AFTER

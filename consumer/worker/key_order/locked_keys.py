@@ -9,7 +9,9 @@ import math
 from collections.abc import Collection
 
 from consumer.ledger import OrderingKey
-from consumer.processing.outcomes import Item, ProcessingLimits, decode
+from consumer.processing.decoding import decode
+from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.outcomes import Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import BLOCKED, FETCHED, Deliveries, claimed
 from outbox.scheduler import Timer

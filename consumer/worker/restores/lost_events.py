@@ -21,7 +21,9 @@ from consumer.ledger import Connection, DeadLetter, LeasedRetry
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.operator.actions import OperatorActions
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
-from consumer.processing.outcomes import IGNORED, Item, ProcessingLimits, decode
+from consumer.processing.decoding import decode
+from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.outcomes import IGNORED, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.subscription import Subscription
 from outbox.errors import AccessDenied, NodeUnavailable, TransportError, WrongKeyType

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from consumer.processing.errors import clear_tracebacks
+from consumer.processing.failures.errors import clear_tracebacks
 from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.batch_size import BatchSizer

@@ -11,8 +11,8 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 
+from consumer.processing.calls.wrapper import thread_context
 from consumer.processing.containment.timeouts import close_watchdog
-from consumer.processing.wrapper import thread_context
 
 
 class HandlerThreads:

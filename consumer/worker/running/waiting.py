@@ -15,7 +15,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import count, takewhile
 
-from consumer.processing.key_order import set_aside
+from consumer.processing.ordering.key_order import set_aside
 from consumer.processing.outcomes import LOCKED, PARKED, Item
 from outbox import clock
 from outbox.loggers import Logger

@@ -7,10 +7,11 @@ from sqlalchemy import event, text
 from consumer import Consumer
 from consumer.ledger import InsertResult, Ledger
 from consumer.processing.bookkeeping import LockWait
+from consumer.processing.decoding import decode
+from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.startup import open_database
 from consumer.processing.joined.transactions import JoinedTransactions
-from consumer.processing.outcomes import ProcessingLimits, decode
 from consumer.processing.own.transactions import OwnTransactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from consumer import Consumer
-from consumer.processing import other_connections
+from consumer.processing.calls import other_connections
 from consumer.processing.processor import Processor
 from tests.support.bank import ADD_NOTE, Bank, Note, Wallet, delivery
 

@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from psycopg.types.json import Jsonb
 
-from consumer.processing.pipeline import Pipeline, Statement, bind
+from consumer.processing.sql.pipeline import Pipeline, Statement, bind
 
 VALUES = [
     None, True, 1, 2**40, 10**30, 0.1, Decimal("0.10"), "50% 'off' $1 %s ر", b"\x00\xff", [1, 2], ["a", None],

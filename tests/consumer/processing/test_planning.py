@@ -3,7 +3,8 @@
 import random
 
 from consumer import Consumer
-from consumer.processing.outcomes import ProcessingLimits, decode
+from consumer.processing.decoding import decode
+from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.planning import plan
 from tests.support.bank import delivery
 

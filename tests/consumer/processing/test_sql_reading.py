@@ -5,8 +5,8 @@ import random
 import psycopg
 import pytest
 
-from consumer.processing.sql_lexer import split
-from consumer.processing.sql_text import Effect, parse
+from consumer.processing.sql.lexer import split
+from consumer.processing.sql.text import Effect, parse
 
 pytestmark = pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.extended) for n in range(1, 20))])
 

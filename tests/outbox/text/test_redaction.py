@@ -12,7 +12,7 @@ import redis
 from redis.exceptions import ResponseError
 from sqlalchemy import make_url
 
-from consumer.processing.errors import brief
+from consumer.processing.failures.errors import brief
 from outbox.settings import database_address, redis_address
 from outbox.text import redaction
 from outbox.text.redaction import redact, remember

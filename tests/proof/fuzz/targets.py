@@ -23,7 +23,8 @@ import outbox.cli
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import FailedMessage
 from consumer.operations.views import dead_letter_lines, failure_line, failure_record, field_pairs, field_records
-from consumer.processing import outcomes
+from consumer.processing import decoding
+from consumer.processing.failures.policy import ProcessingLimits
 from consumer.settings import ConsumerSettings
 from consumer.testing import envelope
 from outbox import Event
@@ -67,7 +68,7 @@ workers.job("send")(ignore)
 def receive(stream: str, parts: Sequence[bytes]) -> None:
     """Decode a stream entry. The result must be storable in PostgreSQL."""
     (delivery,) = parse_deliveries(stream, [(b"1-1", parts)])
-    item = outcomes.decode(delivery, workers if is_queue(stream) else readers, outcomes.ProcessingLimits())
+    item = decoding.decode(delivery, workers if is_queue(stream) else readers, ProcessingLimits())
     if item.dead_letter:
         _must_be_storable(item.dead_letter.error)
         assert sum(map(len, item.dead_letter.parts())) <= sum(map(len, parts))

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from consumer.processing import outcomes
+from consumer.processing import decoding
 from outbox.errors import UndecodableEntry
 from tests.proof.fuzz import targets
 from tests.proof.fuzz.inputs import Input, inputs, try_all
@@ -20,7 +20,7 @@ def test_malformed_input_is_accepted_or_rejected_cleanly() -> None:
 
 
 def test_failure_is_reported_as_executable_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outcomes, "UndecodableEntry", KeyError)
+    monkeypatch.setattr(decoding, "UndecodableEntry", KeyError)
     (line,) = try_all(Input("entries", number) for number in range(100))
     assert "UndecodableEntry" in line
     with pytest.raises(UndecodableEntry):

@@ -30,9 +30,10 @@ _SOURCES = {
     "consumer/ledger/operator/{}.py": "actions operations selection sequences",
     "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
-    "consumer/processing/{}.py": (
-        "runner durability recovery bookkeeping version_rules planning outcomes processor pipeline"
-    ),
+    "consumer/processing/{}.py": "runner durability bookkeeping planning outcomes decoding processor",
+    "consumer/processing/failures/{}.py": "recovery policy",
+    "consumer/processing/ordering/{}.py": "version_rules",
+    "consumer/processing/sql/{}.py": "pipeline",
     "consumer/processing/own/{}.py": "transactions",
     "consumer/processing/joined/{}.py": "transactions savepoints",
     "outbox/transport/queue/{}.lua": (

@@ -16,7 +16,7 @@ from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.pipelines import ImmediatePipeline
 from consumer.processing.joined.proxy import Proxy
 from consumer.processing.joined.savepoints import Work
-from consumer.processing.sql_text import Effect
+from consumer.processing.sql.text import Effect
 
 
 def driver_connection(view: LentConnection, *, is_used: bool = False) -> Any:

@@ -24,9 +24,10 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from consumer.handlers.session_config import SessionConfig
 from consumer.processing.aio.event_loop import is_on_loop
-from consumer.processing.django_atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
-from consumer.processing.django_requests import RequestCycle, run_with_connections
-from consumer.processing.django_thread import serve_async_orm
+from consumer.processing.calls.other_connections import report_separate_commit
+from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped, replaced_attributes
+from consumer.processing.django_support.requests import RequestCycle, run_with_connections
+from consumer.processing.django_support.thread import serve_async_orm
 from consumer.processing.joined import database
 from consumer.processing.joined.adapters import django_locks
 from consumer.processing.joined.connection import LentConnection
@@ -35,8 +36,7 @@ from consumer.processing.joined.database import Database, Scope
 from consumer.processing.joined.drivers import DRIVERS, Driver, Sqlite
 from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.loan import Hook, Loan, is_separate
-from consumer.processing.other_connections import report_separate_commit
-from consumer.processing.sql_text import Effect, parse
+from consumer.processing.sql.text import Effect, parse
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, SettingsError
 from outbox.postgres.connections import connect

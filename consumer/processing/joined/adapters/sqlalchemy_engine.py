@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from consumer.handlers import Consumer, separate_commit
 from consumer.handlers.session_config import SessionConfig
-from consumer.processing import other_connections
+from consumer.processing.calls import other_connections
+from consumer.processing.calls.other_connections import has_unflushed_work
 from consumer.processing.joined import database, leftovers
 from consumer.processing.joined.adapters.sqlalchemy_pool import Checkouts, DivertedPool, PooledView
 from consumer.processing.joined.adapters.sqlalchemy_sessions import TrackedSession
@@ -25,8 +26,7 @@ from consumer.processing.joined.database import Database, Scope, active_scope
 from consumer.processing.joined.drivers import DRIVERS, Driver
 from consumer.processing.joined.greenlets import in_greenlet
 from consumer.processing.joined.loan import Hook, Loan, is_separate
-from consumer.processing.other_connections import has_unflushed_work
-from consumer.processing.sql_text import Effect, parse
+from consumer.processing.sql.text import Effect, parse
 from outbox.errors import SettingsError
 
 _installing = threading.Lock()

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import Pool, PoolResetState
 
 from consumer.processing.aio.event_loop import is_on_own_loop
-from consumer.processing.errors import sqlstate
+from consumer.processing.failures.errors import sqlstate
 from consumer.processing.joined.adapters.async_drivers import driver_connection
 from consumer.processing.joined.connection import LentConnection
 from consumer.processing.joined.greenlets import in_greenlet

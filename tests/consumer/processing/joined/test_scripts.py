@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy.util import greenlet_spawn
 
 from consumer.processing.joined import cursor as views
-from consumer.processing.sql_text import ParsedSql
+from consumer.processing.sql.text import ParsedSql
 from outbox.errors import HandlerMisuse
 from tests.consumer.processing.application import Application, error
 

@@ -3,7 +3,7 @@
 import pytest
 from psycopg import sql
 
-from consumer.processing.sql_text import Effect, parse, text_of
+from consumer.processing.sql.text import Effect, parse, text_of
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Envelope, Retry
 from consumer.ledger import LeasedRetry, Ledger
-from consumer.processing.outcomes import ProcessingLimits
+from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable

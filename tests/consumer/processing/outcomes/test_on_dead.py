@@ -14,8 +14,9 @@ from sqlalchemy import text
 
 from consumer import Consumer, Envelope, FailureDetails, Order, Reject, Retry, RetryLater
 from consumer.ledger import dead_letters
-from consumer.processing import outcomes
-from consumer.processing.outcomes import DEAD, DUPLICATE, MAX_CALLBACK_STARTS, ProcessingLimits
+from consumer.processing.failures import policy
+from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, ProcessingLimits
+from consumer.processing.outcomes import DEAD, DUPLICATE
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
 from outbox import Event
@@ -187,7 +188,7 @@ def test_wrapper_surrounds_the_callback(wrapper_first: bool) -> None:
 
 
 def test_oversized_event_has_no_payload(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (dead_letters, outcomes):
+    for module in (dead_letters, policy):
         monkeypatch.setattr(module, "MAX_EVENT_BYTES", 1000)
     app, seen = rejecting(), []
     app.on_dead(lambda event, failure, session: seen.append((event.payload, failure.reason)))

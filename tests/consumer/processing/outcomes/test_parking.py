@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Order, Reject, Retry
 from consumer.ledger import Ledger, Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
-from consumer.processing.outcomes import ProcessingLimits
+from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
 from outbox.transport.memory import MemoryTransport

@@ -14,8 +14,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import Consumer, Envelope, Execute, Order
-from consumer.processing.pipeline import Pipeline
 from consumer.processing.processor import Processor
+from consumer.processing.sql.pipeline import Pipeline
 from tests.support.failing_handlers import APPLIED, PARKED, RETRY, bad, three
 from tests.support.wallet import SOON, TOPIC, Database, deliveries, entry
 

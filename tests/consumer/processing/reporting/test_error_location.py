@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from consumer.processing.errors import location
+from consumer.processing.failures.errors import location
 
 
 def test_location_is_in_user_code() -> None:

@@ -11,9 +11,9 @@ import sqlalchemy
 from sqlalchemy import text
 
 from consumer import Envelope
-from consumer.processing.outcomes import ProcessingLimits
+from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.failures.reporting import Reporter
 from consumer.processing.processor import Processor
-from consumer.processing.reporting import Reporter
 from consumer.worker import Worker
 from outbox.transport import MemoryTransport
 from tests.support.failing_handlers import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from consumer.processing.outcomes import MAX_CALLBACK_STARTS
+from consumer.processing.failures.policy import MAX_CALLBACK_STARTS
 from tests.support.consumer_harness import ConsumerHarness, logged
 from tests.support.waiting import eventually
 

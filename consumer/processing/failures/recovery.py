@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
-from consumer.processing import errors
 from consumer.processing.bookkeeping import LockWait
-from consumer.processing.outcomes import LOCKED, Cause, Item, cause_of
+from consumer.processing.failures import errors
+from consumer.processing.failures.policy import cause_of
+from consumer.processing.failures.reporting import Reporter
+from consumer.processing.outcomes import LOCKED, Cause, Item
 from consumer.processing.planning import Unit
-from consumer.processing.reporting import Reporter
 from consumer.processing.transactions import Transactions
 from outbox.errors import HandlerMisuse
 

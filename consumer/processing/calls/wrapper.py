@@ -17,8 +17,8 @@ from psycopg import sql
 from consumer.handlers import Consumer, Execute
 from consumer.handlers.enqueueing import running_loop
 from consumer.handlers.table import Wrapper
-from consumer.processing import django_requests
-from consumer.processing.errors import brief
+from consumer.processing.django_support import requests as django_requests
+from consumer.processing.failures.errors import brief
 from consumer.processing.outcomes import JobResult
 from outbox.envelope import encode_json
 from outbox.errors import HandlerMisuse, SettingsError

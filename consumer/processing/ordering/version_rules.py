@@ -15,7 +15,8 @@ from consumer.handlers import Consumer
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger
 from consumer.ledger.origins import Origin
 from consumer.ledger.versions import SHARED, StoredVersion
-from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome, park, park_or_dead_letter
+from consumer.processing.failures.policy import park, park_or_dead_letter
+from consumer.processing.outcomes import APPLIED, DEAD, IGNORED, STALE, Item, Outcome
 from outbox.transport.reports import MISSING_VERSION_CAUSES, VERSION_REUSED
 
 

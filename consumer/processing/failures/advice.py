@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from consumer.processing.errors import chain
+from consumer.processing.failures.errors import chain
 
 _OTHER_LOOP: Final = (
     "the handler used an async client, engine or lock that belongs to another event loop, such as FastAPI's. Async "

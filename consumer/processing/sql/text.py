@@ -13,7 +13,7 @@ from typing import Any
 
 from psycopg import sql
 
-from consumer.processing.sql_lexer import LexedStatement, split
+from consumer.processing.sql.lexer import LexedStatement, split
 
 #: Longer statements usually contain their values, so they do not repeat.
 _MAX_CACHED_CHARACTERS = 4000

@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FunctionType
 from typing import Any
 
-from consumer.processing import errors
+from consumer.processing.failures import errors
 from outbox.errors import HandlerMisuse, HandlerTimeout
 
 #: The most blocks that one call is expected to leave on an add-on's stack, whose depth no API reports.

@@ -8,22 +8,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from consumer.handlers import Consumer
 from consumer.ledger import DeadLetter, ScheduledRetry
 from consumer.ledger.versions import StoredVersion
-from consumer.processing.advice import advice_for
-from consumer.processing.errors import brief, exceeded_transaction_limit
-from consumer.processing.outcomes import (
-    APPLIED,
-    CRASH_REASONS,
-    DEAD,
-    DUPLICATE,
-    PARKED,
-    RETRY,
-    STALE,
-    Cause,
-    Failure,
-    Item,
-    Outcome,
-    ProcessingLimits,
-)
+from consumer.processing.failures.advice import advice_for
+from consumer.processing.failures.errors import brief, exceeded_transaction_limit
+from consumer.processing.failures.policy import CRASH_REASONS, ProcessingLimits
+from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, PARKED, RETRY, STALE, Cause, Failure, Item, Outcome
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count

@@ -19,7 +19,7 @@ from sqlalchemy.event.registry import _EventKey
 from sqlalchemy.orm import Session
 
 from consumer.ledger.session import database_identity
-from consumer.processing.errors import brief
+from consumer.processing.failures.errors import brief
 from outbox.loggers import Logger
 
 _log = Logger("consumer.process")

@@ -18,8 +18,9 @@ from dataclasses import replace
 from consumer.handlers import Consumer, FailureDetails, Registered
 from consumer.ledger import DeadLetter
 from consumer.ledger.dead_letters import pending_retry
-from consumer.processing.errors import brief
-from consumer.processing.outcomes import DEAD, DUPLICATE, MAX_CALLBACK_STARTS, RETRY, Cause, Item, Outcome
+from consumer.processing.failures.errors import brief
+from consumer.processing.failures.policy import MAX_CALLBACK_STARTS
+from consumer.processing.outcomes import DEAD, DUPLICATE, RETRY, Cause, Item, Outcome
 
 _RETRY_SECONDS = 1.0
 

@@ -1,0 +1,123 @@
+"""The rules that decide between retry, parking and dead-lettering."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from consumer.handlers import Registered, Retry
+from consumer.ledger import (
+    MAX_EVENT_BYTES,
+    DeadLetter,
+    ScheduledRetry,
+    size,
+)
+from consumer.ledger.retries import POSTPONED
+from consumer.processing.failures.errors import class_name, is_transient, location
+from consumer.processing.outcomes import DEAD, PARKED, RETRY, Cause, Failure, Item, Outcome
+from outbox.text.exceptions import SafeError
+
+#: Starts of an `on_dead` callback that end in a crash or a transient error, after which it is given up.
+MAX_CALLBACK_STARTS: Final = 3
+#: Minimum delay of `RetryLater`, so that ``Retry-After: 0`` does not cause a busy loop.
+_MIN_DELAY_SECONDS = 0.1
+MAX_ERROR_CHARACTERS: Final = 1000
+#: Dead-letter reasons of the causes that count against `ProcessingLimits.max_deliveries`.
+CRASH_REASONS: Final = {Cause.CONNECTION: "connection_lost", Cause.PROCESS: "process_died"}
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessingLimits:
+    """Limits on crashes and parking time; see `consumer.settings.ConsumerSettings`."""
+
+    max_deliveries: int = 5
+    no_handler_seconds: float = 3600.0
+    gap_seconds: float = 3600.0
+
+
+class ProcessDied(Exception):
+    """The process died while handling the event."""
+
+
+def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> Cause:
+    """Classify a handler's error."""
+    return Cause.TRANSIENT if isinstance(error, retry_on) or is_transient(error) else Cause.EVENT
+
+
+def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
+    """Apply the retry policy to a failure, and set the row to store on the item."""
+    if (delay := failure.requested_delay) is not None and size(item.delivery) <= MAX_EVENT_BYTES:
+        return _postpone(item, max(delay, _MIN_DELAY_SECONDS))
+    counted = failure.cause is Cause.EVENT
+    attempts, tries = _earlier_failures(item)
+    tries += 1
+    if counted:
+        attempts += 1
+    starts = 0
+    if failure.cause in CRASH_REASONS:
+        starts = item.leased_retry.starts if item.leased_retry else item.delivery.count
+    safe = SafeError(failure.error)
+    text = safe.summary() + _location_suffix(failure.error, item.handler) + failure.advice_suffix
+    kind = class_name(failure.error)
+    causes = safe.causes()
+    traceback = safe.traceback()
+    if size(item.delivery) > MAX_EVENT_BYTES:
+        reason = "too_large"
+    elif counted and retry.rejects(failure.error):
+        reason = "rejected"
+    elif counted and attempts >= retry.attempts:
+        reason = "attempts"
+    elif starts >= limits.max_deliveries:
+        reason = CRASH_REASONS[failure.cause]
+        attempts = starts
+    else:
+        delay = retry.pause_seconds(tries)
+        item.next_retry = ScheduledRetry(
+            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text, causes, traceback
+        )
+        return RETRY
+    item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
+    return DEAD
+
+
+def _earlier_failures(item: Item) -> tuple[int, int]:
+    """Return the failures that count towards the retry limit, and all failures."""
+    row = item.leased_retry
+    return (row.attempts, row.tries) if row else (0, 0)
+
+
+def _postpone(item: Item, seconds: float) -> Outcome:
+    """Schedule a retry that changes neither the attempts nor the backoff, and replaces any stored error."""
+    attempts, tries = _earlier_failures(item)
+    text = f"the handler postponed the event by {seconds:g} s"
+    item.next_retry = ScheduledRetry(
+        item.delivery, item.event, "failed", seconds, attempts, tries, 0, POSTPONED, text, [], ""
+    )
+    return RETRY
+
+
+def park_or_dead_letter(item: Item, reason: str, seconds: float, error: str, advice: str | None = None) -> Outcome:
+    """Park an event for up to `seconds`, or dead-letter it with `error` if that time has expired.
+
+    Args:
+        advice: The likely cause, which is stored in both cases.
+    """
+    row = item.leased_retry
+    if row and row.expired and row.reason == reason:
+        if advice:
+            error = f"{error}; {advice}"
+        item.dead_letter = DeadLetter(item.delivery, item.event, reason, error, row.attempts)
+        return DEAD
+    return park(item, reason, seconds, advice)
+
+
+def park(item: Item, reason: str, seconds: float | None, advice: str | None = None) -> Outcome:
+    """Park an event for up to `seconds`, or without a deadline."""
+    attempts, tries = _earlier_failures(item)
+    item.next_retry = ScheduledRetry(item.delivery, item.event, reason, seconds, attempts, tries, error=advice)
+    return PARKED
+
+
+def _location_suffix(error: BaseException, handler: Registered | None) -> str:
+    where = location(error, str(getattr(handler.function, "__module__", ""))) if handler else ""
+    return f" ({where[:MAX_ERROR_CHARACTERS]})" if where else ""
