@@ -16,10 +16,10 @@ from consumer.ledger.retries import POSTPONED
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.calls.wrapper import check_thread
+from consumer.processing.decoding import decode as decode_item
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.outcomes import Outcome
-from consumer.processing.outcomes import decode as decode_item
 from consumer.processing.runner import Callbacks, UnitRunner
 from consumer.testing.events import stream_fields
 from consumer.testing.joined import DatabaseTransactions
