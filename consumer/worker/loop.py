@@ -21,7 +21,6 @@ from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
 from consumer.processing.calls.lifespan import LifespanUser
-from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
@@ -146,14 +145,14 @@ class Worker:
             jobs=consumer.has_queues,
         )
         self._progress = progress = ProgressReporter(context, sizer, shared=state is not None)
-        self._processor = processor = create_processor(context, progress.handler_running, on_overdue)
+        self._processor = processor = create_processor(context, progress.calls.record_own, on_overdue)
         processor.reporter.advise_on_versions()
         processor.reporter.advise_on_parameters()
         self._state.begin(self._name)
         start_times = StartTimes(context, subscription)
         self._gaps = gaps = GapTracker(context, subscription, start_times.of)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
-        self._listing = WorkerListing(context, progress.running_calls, lambda: self._checkpointer.server)
+        self._listing = WorkerListing(context, progress.calls, lambda: self._checkpointer.server)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.reporter.commit_lost)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
@@ -312,7 +311,6 @@ class Worker:
         self._lifespan.release()
         self._processor.close()
         self._transport.close()
-        close_watchdog()
         if self._own_engine:
             self._engine.dispose()
 

@@ -1,7 +1,7 @@
 """Track an async handler call on the shared event loop, and enforce its timeout.
 
-At the deadline, a watchdog thread cancels the call's task. Cancellation cannot reach code that does not await, so each
-step of the call's tasks is recorded: only a call that is itself blocking the loop is interrupted, and the time for
+The deadline thread cancels the task of a call that times out. Cancellation cannot reach code that does not await, so
+each step of the call's tasks is recorded: only a call that is itself blocking the loop is interrupted, and the time for
 which other code blocks the loop does not count towards a call's grace period.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import queue
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
@@ -17,10 +16,9 @@ from typing import Any
 
 from consumer.processing.aio.event_loop import selected_loop, task_factory
 from consumer.processing.calls.wrapper import copy_decimal_context
-from consumer.processing.containment import timeouts
+from consumer.processing.containment import deadlines, timeouts
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from outbox import clock
-from outbox.posix import register_at_fork
 
 #: A step that lasts this long after the deadline is blocking the loop. Shorter ones may be a shared client's cleanup.
 _BLOCKING_SECONDS = 0.1
@@ -76,7 +74,7 @@ class TrackedSteps(Coroutine[Any, Any, Any]):
         finally:
             call.running = outer
             if call.expired:
-                with call.lock:  # the watchdog may be about to interrupt this step
+                with call.lock:  # the deadline thread may be about to interrupt this step
                     timeouts.discard_interrupt()
 
     def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
@@ -91,7 +89,7 @@ class AsyncCall:
 
     Attributes:
         running: The task that is executing now, if it belongs to this call.
-        lock: Orders the watchdog's actions with the end of a step and the end of the call.
+        lock: Orders the deadline thread's actions with the end of a step and the end of the call.
         processes: None without a timeout, because observing them slows down every step.
     """
 
@@ -101,7 +99,7 @@ class AsyncCall:
         self.deadline = clock.monotonic() + (timeout_seconds or math.inf)
         self.running: TrackedSteps | None = None
         self.thread = 0  # the thread that executed the latest step
-        self.step_count = 0  # lets the watchdog tell one long step from many short ones
+        self.step_count = 0  # lets `_Enforcement` tell one long step from many short ones
         self.expired = False  # the deadline passed before the call ended
         self.ended = False
         self._cancelled = False  # `_cancel` has cancelled the task, which `run` must undo
@@ -125,7 +123,7 @@ class AsyncCall:
         calls = selected_loop().calls
         calls.add(self)
         if self.timeout_seconds is not None:
-            _watchdog.add(self)
+            deadlines.schedule(self._enforce, self.deadline - clock.monotonic())
         try:
             result = await self._steps(coroutine)
         except BaseException as error:
@@ -136,7 +134,7 @@ class AsyncCall:
             with self.lock:
                 self.ended = True
             calls.discard(self)
-            _watchdog.calls.discard(self)
+            deadlines.cancel(self._enforce)
             task_factory.reset(token)
             if self._cancelled:
                 task.uncancel()
@@ -145,8 +143,11 @@ class AsyncCall:
             raise timeouts.timeout_error(self.timeout_seconds) from cause
         return result
 
+    def _enforce(self) -> None:
+        _Enforcement(self).check()
+
     def expire(self) -> None:
-        """Mark the call as timed out and cancel its task. The watchdog calls this at the deadline, holding `lock`."""
+        """Mark the call as timed out and cancel its task. The deadline thread calls this, holding `lock`."""
         self.expired = True
         self.cancel()
 
@@ -170,7 +171,7 @@ class AsyncCall:
 
 
 class _Enforcement:
-    """The watchdog's state for one call that has passed its deadline."""
+    """Checks a call that has passed its deadline at every tick, until it ends. Runs in the deadline thread."""
 
     def __init__(self, call: AsyncCall) -> None:
         self._call = call
@@ -186,6 +187,7 @@ class _Enforcement:
         with call.lock:
             if call.ended:
                 return
+            deadlines.schedule(self.check, timeouts.TICK_SECONDS)
             if not call.expired:
                 call.expire()
             is_running = call.running is not None
@@ -203,52 +205,7 @@ class _Enforcement:
                 call.loop.call_soon_threadsafe(self._respond)
         if self._grace_remaining <= 0:
             self._grace_remaining = math.inf
-            timeouts.call_hook(call.overdue)
+            deadlines.in_thread("handler watchdog", call.overdue)
 
     def _respond(self) -> None:
         self._loop_responded = True
-
-
-class _Watchdog:
-    """One thread for the deadlines of all async calls. It starts on first use."""
-
-    def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
-        self.calls: set[AsyncCall] = set()
-        self._started = False
-        # The thread sleeps until the earliest deadline that it saw, so only an earlier one needs to wake it.
-        self._wakes_at = math.inf
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
-
-    def add(self, call: AsyncCall) -> None:
-        if not self._started:
-            threading.Thread(target=self._monitor, name="async handler watchdog", daemon=True).start()
-            self._started = True
-        self.calls.add(call)
-        if call.deadline < self._wakes_at:
-            self._wakes_at = call.deadline
-            self._wake.put(None)
-
-    def _monitor(self) -> None:
-        expired: dict[AsyncCall, _Enforcement] = {}
-        while True:
-            self._wakes_at = math.inf  # a call that is added during the scan causes another scan
-            calls = self.calls.copy()
-            now = clock.monotonic()
-            expired = {call: expired.get(call) or _Enforcement(call) for call in calls if call.deadline <= now}
-            for enforcement in expired.values():
-                enforcement.check()
-            wakes_at = min((call.deadline for call in calls if call not in expired), default=math.inf)
-            if expired:
-                wakes_at = min(wakes_at, now + timeouts.TICK_SECONDS)
-            self._wakes_at = wakes_at
-            del calls  # do not keep finished calls alive while sleeping
-            with suppress(queue.Empty):
-                sleep_seconds = None if wakes_at == math.inf else max(0.0, wakes_at - clock.monotonic())
-                self._wake.get(timeout=sleep_seconds)
-
-
-_watchdog = _Watchdog()
-register_at_fork(after_in_child=_watchdog.reset)

@@ -1,13 +1,14 @@
 """Enforce handler timeouts.
 
-At the deadline, a watchdog thread cancels the running PostgreSQL statement, kills the call's child processes and raises
-`_Interrupt` in the worker thread. Blocked C code, such as a socket without a timeout, cannot be interrupted; the
-`overdue` callback handles that case. `aio.calls` applies the same steps to async handlers.
+When a call reaches its deadline, `deadlines` starts a watchdog thread for it. The watchdog cancels the running
+PostgreSQL statement, kills the call's child processes and raises `_Interrupt` in the worker thread. Blocked C code,
+such as a socket without a timeout, cannot be interrupted; the `overdue` callback handles that case. `aio.calls` applies
+the same steps to async handlers.
 
 `_Interrupt` can arrive between any two bytecode instructions, which requires three precautions:
 
 * It must never arrive after the call. An atomic `dict.setdefault` decides whether completion or the timeout came first.
-  After a timeout, `HandlerWatchdog.run` waits for the watchdog to finish and clears any pending exception.
+  After a timeout, `_TimedCall.run` waits for the watchdog to finish and clears any pending exception.
 * It must not corrupt state that outlives the call. It is deferred during lock operations and imports, and inside the
   driver, SQLAlchemy and asyncio. The GIL keeps the worker suspended between that check and the raise, but a busy
   machine may rarely switch threads there. An interrupted statement then costs only the connection, and the `logging`
@@ -30,7 +31,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
@@ -40,17 +40,15 @@ import psycopg
 import sqlalchemy
 from psycopg.pq import TransactionStatus
 
-from consumer.processing.containment import child_processes
+from consumer.processing.containment import child_processes, deadlines
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from consumer.processing.failures.errors import chain
 from outbox import clock
 from outbox.errors import HandlerTimeout
-from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
 
-_log = Logger("consumer.timeouts")
 T = TypeVar("T")
 
 #: Interval between attempts to interrupt the handler.
@@ -79,6 +77,7 @@ if _GC_CAN_DEADLOCK:  # do not fork during an inspection either
 _uninterruptible_files = [
     __file__,
     child_processes.__file__,
+    deadlines.__file__,
     connection_watchdog.__file__,
     traffic.__file__,
     *(str(Path(str(module.__file__)).parent) + os.sep for module in (psycopg, sqlalchemy)),
@@ -94,170 +93,104 @@ class _Interrupt(BaseException):
     """Raised in the handler's thread on timeout. It bypasses ``except Exception``."""
 
 
-@dataclass(slots=True)
 class _TimedCall:
-    """The timeout state of one call.
+    """One call with a timeout, in the thread that created it. See `within` for the arguments."""
 
-    Attributes:
-        deadline: The deadline, by `clock.monotonic`.
-        winner: Its ``first`` key holds the winner of the race: ``end`` (the worker) or ``time`` (the watchdog).
-        ended: Set by the worker when the call has finished.
-        released: Set by the watchdog when it has stopped interrupting.
-    """
-
-    seconds: float
-    deadline: float
-    raw: object
-    overdue: Callable[[], object]
-    processes: ChildProcesses = field(default_factory=ChildProcesses)
-    winner: dict[str, str] = field(default_factory=dict)
-    ended: bool = False
-    released: bool = False
-
-
-class HandlerWatchdog:
-    """Runs calls with a timeout in the thread that created it. The watchdog thread starts on first use."""
-
-    def __init__(self) -> None:
+    def __init__(self, seconds: float, deadline: float, raw: object, overdue: Callable[[], object]) -> None:
+        self.seconds = seconds
+        self.processes = ChildProcesses()
+        self._deadline = deadline
+        self._raw = raw
+        self._overdue = overdue
         self._worker = threading.get_ident()
-        self._thread: threading.Thread | None = None
-        self._call: _TimedCall | None = None
-        # The watchdog sleeps until the last deadline it saw, so only an earlier deadline needs to wake it.
-        self._wakes_at = math.inf
-        self._wake: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._winner: dict[str, str] = {}  # its key "first" holds the winner of the race: "end" or "time"
+        self._ended = False  # the call has finished
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # tells the watchdog so at once
+        self._released = False  # the watchdog has stopped interrupting
 
-    def run(
-        self,
-        work: Callable[[], T],
-        seconds: float,
-        raw: object,
-        overdue: Callable[[], object],
-        deadline: float | None = None,
-    ) -> T:
-        """Call `work` and return its result.
+    @property
+    def expired(self) -> bool:
+        return self._winner.get("first") == "time"
 
-        Args:
-            seconds: The timeout.
-            raw: The connection that `work` uses.
-            overdue: Called by the watchdog if `work` continues for another `grace_seconds`.
-            deadline: By `clock.monotonic`, if part of `seconds` has already been used.
+    # --- worker thread ---
 
-        Raises:
-            HandlerTimeout: The deadline passed, regardless of what `work` then returned or raised.
-            BaseException: Any exception from `work`.
-        """
-        if self._thread is None or not self._thread.is_alive():  # first use, or after a fork
-            self._thread = threading.Thread(target=self._monitor, name="handler watchdog", daemon=True)
-            self._thread.start()
-        call = _TimedCall(seconds, deadline or clock.monotonic() + seconds, raw, overdue)
-        call_processes.set(call.processes)
-        try:
-            return call.processes.run(lambda: self._run(work, call))
-        except HandlerTimeout:
-            call.processes.report_others()
-            raise
-
-    def _run(self, work: Callable[[], T], call: _TimedCall) -> T:
+    def run(self, work: Callable[[], T]) -> T:
         # _Interrupt can arrive anywhere in this block, but infrequently, and never after _end has completed.
         try:
             try:
-                self._call = call
-                if call.deadline < self._wakes_at:
-                    self._wake.put(True)
+                _thread.call = self
+                deadlines.schedule(self._expire, self._deadline - clock.monotonic())
                 result = work()
             finally:
-                self._end(call)
+                self._end()
         except KeyboardInterrupt:
-            self._end_despite_interrupts(call)
+            self._end_despite_interrupts()
             raise
         except BaseException as error:
-            self._end_despite_interrupts(call)
-            if "time" in call.winner.values():
-                raise timeout_error(call.seconds) from error
+            self._end_despite_interrupts()
+            if self.expired:
+                raise timeout_error(self.seconds) from error
             raise
-        if "time" in call.winner.values():
-            raise timeout_error(call.seconds)
+        if self.expired:
+            raise timeout_error(self.seconds)
         return result
 
-    @property
-    def expired_seconds(self) -> float | None:
-        """The timeout of the running call, if it has expired."""
-        call = self._call
-        return call.seconds if call and call.winner.get("first") == "time" else None
-
-    def close(self) -> None:
-        """Stop the watchdog thread."""
-        if self._thread is not None:
-            self._wake.put(False)
-            self._thread = None
-
-    def _end(self, call: _TimedCall) -> None:
+    def _end(self) -> None:
         """Mark the call as finished and prevent further interruptions. Idempotent."""
-        call.ended = True
-        self._call = None
-        if call.winner.setdefault("first", "end") == "time":
-            self._wake.put(True)
-            while not call.released:
+        self._ended = True
+        _thread.call = None
+        deadlines.cancel(self._expire)
+        if self._winner.setdefault("first", "end") == "time":
+            self._wake.put(None)
+            while not self._released:
                 time.sleep(_RELEASE_POLL_SECONDS)
             discard_interrupt()
 
-    def _end_despite_interrupts(self, call: _TimedCall) -> None:
+    def _end_despite_interrupts(self) -> None:
         while True:
             try:
-                return self._end(call)
+                return self._end()
             except _Interrupt:
                 pass
 
+    # --- deadline thread ---
+
+    def _expire(self) -> None:
+        if self._ended:
+            return
+        remaining = self._deadline - clock.monotonic()
+        if remaining > 0:
+            deadlines.schedule(self._expire, remaining)
+        elif self._winner.setdefault("first", "time") == "time":
+            deadlines.in_thread("handler watchdog", self._enforce)
+
     # --- watchdog thread ---
 
-    def _monitor(self) -> None:
-        while True:
-            call = self._call
-            self._wakes_at = call.deadline if call else math.inf
-            if self._call is not call:
-                continue  # the worker may have compared its deadline with a stale _wakes_at
-            remaining = call.deadline - clock.monotonic() if call else None
-            if remaining is None or remaining > 0:
-                if not self._sleep(remaining):
-                    return
-            elif call is not None:
-                self._enforce(call)
-                if self._call is call:
-                    self._call = None
-
-    def _sleep(self, seconds: float | None) -> bool:
-        """Sleep for up to `seconds`. Return False if the watchdog was closed."""
+    def _enforce(self) -> None:
         try:
-            return self._wake.get(timeout=seconds)
-        except queue.Empty:
-            return True
-
-    def _enforce(self, call: _TimedCall) -> None:
-        if call.winner.setdefault("first", "time") == "end":
-            return
-        try:
-            overdue_at = clock.monotonic() + grace_seconds(call.seconds)
+            overdue_at = clock.monotonic() + grace_seconds(self.seconds)
             interrupt_at = 0.0  # the first attempt is immediate
             has_killed = False
-            while not call.ended:
+            while not self._ended:
                 time.sleep(0)  # reacquire the GIL for a full switch interval
                 if clock.monotonic() >= interrupt_at and interrupt(self._worker):
                     interrupt_at = clock.monotonic() + REPEAT_SECONDS
                 if not (has_killed and _is_handling_interrupt(self._worker)):  # its cleanup may start processes
                     has_killed = True
-                    call.processes.kill()
-                cancel_statement(call.raw)
-                self._sleep(TICK_SECONDS)
-                if clock.monotonic() >= overdue_at and not call.ended:
+                    self.processes.kill()
+                cancel_statement(self._raw)
+                with suppress(queue.Empty):
+                    self._wake.get(timeout=TICK_SECONDS)
+                if clock.monotonic() >= overdue_at and not self._ended:
                     overdue_at = math.inf
-                    call_hook(call.overdue)
-            call.processes.kill()
+                    deadlines.call_logging_errors(self._overdue)
+            self.processes.kill()
         finally:
-            call.released = True
+            self._released = True
 
 
 class _PerThread(threading.local):
-    watchdog: HandlerWatchdog | None = None
+    call: _TimedCall | None = None
 
 
 _thread = _PerThread()
@@ -270,12 +203,28 @@ def within(
     overdue: Callable[[], object],
     deadline: float | None = None,
 ) -> T:
-    """Call `work` under this thread's watchdog, or directly if `seconds` is None. See `HandlerWatchdog.run`."""
+    """Call `work` in this thread, and return its result.
+
+    Args:
+        seconds: The timeout, if there is one.
+        raw: The connection that `work` uses.
+        overdue: Called by the watchdog if `work` continues for another `grace_seconds`.
+        deadline: By `clock.monotonic`, if part of `seconds` has already been used.
+
+    Raises:
+        HandlerTimeout: The deadline passed, regardless of what `work` then returned or raised.
+        BaseException: Any exception from `work`.
+    """
     if seconds is None:
         return work()
-    if _thread.watchdog is None:
-        _thread.watchdog = HandlerWatchdog()
-    return _thread.watchdog.run(work, seconds, raw, overdue, deadline)
+    call = _TimedCall(seconds, deadline or clock.monotonic() + seconds, raw, overdue)
+    call_processes.set(call.processes)
+    try:
+        result: T = call.processes.run(call.run, work)
+    except HandlerTimeout:
+        call.processes.report_others()
+        raise
+    return result
 
 
 def raise_if_expired() -> None:
@@ -284,15 +233,9 @@ def raise_if_expired() -> None:
     A loop over quick statements needs this: it is almost always in driver code, where it cannot be interrupted, and
     each statement ends before its cancel request arrives.
     """
-    if _thread.watchdog and (seconds := _thread.watchdog.expired_seconds):
-        raise timeout_error(seconds)
-
-
-def close_watchdog() -> None:
-    """Stop this thread's watchdog."""
-    if _thread.watchdog:
-        _thread.watchdog.close()
-        _thread.watchdog = None
+    call = _thread.call
+    if call and call.expired:
+        raise timeout_error(call.seconds)
 
 
 def never_interrupt(file: str) -> None:
@@ -313,13 +256,6 @@ def discard_interrupt() -> None:
     """Clear this thread's pending interrupt, and release the logging locks that an earlier one left held."""
     _raise_in(threading.get_ident(), None)
     _release_logging_locks()
-
-
-def call_hook(hook: Callable[[], object]) -> None:
-    try:
-        hook()
-    except Exception:
-        _log.exception("a step in interrupting a timed-out handler failed; the handler may keep running")
 
 
 def timeout_error(seconds: float) -> HandlerTimeout:

@@ -159,7 +159,7 @@ class TransactionCall(OwningCall):
         while request := self._requests.get():
             request()
 
-    # --- watchdog thread ---
+    # --- deadline thread ---
 
     def expire(self) -> None:
         super().expire()

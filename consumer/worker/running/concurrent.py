@@ -43,7 +43,7 @@ class ConcurrentDispatcher(Dispatcher):
         self._lanes = sum(self._settings.lanes.get(topic, 1) for topic in self._consumer.topics)
         self._concurrency = self._settings.concurrency
         self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
-        self._pool = HandlerPool(self._processor, self._progress, self._deliveries, self._settings)
+        self._pool = HandlerPool(self._processor, self._progress.calls, self._deliveries, self._settings)
         self._last_read = 0  # number of deliveries
         self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
@@ -53,7 +53,7 @@ class ConcurrentDispatcher(Dispatcher):
 
     def step(self) -> Counter[Outcome]:
         """Fetch and start deliveries up to the pool's capacity, wait briefly, and settle the finished ones."""
-        self._progress.report_concurrent_handlers()
+        self._progress.calls.report_oldest()
         counts = self._collect()
         if self._limits.is_paused():
             self._pool.suspend()

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from consumer.worker.context import WorkerContext
-from consumer.worker.running.slow_handlers import HandlerCall
+from consumer.worker.running.calls import HandlerCall, RunningCalls
 from outbox import clock
 from outbox.errors import TransportError
 from outbox.loggers import Logger
@@ -34,12 +34,10 @@ _MAX_TYPE_LENGTH = 200
 class WorkerListing:
     """Samples the running calls in its own thread, so that handlers and reports never wait for each other."""
 
-    def __init__(
-        self, context: WorkerContext, running_calls: Callable[[], list[HandlerCall]], database: Callable[[], str]
-    ) -> None:
+    def __init__(self, context: WorkerContext, calls: RunningCalls, database: Callable[[], str]) -> None:
         self._context = context
         self._database = database
-        self._running_calls = running_calls
+        self._calls = calls
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -61,7 +59,7 @@ class WorkerListing:
         next_report = Timer()
         next_purge = Timer()
         while not self._closed.is_set():
-            calls = self._running_calls()
+            calls = self._calls.all()
             try:
                 if calls or next_report.is_due():
                     delay = 0 if calls else IDLE_REPORT_SECONDS  # 0, so that the end of the last call is reported too
@@ -79,7 +77,6 @@ class WorkerListing:
     def _report(self, calls: list[HandlerCall], started: float) -> WorkerReport:
         context = self._context
         now = clock.monotonic()
-        longest = sorted(calls, key=lambda call: call.started)[:_MAX_CALLS]
         handlers = context.statistics.recent()
         others = sum_by_type(replace(each, type="") for each in handlers[_MAX_HANDLERS:])
         return WorkerReport(
@@ -90,7 +87,7 @@ class WorkerListing:
             concurrency=context.settings.concurrency,
             uptime_seconds=now - started,
             running=len(calls),
-            calls=[_describe(call, now) for call in longest],
+            calls=[_describe(call, now) for call in calls[:_MAX_CALLS]],
             handlers=handlers[:_MAX_HANDLERS] + others,
             database=self._database(),
         )
@@ -98,4 +95,4 @@ class WorkerListing:
 
 def _describe(call: HandlerCall, now: float) -> RunningCall:
     event = call.event
-    return RunningCall(event.topic, event.type[:_MAX_TYPE_LENGTH], event.id, call.events, now - call.started)
+    return RunningCall(event.topic, event.type[:_MAX_TYPE_LENGTH], event.id, len(call.items), now - call.started)

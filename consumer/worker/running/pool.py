@@ -23,8 +23,8 @@ from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import FETCH_BYTES
 from consumer.worker.deliveries import Deliveries
+from consumer.worker.running.calls import RunningCalls
 from consumer.worker.running.parallelism import Parallelism
-from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.threads import HandlerThreads
 from consumer.worker.running.waiting import Entry, WaitingItems
 from outbox import clock
@@ -58,10 +58,10 @@ class HandlerPool:
     """
 
     def __init__(
-        self, processor: Processor, progress: ProgressReporter, deliveries: Deliveries, settings: ConsumerSettings
+        self, processor: Processor, calls: RunningCalls, deliveries: Deliveries, settings: ConsumerSettings
     ) -> None:
         self._processor = processor
-        self._progress = progress
+        self._calls = calls
         self._deliveries = deliveries
         self._concurrency = settings.concurrency
         self._connections = settings.handler_connections
@@ -289,7 +289,7 @@ class HandlerPool:
     def _take_processor(self) -> Processor:
         if self._idle_processors:
             return self._idle_processors.pop()
-        self._processors.append(self._processor.for_another_thread(self._progress.concurrent_handler()))
+        self._processors.append(self._processor.for_another_thread(self._calls.listener()))
         return self._processors[-1]
 
     def _finish(self, entries: list[Entry], seconds: float | None, error: BaseException | None) -> None:
@@ -347,7 +347,7 @@ class HandlerPool:
 
     def _call(self, entry: Entry) -> None:
         started = clock.monotonic()
-        error = _error_of(self._processor.direct.call, entry.item, self._progress.concurrent_handler())
+        error = _error_of(self._processor.direct.call, entry.item, self._calls.listener())
         with self._changed:
             self._busy_threads -= 1
             self._finish([entry], clock.monotonic() - started, error)
@@ -362,7 +362,7 @@ class HandlerPool:
         started = clock.monotonic()
         error = None
         try:
-            await self._processor.direct.call_async(entry.item, self._progress.concurrent_handler())
+            await self._processor.direct.call_async(entry.item, self._calls.listener())
         except BaseException as caught:
             error = caught
         with self._changed:

@@ -1,27 +1,24 @@
-"""Report a worker's progress to its heartbeat, shared state, batch sizer, statistics and observer."""
+"""Report a worker's progress to its heartbeat, batch sizer, log and observer."""
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from consumer.processing.outcomes import APPLIED, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.running.slow_handlers import HandlerCall, SlowHandlerLog
-from outbox import clock
+from consumer.worker.running.calls import RunningCalls
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import Applied, Durations, Outcomes
-from outbox.transport import Delivery
 
 _log = Logger("consumer.worker")
 
 
 class ProgressReporter:
-    """Records handler calls, transactions and fetches. Running deliveries are recorded only in `shared` state."""
+    """Records transactions and fetches. Handler calls are recorded in `calls`; see there for `shared`."""
 
     def __init__(self, context: WorkerContext, sizer: BatchSizer, *, shared: bool) -> None:
         self._consumer = context.consumer
@@ -30,14 +27,10 @@ class ProgressReporter:
         self._observed = context.observed
         self._statistics = context.statistics
         self._sizer = sizer
-        self._shared = shared
-        self._slow_handlers = SlowHandlerLog(context.consumer.name, context.settings.standstill_seconds, self._respond)
         self._settings = context.settings
         self._has_applied = False  # since startup
-        self._call: HandlerCall | None = None  # the call in the worker's own thread
-        self._concurrent: dict[HandlerCall, list[Delivery]] = {}
-        self._concurrent_lock = threading.Lock()
         self._standstill = Timer()
+        self.calls = RunningCalls(context, sizer, self.record_activity, shared=shared)
 
     def record_activity(self) -> None:
         """Record that deliveries have advanced, or that none needs to."""
@@ -48,71 +41,7 @@ class ProgressReporter:
 
         The heartbeat cannot tell: it stays live while the loop retries, or waits for handler threads that hang.
         """
-        return not self._slow_handlers.oldest() and self._standstill.is_due()
-
-    def running_calls(self) -> list[HandlerCall]:
-        """From any thread: return the handler calls that are running in all of the worker's threads and tasks."""
-        return self._slow_handlers.running()
-
-    def handler_running(self, items: Sequence[Item]) -> None:
-        """Record the start of a handler call in the worker's own thread, or its end if `items` is empty."""
-        if self._shared:
-            self._state.running([item.delivery for item in items])
-        call = self._track(self._call, items)
-        self._call = call
-        if items:
-            self._sizer.handler_started(items)
-        if call:
-            self._state.heartbeat.enter_operation(str(call), call.grace_seconds)
-        else:
-            self._state.heartbeat.exit_operation()
-
-    def concurrent_handler(self) -> Callable[[Sequence[Item]], None]:
-        """Return the equivalent of `handler_running` for the calls of one other thread or task."""
-        call: HandlerCall | None = None
-
-        def running(items: Sequence[Item]) -> None:
-            nonlocal call
-            previous = call
-            call = self._track(previous, items)
-            if self._shared:
-                with self._concurrent_lock:
-                    if previous:
-                        del self._concurrent[previous]
-                    if call:
-                        self._concurrent[call] = [item.delivery for item in items]
-                    deliveries = [each for some in self._concurrent.values() for each in some]
-                    self._state.running(deliveries, concurrent=len(self._concurrent) > 1)
-
-        return running
-
-    def report_concurrent_handlers(self) -> None:
-        """Name the oldest running call in the health checks."""
-        if call := self._slow_handlers.oldest():
-            self._state.heartbeat.record_other_operation(str(call), call.started)
-        else:
-            self._state.heartbeat.exit_operation()
-
-    def _respond(self, slow_calls: int) -> None:
-        """From another thread: keep the worker live during a call, but not ready while slow calls fill every slot."""
-        settings = self._settings
-        slots = settings.handler_connections if self._consumer.is_transactional else settings.concurrency
-        self._state.heartbeat.record_blocked(slow_calls >= min(slots, settings.concurrency))
-        if self._call:
-            self._state.heartbeat.extend_operation(settings.standstill_seconds)
-
-    def _track(self, previous: HandlerCall | None, items: Sequence[Item]) -> HandlerCall | None:
-        """End the previous call and begin that of `items`. Every kind of handler call is timed here."""
-        if previous:
-            seconds = clock.monotonic() - previous.started
-            self.record_activity()  # first, so that the end of a slow call does not look like a standstill
-            self._slow_handlers.end(previous, seconds)
-            self._statistics.record(previous.item, seconds, self._consumer.handler_table.handlers)
-        if not (items and (event := items[0].event) and (handler := items[0].handler)):
-            return None
-        call = HandlerCall(handler, items[0], event, len(items), clock.monotonic())
-        self._slow_handlers.begin(call)
-        return call
+        return not self.calls.all() and self._standstill.is_due()
 
     def transaction_finished(self) -> None:
         """Record progress after each transaction."""

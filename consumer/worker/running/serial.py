@@ -96,7 +96,7 @@ class SerialDispatcher(Dispatcher):
         return self._deliveries.start(fetched[:size])
 
     def _put_back_unfinished(self, running: list[Delivery], finished: list[Item]) -> None:
-        self._progress.handler_running(())
+        self._progress.calls.record_own(())
         with self._relieving:  # no later relief finds a call, so this thread has the worker to itself again
             if len(finished) < len(running):
                 done = {id(item.delivery) for item in (*finished, *self._detached)}

@@ -1,7 +1,7 @@
 """Threads that run handlers.
 
 `concurrent.futures.ThreadPoolExecutor` is unsuitable: the interpreter joins its threads at exit, so a handler that
-never returns would keep the process alive, and it cannot release per-thread resources.
+never returns would keep the process alive.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextvars import Context
 
 from consumer.processing.calls.wrapper import thread_context
-from consumer.processing.containment.timeouts import close_watchdog
 
 
 class HandlerThreads:
@@ -46,9 +45,6 @@ class HandlerThreads:
         self._count = 0
 
     def _work(self) -> None:
-        try:
-            while task := self._tasks.get():
-                task()
-                del task  # its events must not stay in memory while the thread is idle
-        finally:
-            close_watchdog()
+        while task := self._tasks.get():
+            task()
+            del task  # its events must not stay in memory while the thread is idle

@@ -15,7 +15,6 @@ from sqlalchemy.ext.asyncio import AsyncAttrs, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 from consumer import Consumer, Envelope
-from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.gateway import driver_connection
 from consumer.processing.own.invocation import OwnInvocation
 from outbox.envelope import uuid7
@@ -62,7 +61,6 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
     yield made
     made.dispose()
-    close_watchdog()
 
 
 @pytest.fixture

@@ -21,7 +21,6 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, first_time_async
 from consumer.processing.aio.event_loop import handler_loop
-from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from outbox import Event, record_async
@@ -172,7 +171,7 @@ def test_threads_share_the_process_loop(call: CallHandler) -> None:
         loops.append(asyncio.get_running_loop())
 
     call(handler)
-    other = threading.Thread(target=lambda: (call(handler), close_watchdog()))
+    other = threading.Thread(target=call, args=(handler,))
     other.start()
     other.join(30)
     assert loops == [handler_loop()] * 2

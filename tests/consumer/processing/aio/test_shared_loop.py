@@ -18,7 +18,6 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from consumer import Consumer, Envelope
 from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.containment import timeouts
-from consumer.processing.containment.timeouts import close_watchdog
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.testing import Rehearsal
@@ -40,21 +39,13 @@ def engine(database_url: str) -> Iterator[sqlalchemy.Engine]:
         connection.execute(text("INSERT INTO accounts VALUES ('A', 0)"))
     yield made
     made.dispose()
-    close_watchdog()
 
 
 @pytest.fixture
 def start(call: CallHandler) -> Iterator[Start]:
     """Calls a handler in another thread."""
-
-    def run(handler: Any, **options: Any) -> None:
-        try:
-            call(handler, **options)
-        finally:
-            close_watchdog()
-
     with ThreadPoolExecutor(4) as pool:
-        yield lambda handler, **options: pool.submit(run, handler, **options)
+        yield lambda handler, **options: pool.submit(call, handler, **options)
 
 
 def is_waiting_for_lock(engine: sqlalchemy.Engine) -> bool:

@@ -36,10 +36,7 @@ def register(function: Any, **options: Any) -> Registered:
 def call(handler: Registered, overdue: Callable[[], object] = lambda: None) -> JobResult:
     if handler.asynchronous:
         return run_on_loop(call_without_transaction_async(handler, event(), overdue))
-    try:
-        return call_without_transaction(handler, event(), overdue)
-    finally:
-        timeouts.close_watchdog()
+    return call_without_transaction(handler, event(), overdue)
 
 
 @pytest.fixture(params=["sync", "async"])
@@ -129,7 +126,7 @@ def test_async_jobs_overlap_without_threads_and_time_out_separately() -> None:
 
     before = threading.active_count()
     assert [type(result) for result in run_on_loop(run())] == [JobResult] * 500 + [HandlerTimeout] * 100
-    assert max(threads) <= before + 2  # the loop and the watchdog
+    assert max(threads) <= before + 2  # the loop and the deadline thread
 
 
 def test_blocking_calls_in_threads_overlap() -> None:

@@ -42,12 +42,9 @@ def time_out(start):
         while True:
             time.sleep(0.01)
 
-    try:
-        while not started:  # on a busy machine, the timeout can come first
-            with pytest.raises(HandlerTimeout):
-                timeouts.within(0.2, call, None, print)
-    finally:
-        timeouts.close_watchdog()
+    while not started:  # on a busy machine, the timeout can come first
+        with pytest.raises(HandlerTimeout):
+            timeouts.within(0.2, call, None, print)
     return started[0]
 
 

@@ -10,6 +10,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
@@ -18,7 +19,7 @@ import pytest
 from psycopg.pq import TransactionStatus
 
 from consumer.processing.containment import timeouts
-from consumer.processing.containment.timeouts import HandlerWatchdog, _Interrupt
+from consumer.processing.containment.timeouts import _Interrupt
 from outbox.errors import HandlerTimeout
 from tests.consumer.processing.handler_clock import HandlerClock
 from tests.support.waiting import eventually
@@ -41,13 +42,6 @@ def nothing() -> None: ...
 
 
 @pytest.fixture
-def watchdog() -> Iterator[HandlerWatchdog]:
-    made = HandlerWatchdog()
-    yield made
-    made.close()
-
-
-@pytest.fixture
 def frequent_thread_switches() -> Iterator[None]:
     """Switch threads as often as possible to expose races."""
     before = sys.getswitchinterval()
@@ -63,13 +57,11 @@ def spin(seconds: float) -> str:
     return "done"
 
 
-def limited(
-    watchdog: HandlerWatchdog, work: Callable[[], object], seconds: float, overdue: Callable[[], object] = nothing
-) -> object:
-    return watchdog.run(work, seconds, RAW, overdue)
+def limited(work: Callable[[], object], seconds: float, overdue: Callable[[], object] = nothing) -> object:
+    return timeouts.within(seconds, work, RAW, overdue)
 
 
-def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
+def _race(rounds: int) -> Counter[str]:
     """Run calls that finish near their deadline. The code after each call must never be interrupted."""
     chance, ended = random.Random(80), Counter[str]()
     seconds = 0.0005
@@ -106,7 +98,7 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
         work = chance.choice([plain, swallow, fail, clean_up, in_pieces])
         try:
             try:
-                ended[str(limited(watchdog, work, seconds))] += 1
+                ended[str(limited(work, seconds))] += 1
             except HandlerTimeout as error:
                 ended["timeout"] += 1
                 ended["interrupted"] += isinstance(error.__cause__, _Interrupt)
@@ -124,11 +116,11 @@ def _race(watchdog: HandlerWatchdog, rounds: int) -> Counter[str]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("frequent_thread_switches")
-def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> None:
-    ended = _race(watchdog, 1000)
+def test_interrupt_never_arrives_after_the_call() -> None:
+    ended = _race(1000)
 
     def covers_each_ending() -> bool:
-        ended.update(_race(watchdog, 100))
+        ended.update(_race(100))
         return min(ended["done"], ended["timeout"], ended["interrupted"]) > 0
 
     eventually(covers_each_ending)  # a watchdog without CPU time interrupts nothing
@@ -136,12 +128,12 @@ def test_interrupt_never_arrives_after_the_call(watchdog: HandlerWatchdog) -> No
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("frequent_thread_switches")
-def test_interrupt_never_arrives_after_the_call_under_stress(watchdog: HandlerWatchdog) -> None:
-    ended = _race(watchdog, 10_000)
+def test_interrupt_never_arrives_after_the_call_under_stress() -> None:
+    ended = _race(10_000)
     assert min(ended[how] for how in ("done", "timeout", "interrupted", "its own")) > 50
 
 
-def test_lock_acquisition_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
+def test_lock_acquisition_is_not_interrupted() -> None:
     class Lock:
         taken = False
 
@@ -164,11 +156,11 @@ def test_lock_acquisition_is_not_interrupted(watchdog: HandlerWatchdog) -> None:
             lock.release()
 
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, work, 0.02)
+        limited(work, 0.02)
     assert not lock.taken
 
 
-def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
+def test_logging_locks_are_released() -> None:
     """Another thread must be able to log after an interrupt that arrives while a logging lock is held."""
     handler = logging.Handler()
 
@@ -179,7 +171,7 @@ def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
         spin(60)
 
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, work, 0.01)
+        limited(work, 0.01)
     taken: list[bool] = []
 
     def take() -> None:
@@ -197,7 +189,7 @@ def test_logging_locks_are_released(watchdog: HandlerWatchdog) -> None:
 @pytest.mark.usefixtures("frequent_thread_switches")
 # An interrupt can arrive in a weak reference callback. Python discards it there, and the watchdog raises it again.
 @pytest.mark.filterwarnings("ignore:(?s).*_Interrupt:pytest.PytestUnraisableExceptionWarning")
-def test_interrupted_logging_does_not_block_other_threads(watchdog: HandlerWatchdog) -> None:
+def test_interrupted_logging_does_not_block_other_threads() -> None:
     log = logging.getLogger("tests.time_limits")
 
     def log_repeatedly() -> None:
@@ -206,7 +198,7 @@ def test_interrupted_logging_does_not_block_other_threads(watchdog: HandlerWatch
 
     for _ in range(30):
         with pytest.raises(HandlerTimeout):
-            limited(watchdog, log_repeatedly, 0.005)
+            limited(log_repeatedly, 0.005)
     other = threading.Thread(
         target=lambda: logging.getLogger("tests.time_limits.other").warning("from another thread"), daemon=True
     )
@@ -231,14 +223,20 @@ def test_logging_locks_are_released_after_reconfiguration() -> None:
         log.removeHandler(handler)
 
 
-def test_late_interrupt_does_not_reach_the_caller(watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_interrupt_does_not_reach_the_caller(clock: HandlerClock, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog decides to interrupt, but does so only after the call has finished."""
     raise_in, decided, raised = timeouts._raise_in, threading.Event(), threading.Event()
+    calls: list[Any] = []
+
+    def work() -> None:
+        calls.append(timeouts._thread.call)
+        clock.start()
+        decided.wait(60)
 
     def late(thread: int, kind: type[BaseException] | None) -> None:
         if kind is not None:
             decided.set()
-            eventually(lambda: watchdog.expired_seconds is None)
+            eventually(lambda: calls[0]._ended)
             time.sleep(0.05)  # time for the call to return, if it did not wait for the watchdog
         raise_in(thread, kind)
         if kind is not None:
@@ -246,7 +244,7 @@ def test_late_interrupt_does_not_reach_the_caller(watchdog: HandlerWatchdog, mon
 
     monkeypatch.setattr(timeouts, "_raise_in", late)
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, lambda: decided.wait(60), 0.01)
+        limited(work, 0.01)
     assert raised.wait(60)
 
 
@@ -259,13 +257,13 @@ def discarded() -> Iterator[list[object]]:
     sys.unraisablehook = before
 
 
-def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClock) -> None:
+def test_finalizer_is_not_interrupted(clock: HandlerClock) -> None:
     finalized: list[bool] = []
 
     class Slow:
         def __del__(self) -> None:
             clock.start()
-            eventually(lambda: watchdog.expired_seconds)
+            eventually(lambda: timeouts._thread.call and timeouts._thread.call.expired)
             time.sleep(5 * timeouts.TICK_SECONDS)
             finalized.append(True)
 
@@ -274,14 +272,12 @@ def test_finalizer_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerC
         spin(60)
 
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, work, 0.005)
+        limited(work, 0.005)
     assert finalized
 
 
 @pytest.mark.long
-def test_discarded_interrupt_is_raised_again(
-    watchdog: HandlerWatchdog, discarded: list[object], clock: HandlerClock
-) -> None:
+def test_discarded_interrupt_is_raised_again(discarded: list[object], clock: HandlerClock) -> None:
     """Python discards exceptions in garbage collector callbacks."""
     worker = threading.current_thread()
 
@@ -298,13 +294,13 @@ def test_discarded_interrupt_is_raised_again(
         eventually(lambda: False)
 
     with pytest.raises(HandlerTimeout) as caught:
-        limited(watchdog, work, 0.005)
+        limited(work, 0.005)
     assert _Interrupt in discarded
     assert isinstance(caught.value.__cause__, _Interrupt)
 
 
 @pytest.mark.long
-def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClock) -> None:
+def test_cleanup_is_not_interrupted(clock: HandlerClock) -> None:
     cleaned_up: list[str] = []
 
     def work() -> None:
@@ -320,11 +316,11 @@ def test_cleanup_is_not_interrupted(watchdog: HandlerWatchdog, clock: HandlerClo
             cleaned_up.append("up")
 
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, work, 0.01)
+        limited(work, 0.01)
     assert cleaned_up == ["up"]
 
 
-def test_return_after_the_deadline_is_a_timeout(watchdog: HandlerWatchdog) -> None:
+def test_return_after_the_deadline_is_a_timeout() -> None:
     """The handler may have caught the interrupt and done only part of its work."""
 
     def swallow() -> str:
@@ -333,34 +329,33 @@ def test_return_after_the_deadline_is_a_timeout(watchdog: HandlerWatchdog) -> No
         return "done"
 
     with pytest.raises(HandlerTimeout, match=r"timeout_seconds=0\.01"):
-        limited(watchdog, swallow, 0.01)
+        limited(swallow, 0.01)
 
 
-def test_earlier_deadline_wakes_the_watchdog(watchdog: HandlerWatchdog) -> None:
-    """The watchdog is asleep until the longer deadline."""
-    assert limited(watchdog, lambda: "done", 3600) == "done"
+def test_earlier_deadline_wakes_the_deadline_thread() -> None:
+    """The thread is asleep until the longer deadline."""
+    assert limited(lambda: "done", 3600) == "done"
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, lambda: spin(3600), 0.05)
+        limited(lambda: spin(3600), 0.05)
 
 
-def test_previous_deadline_does_not_affect_the_next_call(watchdog: HandlerWatchdog) -> None:
+def test_previous_deadline_does_not_affect_the_next_call() -> None:
     with suppress(HandlerTimeout):  # on a stalled machine
-        limited(watchdog, lambda: spin(0.01), 0.05)
-    assert limited(watchdog, lambda: spin(0.08), 30) == "done"
+        limited(lambda: spin(0.01), 0.05)
+    assert limited(lambda: spin(0.08), 30) == "done"
 
 
-def test_calls_share_one_watchdog_thread(watchdog: HandlerWatchdog) -> None:
-    """Individual calls neither start nor wake a thread."""
+def test_calls_share_one_deadline_thread() -> None:
+    """Individual calls start no thread."""
     threads = set(threading.enumerate())
     for _ in range(1000):
-        limited(watchdog, nothing, 30)
-    assert len(set(threading.enumerate()) - threads) == 1
+        limited(nothing, 30)
+    assert {thread.name for thread in set(threading.enumerate()) - threads} <= {"deadlines"}
+    assert [thread.name for thread in threading.enumerate()].count("deadlines") == 1
 
 
 @pytest.mark.long
-def test_failing_callback_does_not_disable_the_timeout(
-    watchdog: HandlerWatchdog, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failing_callback_does_not_disable_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 0)
     blocked = threading.Lock()
     blocked.acquire()
@@ -370,19 +365,58 @@ def test_failing_callback_does_not_disable_the_timeout(
         raise RuntimeError("hook")
 
     with pytest.raises(HandlerTimeout):
-        watchdog.run(lambda: blocked.acquire(timeout=60), 0.01, RAW, broken)
+        limited(lambda: blocked.acquire(timeout=60), 0.01, broken)
     with pytest.raises(HandlerTimeout):
-        limited(watchdog, lambda: spin(60), 0.01)
+        limited(lambda: spin(60), 0.01)
 
 
-def test_close_stops_the_thread(watchdog: HandlerWatchdog) -> None:
+def test_watchdog_ends_with_its_call() -> None:
+    watchdogs: list[threading.Thread] = []
     before = set(threading.enumerate())
-    limited(watchdog, nothing, 30)
-    (thread,) = set(threading.enumerate()) - before
-    watchdog.close()
+
+    def work() -> None:
+        try:
+            spin(60)
+        finally:
+            watchdogs.extend(each for each in set(threading.enumerate()) - before if each.name == "handler watchdog")
+
+    while not watchdogs:  # on a busy machine, the timeout can precede the call
+        with pytest.raises(HandlerTimeout):
+            limited(work, 0.01)
+    (thread,) = watchdogs
     thread.join(30)
     assert not thread.is_alive()
-    assert limited(watchdog, lambda: "done", 30) == "done"
+    assert limited(lambda: "done", 30) == "done"
+
+
+def test_slow_cancellation_does_not_delay_another_timeout() -> None:
+    cancelling, answered = threading.Event(), threading.Event()
+
+    class Unresponsive:
+        def cancel_statement(self) -> None:
+            cancelling.set()
+            answered.wait()
+
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(timeouts.within, 0.01, answered.wait, Unresponsive(), nothing)
+        try:
+            assert cancelling.wait(30)
+            with pytest.raises(HandlerTimeout):
+                limited(lambda: spin(30), 0.01)
+        finally:
+            answered.set()
+        assert isinstance(first.exception(30), HandlerTimeout)
+
+
+def test_timeout_is_enforced_at_the_thread_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    limited(nothing, 30)  # starts the deadline thread
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    with pytest.raises(HandlerTimeout) as caught:
+        limited(lambda: spin(30), 0.01)
+    assert isinstance(caught.value.__cause__, _Interrupt)
 
 
 def test_garbage_collection_is_disabled_during_thread_inspection(monkeypatch: pytest.MonkeyPatch) -> None:

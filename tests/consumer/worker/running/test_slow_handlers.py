@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import threading
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from consumer import Consumer, Envelope
+from consumer.processing.containment import deadlines, timeouts
 from consumer.worker import Worker
+from outbox.errors import HandlerTimeout
 from outbox.telemetry.health import Health
 from outbox.transport import MemoryTransport
 from tests.support.waiting import eventually
@@ -67,3 +71,50 @@ def test_a_longer_timeout_raises_the_limit(
     worker.heartbeats["worker-0"].start()
     assert worker.run_once() == {"applied": 1}
     assert slow_records(caplog) == []
+
+
+@pytest.mark.long
+def test_blocked_log_handler_does_not_delay_a_timeout(database: Database, start: Callable[..., Worker]) -> None:
+    logging_started, timed_out = threading.Event(), threading.Event()
+
+    def block(record: logging.LogRecord) -> bool:
+        if getattr(record, "action", "") == "handler_slow":
+            logging_started.set()
+            timed_out.wait(60)
+        return True
+
+    app, transport = Consumer("wallet", topics=[TOPIC]), MemoryTransport()
+
+    @app.on("slow")
+    def time_out_meanwhile(event: Envelope, session: Any) -> None:
+        assert logging_started.wait(30)
+        with pytest.raises(HandlerTimeout):
+            timeouts.within(0.01, lambda: eventually(lambda: False), None, print)
+        timed_out.set()
+
+    transport.add(TOPIC, entry("slow"))
+    logging.getLogger("consumer.worker").addFilter(block)
+    try:
+        assert start(app, transport, standstill_seconds=0.1).run_once() == {"applied": 1}
+    finally:
+        timed_out.set()
+        logging.getLogger("consumer.worker").removeFilter(block)
+
+
+@pytest.mark.long
+def test_checks_end_when_the_worker_is_idle(database: Database, start: Callable[..., Worker]) -> None:
+    app, transport = Consumer("wallet", topics=[TOPIC]), MemoryTransport()
+    worker = start(app, transport, standstill_seconds=0.1)
+    calls = worker._progress.calls
+    app.on("credited")(lambda event, session: eventually(lambda: calls._check in deadlines._thread._due_at))
+
+    def ends_the_checks() -> bool:
+        deadlines.cancel(calls._check)
+        calls._check()
+        return calls._check not in deadlines._thread._due_at
+
+    for _ in range(2):
+        transport.add(TOPIC, entry())
+        assert worker.run_once() == {"applied": 1}
+        assert calls.all() == []
+        eventually(ends_the_checks)
