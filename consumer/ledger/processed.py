@@ -31,7 +31,6 @@ from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
     ConsumerQueries,
-    execute,
     milliseconds,
     qualify,
     text_array,
@@ -328,12 +327,6 @@ class ProcessedMessages(ConsumerQueries):
             "lock_timeout": milliseconds(lock_timeout_seconds),
         }
         return qualify(self.schema, statement), values
-
-    def pass_barrier(self, connection: Connection, ids: Sequence[uuid.UUID]) -> set[uuid.UUID]:
-        """Run `barrier` on a connection that uses autocommit, and return the events that are missing."""
-        statement, values = self.barrier(ids, LOCK_TIMEOUT_SECONDS)
-        stored = {ids[position] for position, _ in execute(connection, statement, values)}
-        return set(ids) - stored
 
     def wait_for_cancellations(self) -> tuple[str, dict[str, str]]:
         """Return a statement and its values. The next statement sees every cancellation that had begun before it."""

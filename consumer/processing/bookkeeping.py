@@ -9,13 +9,14 @@ from __future__ import annotations
 import uuid
 from collections.abc import Mapping, Sequence
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, Registered
 from consumer.ledger import KEY_BLOCKED, Connection, InsertResult, Ledger
-from consumer.processing.failures.on_dead import resolve_dead_letters
+from consumer.processing.failures.on_dead import bound_callback, resolve_dead_letters
 from consumer.processing.failures.policy import ProcessingLimits, park, park_or_dead_letter, retry_or_dead_letter
 from consumer.processing.ordering.version_rules import VersionRules
 from consumer.processing.outcomes import (
     APPLIED,
+    CALLED,
     DEAD,
     DUPLICATE,
     IGNORED,
@@ -59,7 +60,7 @@ class Bookkeeper:
         self._ledger = ledger
         self._limits = limits
         self._versions = VersionRules(consumer, ledger, limits.gap_seconds)
-        self.lock_wait = lock_wait
+        self._lock_wait = lock_wait
 
     def write(self, raw: Connection, unit: Unit, inserted: InsertResult | None) -> dict[Item, Outcome]:
         """Return the outcomes that hold if the transaction commits. The caller runs the handler for APPLIED.
@@ -84,7 +85,7 @@ class Bookkeeper:
         if fresh and outcomes[fresh[0]] is APPLIED and self._is_blocked(raw, fresh[0]):
             outcomes[fresh[0]] = park(fresh[0], KEY_BLOCKED, seconds=None)
         elif unit[0].entity and unit[0].stage is READY and fresh:
-            outcomes |= self._versions.admit(raw, fresh, self.lock_wait.seconds)
+            outcomes |= self._versions.admit(raw, fresh, self._lock_wait.seconds)
         outcomes |= resolve_dead_letters(self._consumer, outcomes)
         self._store(
             raw, {item: outcome for item, outcome in outcomes.items() if outcome is not APPLIED or item.leased_retry}
@@ -99,7 +100,7 @@ class Bookkeeper:
         for item in unit:
             assert item.event is not None
             items.setdefault(item.event.id, item)
-        inserted = self._ledger.processed.insert(raw, items, self.lock_wait.seconds, "waiting")
+        inserted = self._ledger.processed.insert(raw, items, self._lock_wait.seconds, "waiting")
         new = {event_id: item for event_id, item in items.items() if event_id in inserted}
         if new and (key := unit[0].ordering_key):
             self._ledger.retries.park(raw, [item.delivery for item in new.values()])
@@ -110,7 +111,7 @@ class Bookkeeper:
         """Whether an earlier event of its key is unfinished. An item with an ordering key is alone in its unit."""
         if item.event is None or (key := item.ordering_key) is None:
             return False
-        return not self._ledger.key_backlog.lock_if_first(raw, key, item.event.id, self.lock_wait.seconds)
+        return not self._ledger.key_backlog.lock_if_first(raw, key, item.event.id, self._lock_wait.seconds)
 
     def _update_key_backlog(self, raw: Connection, item: Item, outcome: Outcome) -> None:
         if item.event is None or (key := item.ordering_key) is None:
@@ -125,7 +126,7 @@ class Bookkeeper:
         leased = [row for item in unit if (row := item.leased_retry)]
         if not leased:
             return unit
-        ours = self._ledger.retries.lock(raw, leased, self.lock_wait.seconds)
+        ours = self._ledger.retries.lock(raw, leased, self._lock_wait.seconds)
         return [item for item in unit if item.leased_retry is None or item.leased_retry.id in ours]
 
     def _insert(self, raw: Connection, items: Sequence[Item]) -> list[Item]:
@@ -145,7 +146,7 @@ class Bookkeeper:
             (leased, self._ledger.processed.insert_waiting),
         ):
             if candidates:
-                inserted = insert(raw, candidates, self.lock_wait.seconds)
+                inserted = insert(raw, candidates, self._lock_wait.seconds)
                 fresh += [item for event_id, item in candidates.items() if event_id in inserted]
         return fresh
 
@@ -174,8 +175,18 @@ class Bookkeeper:
                 self._ledger.processed.mark(raw, ids, name)
         self._ledger.retries.schedule(raw, [item.next_retry for item in waiting if item.next_retry])
         self._ledger.dead_letters.insert(
-            raw, [item.dead_letter for item in dead if item.dead_letter], self.lock_wait.seconds
+            raw, [item.dead_letter for item in dead if item.dead_letter], self._lock_wait.seconds
         )
         finished = [item.leased_retry for item in outcomes if item.leased_retry and item not in waiting]
         if finished:
             self._ledger.retries.delete(raw, finished)
+
+
+def select_handler(unit: Unit, outcomes: Mapping[Item, Outcome]) -> tuple[Registered | None, Unit]:
+    """Return the function that these outcomes call for, if any, and the items that it receives."""
+    if outcomes[unit[0]] is DEAD and (callback := bound_callback(unit[0])):
+        return callback, list(outcomes)
+    running = [item for item in outcomes if outcomes[item] is APPLIED and item.stage is not CALLED]
+    if not running:
+        return None, running
+    return unit[0].handler, running

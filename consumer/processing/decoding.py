@@ -7,12 +7,7 @@ from dataclasses import replace
 import msgspec
 
 from consumer.handlers import Consumer, Order
-from consumer.ledger import (
-    KEY_BLOCKED,
-    DeadLetter,
-    Entity,
-    size,
-)
+from consumer.ledger import KEY_BLOCKED, DeadLetter, Entity, size
 from consumer.ledger.versions import SEQUENCE, SHARED
 from consumer.processing.failures.policy import MAX_CALLBACK_STARTS, MAX_ERROR_CHARACTERS, ProcessDied, ProcessingLimits
 from consumer.processing.outcomes import IGNORED, INVALID, Cause, Item
@@ -29,53 +24,61 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     """Decode a delivery and validate it for its handler."""
     item = Item(delivery)
     try:
-        event = item.event = delivery.event()
+        event = delivery.event()
     except UndecodableEntry as error:
         return _invalid(item, "undecodable", str(error))
     if delivery.precedes_start:
-        item.outcome = IGNORED
-        return item
+        return Item(delivery, event, outcome=IGNORED)
     if item.leased_retry:
-        event = item.event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
-    handler = item.handler = consumer.handler(event.type)
-    if event.key is not None and _keeps_key_order(item, event, consumer):
-        item.ordering_key = event.topic, event.key
-    order = handler.order if handler else consumer.handler_table.order(event.type)
-    if order in _VERSIONED and event.key is not None:
-        scope = event.type
-        if order is Order.NEXT:
-            scope = SEQUENCE
-        elif handler and handler.across_types:
-            scope = SHARED
-            item.sharing_types = consumer.handler_table.sharing_types
-        item.entity = Entity(event.topic, scope, event.key)
-    starts = item.leased_retry.starts if item.leased_retry else delivery.count
-    crashes = starts - 1
+        event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
+    item.event = event
+    item.handler = consumer.handler(event.type)
+    order = item.handler.order if item.handler else consumer.handler_table.order(event.type)
+    if event.key is not None:
+        _set_scope(item, event, event.key, order, consumer)
+
+    crashes = item.starts - 1
     if item.leased_retry and (letter := item.pending_dead_letter):
-        item.advance(INVALID)
-        item.dead_letter = letter
-        item.on_dead = consumer.dead_callback
-        if crashes >= MAX_CALLBACK_STARTS:
-            item.fail(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
-        return item
+        return _awaiting_callback(item, letter, consumer, crashes)
     if crashes >= limits.max_deliveries:
         text = f"process died: delivering this event crashed the worker {crashes} times (CONSUMER_MAX_DELIVERIES)"
         return _invalid(item, "process_died", text, crashes)
     if order is not Order.ANY and event.key is None:
         return _invalid(item, "no_key", f"a handler with {order} needs events with a key")
-    if order in _VERSIONED:
-        if event.version is None:
-            return _invalid(item, "no_version", f"a handler with {order} needs events with a version")
-        if order is Order.NEXT and event.version < 1:
-            return _invalid(item, "no_version", f"a handler with {order} needs versions starting at 1")
-    if handler is None:
-        if consumer.ignores(event.type) and not item.leased_retry and not item.entity:
-            item.outcome = IGNORED  # needs no transaction
-        return item
-    try:
-        item.event = handler.typed(event)
-    except PayloadMismatch as error:
-        return _invalid(item, "payload", str(error))
+    if order in _VERSIONED and event.version is None:
+        return _invalid(item, "no_version", f"a handler with {order} needs events with a version")
+    if order is Order.NEXT and item.version < 1:
+        return _invalid(item, "no_version", f"a handler with {order} needs versions starting at 1")
+
+    if item.handler:
+        try:
+            item.event = item.handler.typed(event)
+        except PayloadMismatch as error:
+            return _invalid(item, "payload", str(error))
+    elif consumer.ignores(event.type) and not item.leased_retry and not item.entity:
+        item.outcome = IGNORED  # needs no transaction
+    return item
+
+
+def _set_scope(item: Item, event: Envelope, key: str, order: Order, consumer: Consumer) -> None:
+    """Note the events among which this one keeps its order."""
+    if _keeps_key_order(item, event, consumer):
+        item.ordering_key = event.topic, key
+    if order is Order.NEXT:
+        item.entity = Entity(event.topic, SEQUENCE, key)
+    elif order is Order.LATEST and item.handler and item.handler.across_types:
+        item.entity = Entity(event.topic, SHARED, key)
+        item.sharing_types = consumer.handler_table.sharing_types
+    elif order is Order.LATEST:
+        item.entity = Entity(event.topic, event.type, key)
+
+
+def _awaiting_callback(item: Item, letter: DeadLetter, consumer: Consumer, crashes: int) -> Item:
+    item.advance(INVALID)
+    item.dead_letter = letter
+    item.on_dead = consumer.dead_callback
+    if crashes >= MAX_CALLBACK_STARTS:
+        item.fail(ProcessDied(f"process died {crashes} times in the callback"), Cause.PROCESS)
     return item
 
 

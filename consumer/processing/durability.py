@@ -25,13 +25,19 @@ class Durability:
 
     Args:
         durable: Whether every commit waits for the disk. None means that only those of long jobs do.
+        owns_connection: If false, even a durable commit needs the barrier, which proves that it reached the ledger.
+        is_delayed: That proof may wait until the acknowledgement; see `Barrier.confirm_delayed`.
 
     Attributes:
         unflushed: The items since the last barrier whose outcomes may not be on disk.
         needs_barrier: The fetch must end with a barrier.
     """
 
-    def __init__(self, *, durable: bool | None, has_jobs: bool) -> None:
+    def __init__(
+        self, *, durable: bool | None, has_jobs: bool, owns_connection: bool = True, is_delayed: bool = False
+    ) -> None:
+        self._owns_connection = owns_connection
+        self._always_ends_with_barrier = not (owns_connection or is_delayed)
         self._long_call_seconds = math.inf
         if durable:
             self._long_call_seconds = 0.0
@@ -51,7 +57,7 @@ class Durability:
         """
         if has_hooks or call_seconds >= self._long_call_seconds:
             return True  # losing the commit would repeat external effects
-        if is_last and not self.needs_barrier:
+        if is_last and not (self.needs_barrier or self._always_ends_with_barrier):
             return True  # this is cheaper than a barrier
         for item, outcome in outcomes.items():
             if item.stage is CALLED:
@@ -64,7 +70,10 @@ class Durability:
         """Note the items that a barrier must check before they are acknowledged."""
         if waited and called_handler:
             self._flushed_at = clock.monotonic()
+        if self._always_ends_with_barrier:
+            self.needs_barrier = True
         for item, outcome in outcomes.items():
+            item.awaits_barrier = not self._owns_connection and item.is_checked_by_barrier
             # A duplicate writes nothing, and the row that it found may be another worker's unflushed commit.
             if not waited or (outcome is DUPLICATE and not item.leased_retry):
                 self.unflushed.append(item)

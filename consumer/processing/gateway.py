@@ -9,9 +9,12 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 import psycopg
 import sqlalchemy
+from psycopg.pq.abc import PGresult
 
 from consumer.ledger import Connection, LeasedRetry, Ledger
+from consumer.ledger.processed import Insert
 from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
+from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Pipeline
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres import watchdog
 
@@ -20,38 +23,43 @@ _T = TypeVar("_T")
 
 
 class Gateway:
-    """Runs the statements of `ledger` in autocommit mode. Thread-safe. Database errors raise `DatabaseUnavailable`."""
+    """Runs the statements of `ledger`. Thread-safe. Database errors raise `DatabaseUnavailable`."""
 
     def __init__(self, engine: sqlalchemy.Engine, ledger: Ledger) -> None:
         self.engine = engine
         self.ledger = ledger
 
     @contextmanager
-    def autocommit(self) -> Iterator[Connection]:
+    def connection(self) -> Iterator[sqlalchemy.Connection]:
         with connect(self.engine) as connection:
             try:
-                raw = driver_connection(connection)
-                connection.execution_options(isolation_level="AUTOCOMMIT")
-                yield raw
+                yield connection
             except DATABASE_ERRORS as error:
                 connection.invalidate()  # a handler's session settings may be the cause
                 raise unavailable(error) from error
 
-    def query(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        """Call an idempotent ledger function.
+    @contextmanager
+    def autocommit(self) -> Iterator[Connection]:
+        with self.connection() as connection:
+            yield in_autocommit(connection)
 
-        It is repeated once on a new connection, because a handler's session settings may be why it failed.
-        """
-        connected = False
-        try:
-            with self.autocommit() as raw:
-                connected = True
-                return work(raw, *args, **kwargs)
-        except DatabaseUnavailable:
-            if not connected:
-                raise
-        with self.autocommit() as raw:
-            return work(raw, *args, **kwargs)
+    def query(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        """Call an idempotent ledger function in autocommit mode."""
+        return self._call(lambda connection: work(in_autocommit(connection), *args, **kwargs))
+
+    def transact(self, statements: Sequence[Insert]) -> PGresult:
+        """Execute idempotent statements as one transaction in one round trip, and return the last one's result."""
+
+        def execute(connection: sqlalchemy.Connection) -> PGresult:
+            pipeline = pipeline_of(connection)
+            encoded = [pipeline.encode(*statement) for statement in statements]
+            results, error = pipeline.execute([BEGIN_READ_COMMITTED, *encoded, COMMIT])
+            if error:
+                raise error
+            *_, last, _ = results
+            return last
+
+        return self._call(execute)
 
     def lease(
         self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
@@ -64,6 +72,33 @@ class Gateway:
         """Release leased events that were not started."""
         if leased:
             self.query(self.ledger.retries.release, leased)
+
+    def _call(self, work: Callable[[sqlalchemy.Connection], _T]) -> _T:
+        """Call `work`, and once more on another connection if it fails: a handler's settings may be the cause."""
+        connected = False
+        try:
+            with self.connection() as connection:
+                connected = True
+                return work(connection)
+        except DatabaseUnavailable:
+            if not connected:
+                raise
+        with self.connection() as connection:
+            return work(connection)
+
+
+def in_autocommit(connection: sqlalchemy.Connection) -> Connection:
+    """Return the psycopg connection, which uses autocommit until it returns to its pool."""
+    raw = driver_connection(connection)
+    connection.execution_options(isolation_level="AUTOCOMMIT")
+    return raw
+
+
+def pipeline_of(connection: sqlalchemy.Connection) -> Pipeline:
+    """Return the connection's pipeline, whose prepared statements last as long as the driver connection."""
+    raw = driver_connection(connection)
+    pipeline: Pipeline = connection.info.setdefault("consumer.pipeline", Pipeline(raw, watchdog.watch(raw)))
+    return pipeline
 
 
 def connect(engine: sqlalchemy.Engine) -> sqlalchemy.Connection:

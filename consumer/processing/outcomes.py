@@ -124,52 +124,35 @@ class Entry(Protocol):
         """Tell the application, once, that the job has finished. Undo a start that no call has followed."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Item:
-    """A delivery and its processing state.
+    """A delivery and its processing state. Only the steps named above a group of fields assign them."""
 
-    Attributes:
-        event: None if the delivery cannot be decoded.
-        ordering_key: Its topic and key, if it is subject to `Order.KEY`. Items that share them run in order.
-        outcome: None until it is decided and, if it needs a transaction, committed.
-        failure: The error of the handler or, for an INVALID item, of `on_dead`.
-        on_dead: The callback to run with the dead letter; see `consumer.processing.failures.on_dead`.
-        next_retry, dead_letter: The row stored for RETRY and PARKED, or for DEAD.
-        ledger_outcome: For a duplicate, the outcome in the existing ledger row.
-        awaits_barrier: Its commit is durable, but a barrier must still find its ledger row before it is acknowledged.
-        reverted: The barrier once found its ledger row missing.
-        in_doubt: The outcome of an earlier transaction that may have committed.
-        reruns: Immediate retries after a deadlock or serialization failure.
-        reconnected: It has had its one immediate retry on a new connection.
-        leased_retry: The delivery, if it was leased from message_failures rather than read from Redis.
-        entry: The consumer's own record of the job, if it keeps one.
-        entity: The scope of its version, if it is ordered by version.
-        sharing_types: With ``across_types``, the registered types that share its version.
-        conflict: The stored version which shows that its entity's versions were reused.
-    """
-
+    # Decoding. A journal may then replace the handler.
     delivery: Delivery
-    event: Envelope | None = None
+    event: Envelope | None = None  # None if the delivery cannot be decoded
     handler: Registered | None = None
-    ordering_key: OrderingKey | None = None
+    ordering_key: OrderingKey | None = None  # with `Order.KEY`, its topic and key; items that share them run in order
+    entity: Entity | None = None  # the scope of its version, if it is ordered by version
+    sharing_types: Sequence[str] = ()  # with ``across_types``, the registered types that share its version
+    on_dead: DeadCallback | None = None  # the callback to run with its dead letter
+    entry: Entry | None = None  # the consumer's own record of the job, if it keeps one
+    leased_retry: LeasedRetry | None = field(init=False)  # the delivery, if it comes from message_failures, not Redis
+    # `advance` and `fail`.
     stage: Stage = READY
-    outcome: Outcome | None = None
-    failure: Failure | None = None
-    next_retry: ScheduledRetry | None = None
-    dead_letter: DeadLetter | None = None
+    failure: Failure | None = None  # the error of the handler or, for an INVALID item, of `on_dead`
+    # The rules for failures and for versions, whose rows `Bookkeeper` stores.
+    next_retry: ScheduledRetry | None = None  # for RETRY and PARKED
+    dead_letter: DeadLetter | None = None  # for DEAD
+    conflict: StoredVersion | None = None  # the stored version which shows that its entity's versions were reused
+    # The call and its commit.
     result: JobResult = NO_RESULT
-    ledger_outcome: str | None = None
-    awaits_barrier: bool = False
-    reverted: bool = False
-    in_doubt: Outcome | None = None
-    reruns: int = 0
-    reconnected: bool = False
-    on_dead: DeadCallback | None = None
-    entry: Entry | None = None
-    entity: Entity | None = None
-    sharing_types: Sequence[str] = ()
-    conflict: StoredVersion | None = None
-    leased_retry: LeasedRetry | None = field(init=False)
+    outcome: Outcome | None = None  # None until it is decided and, if it needs a transaction, committed
+    in_doubt: Outcome | None = None  # the outcome of an earlier transaction that may have committed
+    # The barrier, which may also take back an outcome.
+    awaits_barrier: bool = False  # its commit is durable, but a barrier must still find its ledger row
+    reverted: bool = False  # the barrier once found its ledger row missing
+    ledger_outcome: str | None = None  # for a duplicate, the outcome in the existing ledger row
 
     def __post_init__(self) -> None:
         self.leased_retry = self.delivery if isinstance(self.delivery, LeasedRetry) else None
@@ -192,6 +175,11 @@ class Item:
         """Return the advice on the order of the failed function's parameters, if that could explain the error."""
         function = self.on_dead or self.handler
         return function.order_advice if function and type(error) in (AttributeError, TypeError) else None
+
+    @property
+    def starts(self) -> int:
+        """How often a worker has started it without recording an outcome, including this time."""
+        return self.leased_retry.starts if self.leased_retry else self.delivery.count
 
     @property
     def blocks_key(self) -> bool:

@@ -7,19 +7,20 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from typing import Final
 
-import psycopg
 import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
+from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.direct_jobs import DirectCaller
 from consumer.processing.calls.wrapper import Contained, check_thread
 from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.processing.decoding import decode
 from consumer.processing.django_support.journal import JournaledConsumer
-from consumer.processing.failures.errors import unavailable
+from consumer.processing.durability import Durability
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
+from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
@@ -29,7 +30,7 @@ from consumer.processing.joined.startup import check_database, check_handlers, o
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
 from consumer.processing.own.transactions import OwnTransactions
-from consumer.processing.runner import Callbacks, UnitRunner
+from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
@@ -48,11 +49,11 @@ class Processor:
         schema: The ledger's schema.
         lock_wait_seconds: The longest wait for a lock on a ledger row; see `LockWait`.
         starting: See `Callbacks`.
-        durable_commits: See `UnitRunner`.
+        durable_commits: See `Durability`.
         on_overdue: Called instead of exiting the process when a handler cannot be interrupted. The processor has been
             aborted by then.
         url: The URL of `engine`, whose source has the current password.
-        leaves_barrier: Asked before each run; see `UnitRunner`.
+        delays_barrier: Asked before each run; see `Durability`.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -71,10 +72,10 @@ class Processor:
         durable_commits: bool | None = None,
         on_overdue: Callable[[], None] | None = None,
         url: str = "",
-        leaves_barrier: Callable[[], bool] = lambda: False,
+        delays_barrier: Callable[[], bool] = lambda: False,
     ) -> None:
         install_listeners(consumer)
-        self._leaves_barrier = leaves_barrier
+        self._delays_barrier = delays_barrier
         self._url = url
         self._on_overdue = on_overdue
         self._consumer = consumer
@@ -85,12 +86,15 @@ class Processor:
         self._lock_wait = LockWait(lock_wait_seconds)
         self._ledger = Ledger(consumer.name, schema)
         self.gateway = Gateway(engine, self._ledger)
-        self._bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
         self._database: Database | None = None
         self._is_checked = consumer.database is None
         self._transactions = self._new_transactions()
         self.direct = DirectCaller(consumer, self._exit_overdue, self._request, self._admit)
         self.reporter = Reporter(consumer, self._limits)
+        self.barrier = Barrier(self.gateway, self._lock_wait, self.reporter)
+        bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
+        recovery = Recovery(consumer, self._lock_wait, self.reporter)
+        self._steps = Steps(consumer, bookkeeper, self.barrier, recovery, self.reporter)
         # Items of a run that an outage interrupted, by id(delivery). They carry job results and unrecorded failures.
         self._interrupted: dict[int, Item] = {}
         self._running: UnitRunner | None = None
@@ -146,10 +150,10 @@ class Processor:
         callbacks = Callbacks(
             stopping, progress, self._starting, self._exit_overdue, self._call_directly, self._admit, self._announce
         )
-        runner = self._runner(self._transactions, callbacks)
+        runner = self._runner(items, self._transactions, callbacks)
         self._running = runner
         try:
-            runner.run_units(items)
+            runner.run_units()
         except DatabaseUnavailable:
             for item in items:
                 if item.event is None:  # it has no ledger row, so the barrier cannot check its outcome
@@ -194,22 +198,10 @@ class Processor:
         return item.ledger_outcome is None
 
     def skip_duplicates(self, items: Sequence[Item]) -> None:
-        """Mark as DUPLICATE each job that the ledger shows as finished, cancelled or scheduled elsewhere."""
-        if not (ids := {item: item.event.id for item in items if item.event}):
-            return
-        with closing(self._transactions):
-            try:
-                # A row that the barrier finds is then durable.
-                stored = self._transactions.barrier(list(ids.values()), after_cancellations=True)
-            except psycopg.Error as error:
-                self._transactions.disconnect()
-                raise unavailable(error) from error
-        for item, event_id in ids.items():
-            outcome = stored.get(event_id)
-            # A retry that is refused admission still needs the transaction that deletes its row.
-            if outcome and not (item.leased_retry and (outcome == "waiting" or item.needs_admission)):
-                item.outcome = Outcome.DUPLICATE
-                item.ledger_outcome = outcome
+        """Before jobs are called without a transaction; see `Barrier.skip_finished_jobs`."""
+        if items:
+            with closing(self._transactions):
+                self.barrier.skip_finished_jobs(self._transactions, items)
 
     def for_another_thread(self, starting: Callable[[Sequence[Item]], None]) -> Processor:
         """Return a processor that uses its own connection, and shares the log limits of this one."""
@@ -271,7 +263,7 @@ class Processor:
         """Record that a process died while handling this delivery."""
         [item] = self.decode([delivery])
         item.fail(ProcessDied("process died while handling this event"), Cause.PROCESS)
-        self._runner(self._transactions, Callbacks()).run_units([item])
+        self._runner([item], self._transactions, Callbacks()).run_units()
         self._announce([item])
         return item
 
@@ -279,16 +271,14 @@ class Processor:
         """From another thread, before the process exits: roll back the open transaction and begin no other."""
         self._transactions.abort()
 
-    def _runner(self, transactions: Transactions, callbacks: Callbacks) -> UnitRunner:
-        return UnitRunner(
-            self._consumer,
-            transactions,
-            self._bookkeeper,
-            self.reporter,
-            callbacks,
+    def _runner(self, items: list[Item], transactions: Transactions, callbacks: Callbacks) -> UnitRunner:
+        durability = Durability(
             durable=self._durable,
-            leaves_barrier=self._leaves_barrier(),
+            has_jobs=self._consumer.has_queues,
+            owns_connection=transactions.owns_connection,
+            is_delayed=self._delays_barrier(),
         )
+        return UnitRunner(items, self._steps, transactions, durability, callbacks)
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
         """Record the failure of a handler that cannot be interrupted, and exit. Runs in the timeout thread."""
@@ -302,9 +292,8 @@ class Processor:
                 item = Item(items[0].delivery, items[0].event, items[0].handler, items[0].ordering_key)
                 item.entry = items[0].entry
                 item.fail(timeout, Cause.EVENT)
-                self._runner(OwnTransactions(self._engine, self._ledger, self._lock_wait), Callbacks()).run_units(
-                    [item]
-                )
+                transactions = OwnTransactions(self._engine, self._ledger, self._lock_wait)
+                self._runner([item], transactions, Callbacks()).run_units()
                 if item.outcome is LOCKED:
                     self.reporter.failure_not_written(item)
         except Exception as error:

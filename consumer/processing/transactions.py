@@ -7,15 +7,13 @@ For each unit, the runner calls::
     commit, or rollback after an error
     Invocation.close
 
-A commit that is not durable is lost, together with its ledger row, if PostgreSQL crashes before the next flush.
-`barrier` forces that flush. ``tests/consumer/processing/test_contract.py`` runs against both engines.
+``tests/consumer/processing/test_contract.py`` runs against both engines.
 """
 
 from __future__ import annotations
 
-import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -25,9 +23,11 @@ from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.processed import Insert
 from consumer.ledger.session import limit_statements
 from consumer.processing.containment import timeouts
+from consumer.processing.failures.errors import unavailable
 from consumer.processing.outcomes import JobResult
 from consumer.processing.planning import Unit
 from outbox.envelope import Envelope
+from outbox.errors import DatabaseUnavailable
 
 
 class Invocation(Protocol):
@@ -63,15 +63,14 @@ class Transactions(ABC):
 
     Attributes:
         raw: Executes ledger statements in the open transaction.
-        always_needs_barrier: Even a durable commit must pass the barrier before it is acknowledged.
         owns_connection: Handlers run on the consumer's connection, where session settings would reach later events.
         is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """
 
     raw: Connection
-    always_needs_barrier = False
-    owns_connection = False
+    owns_connection = True
     is_reused = False
+    _aborted = False
 
     @property
     @abstractmethod
@@ -112,28 +111,28 @@ class Transactions(ABC):
         """Return the context for the hooks and log handlers that follow a transaction."""
 
     @abstractmethod
-    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> Mapping[uuid.UUID, str]:
-        """Roll back, make every commit so far durable, and return the outcome of each event that is in the ledger.
-
-        The rows are checked because the server may have crashed or failed over since their commits. Behind a pooler,
-        that does not even close the connection.
-
-        Args:
-            after_cancellations: First wait for a cancellation in progress, whose rows are not visible yet.
-        """
-
-    @abstractmethod
     def close(self) -> None:
-        """Roll back and return the connections to their pools."""
+        """Roll back and return the connection to its pool."""
 
     @abstractmethod
     def disconnect(self) -> None:
-        """Discard the connections."""
+        """Discard the connection."""
 
     def repeat(self, run_next: Callable[[], bool]) -> None:
         """Call `run_next`, and again while it returns True. An engine may stop earlier."""
         while run_next():
             pass
+
+    def yield_to_barrier(self) -> None:
+        """Roll back, and leave the consumer's own connection to the barrier."""
+        self.rollback()
+        self._refuse_if_aborted()
+
+    def reconnect_or_raise(self, error: Exception) -> None:
+        """Discard the connection after a ledger error. Only on a new connection does the error prove an outage."""
+        self.disconnect()
+        if not self.is_reused:
+            raise unavailable(error) from error
 
     def check_same_server(self) -> None:  # noqa: B027
         """Raise DatabaseUnavailable if commits and the barrier reach different databases, as after a failover."""
@@ -141,8 +140,14 @@ class Transactions(ABC):
     def check_writable(self) -> None:  # noqa: B027
         """Raise DatabaseUnavailable unless the ledger accepts writes."""
 
-    def abort(self) -> None:  # noqa: B027
+    def abort(self) -> None:
         """From another thread: make PostgreSQL roll back the open transaction, and refuse to begin another."""
+        self._aborted = True
+
+    def _refuse_if_aborted(self) -> None:
+        """Call it after taking a connection, so that `abort` either sees that connection or is seen here."""
+        if self._aborted:
+            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
 
 
 def first_statement(ledger: Ledger, unit: Unit, lock_seconds: float) -> Insert | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import random
+import uuid
 import warnings
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Self, cast
 
@@ -13,14 +14,17 @@ from consumer.handlers import Consumer
 from consumer.handlers.validation import is_database
 from consumer.ledger import Ledger, OrderingKey
 from consumer.ledger.retries import POSTPONED
+from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.calls.wrapper import check_thread
 from consumer.processing.decoding import decode as decode_item
+from consumer.processing.durability import Durability
 from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.failures.recovery import Recovery
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.outcomes import Outcome
-from consumer.processing.runner import Callbacks, UnitRunner
+from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.testing.events import stream_fields
 from consumer.testing.joined import DatabaseTransactions
 from consumer.testing.ledger import MemoryLedger
@@ -35,6 +39,16 @@ from outbox.transport import Delivery
 from outbox.transport.naming import qualified, queue_of
 
 _SEEDS = 2**32
+
+
+class _MemoryBarrier(Barrier):
+    def __init__(self, ledger: MemoryLedger, reporter: ResultReporter) -> None:
+        self._ledger = ledger
+        self._lock_wait = LockWait(0)
+        self._reporter = reporter
+
+    def _execute(self, *_: object) -> Mapping[uuid.UUID, str]:
+        return self._ledger.processed.outcomes
 
 
 class Rehearsal:
@@ -58,9 +72,12 @@ class Rehearsal:
         self._transactions = SessionTransactions(session or (lambda: None), self._ledger)
         if consumer.database is not None and (session is None or is_database(session)):
             self._transactions = DatabaseTransactions(consumer, session or consumer.database, self._ledger)
-        self._bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._reporter.advise_on_parameters()
+        bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
+        barrier = _MemoryBarrier(self._ledger, self._reporter)
+        recovery = Recovery(consumer, LockWait(0), self._reporter)
+        self._steps = Steps(consumer, bookkeeper, barrier, recovery, self._reporter)
         self._receipts = 0
         self._lifespan = LifespanUser(consumer)
 
@@ -176,10 +193,8 @@ class Rehearsal:
     def _process(self, deliveries: Sequence[Delivery]) -> None:
         check_thread(self._consumer)
         items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
-        runner = UnitRunner(
-            self._consumer, self._transactions, self._bookkeeper, self._reporter, Callbacks(), durable=True
-        )
-        runner.run_units(items)
+        durability = Durability(durable=True, has_jobs=self._consumer.has_queues)
+        UnitRunner(items, self._steps, self._transactions, durability, Callbacks()).run_units()
         self._reporter.add_to_result(items)
         if any(item.outcome is Outcome.LOCKED for item in items):
             raise AssertionError("the session's transactions fail, so the failure cannot be recorded; see the log")

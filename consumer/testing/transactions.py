@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache
@@ -108,9 +107,6 @@ class SessionTransactions(Transactions):
 
     def after_transaction(self) -> AbstractContextManager[None]:
         return nullcontext()
-
-    def barrier(self, *_ids: object, **_options: object) -> Mapping[uuid.UUID, str]:
-        return self._ledger.processed.outcomes
 
     def _end(self, *, commit: bool) -> None:
         self._instrumentation.close()

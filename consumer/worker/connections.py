@@ -67,5 +67,5 @@ def create_processor(
         durable_commits=settings.durable_commits,
         on_overdue=on_overdue,
         url=settings.database_url.get_secret_value(),
-        leaves_barrier=lambda: context.acknowledgement_delay.is_active,
+        delays_barrier=lambda: context.acknowledgement_delay.is_active,
     )

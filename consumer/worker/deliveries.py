@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from consumer.ledger import LeasedRetry
+from consumer.processing.barrier import Barrier
 from consumer.processing.outcomes import DUPLICATE, LOCKED, PARKED, STALE, Item
 from consumer.worker.context import WorkerContext
 from consumer.worker.restores.checkpoints import Checkpointer
@@ -51,10 +52,8 @@ class Deliveries:
     Methods that reach a server raise TransportError or DatabaseUnavailable.
     """
 
-    def __init__(
-        self, context: WorkerContext, checkpointer: Checkpointer, on_commit_lost: Callable[[Item], None]
-    ) -> None:
-        self._on_commit_lost = on_commit_lost
+    def __init__(self, context: WorkerContext, checkpointer: Checkpointer, barrier: Barrier) -> None:
+        self._barrier = barrier
         self._group = context.consumer.name
         self._name = context.name
         self._transport = context.transport
@@ -154,7 +153,10 @@ class Deliveries:
         with self._lock:
             items = list(self._finished.values())
         if items:
-            self._pass_barrier(items)
+            if not self._barrier.confirm_delayed(items):
+                self._put_back_finished()
+                # As after any outage, the worker then verifies its checkpoints and reads the lists of lost events.
+                raise DatabaseUnavailable("PostgreSQL: the ledger lacks events that this worker has just committed")
             self._acknowledge(items)
         self._acknowledgement = Timer(math.inf)
 
@@ -171,21 +173,6 @@ class Deliveries:
         with self._lock:
             self._move(self.of(FINISHED), (FINISHED,), FETCHED)
             self._finished.clear()
-
-    def _pass_barrier(self, items: Sequence[Item]) -> None:
-        """Check that the consumer's own connection finds every commit. If not, all the deliveries run again."""
-        ids = {item: item.event.id for item in items if item.awaits_barrier and item.event}
-        if not ids:
-            return
-        missing = self._gateway.query(self._gateway.ledger.processed.pass_barrier, list(ids.values()))
-        if not missing:
-            return
-        self._put_back_finished()
-        for item, event_id in ids.items():
-            if event_id in missing:
-                self._on_commit_lost(item)
-        # As after any outage, the worker then verifies its checkpoints and reads the lists of lost events.
-        raise DatabaseUnavailable("PostgreSQL: the ledger lacks events that this worker has just committed")
 
     def _acknowledge(self, items: Sequence[Item]) -> None:
         deliveries = [item.delivery for item in items]

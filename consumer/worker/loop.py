@@ -153,7 +153,7 @@ class Worker:
         self._gaps = gaps = GapTracker(context, subscription, start_times.of)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
         self._listing = WorkerListing(context, progress.calls, lambda: self._checkpointer.server)
-        self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.reporter.commit_lost)
+        self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.barrier)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
         self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))

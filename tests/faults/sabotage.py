@@ -22,11 +22,11 @@ from consumer import Envelope
 from consumer.ledger import Entity, processed
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
+from consumer.processing.barrier import Barrier
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.own.transactions import OwnTransactions
-from consumer.processing.runner import UnitRunner
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.deliveries import FETCHED, RUNNING, Deliveries, claimed
@@ -92,21 +92,21 @@ def _misread_versions(change: Callable[[int], int | None]) -> None:
 def skips_barrier() -> None:
     """Acknowledge asynchronous commits without flushing or checking them."""
     _disable_checkpoints()
-    _patch(UnitRunner, "_confirm", lambda *_, **__: None)
+    _patch(Barrier, "confirm", lambda *_, **__: False)
 
 
 def skips_row_check() -> None:
     """Flush at the barrier, but ignore commits that PostgreSQL has lost."""
     _disable_checkpoints()
-    confirm, barrier = UnitRunner._confirm, OwnTransactions.barrier
+    confirm, execute = Barrier.confirm, Barrier._execute
     # The search for duplicates shares the query, and would drop events even without a crash.
-    _patch(UnitRunner, "_confirm", lambda self, items, **_: confirm(self, items))
-    _patch(OwnTransactions, "barrier", lambda self, ids, **_: dict.fromkeys(ids, "applied") | barrier(self, ids))
+    _patch(Barrier, "confirm", lambda self, transactions, items, **_: confirm(self, transactions, items))
+    _patch(Barrier, "_execute", lambda self, ids, *rest: dict.fromkeys(ids, "applied") | execute(self, ids, *rest))
 
 
 def skips_delayed_barrier() -> None:
     """Acknowledge the durable commits of ``database=`` without finding them on the consumer's own connection."""
-    _patch(Deliveries, "_pass_barrier", lambda *_: None)
+    _patch(Barrier, "confirm_delayed", lambda *_: True)
 
 
 def keeps_no_ledger() -> None:

@@ -13,10 +13,11 @@ A handler without a transaction executes `Entry.start` itself.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
-from consumer.processing.outcomes import Item
+from consumer.ledger.processed import Insert
+from consumer.processing.outcomes import Item, Outcome
 
 
 class JournaledConsumer(Consumer, ABC):
@@ -33,3 +34,16 @@ class JournaledConsumer(Consumer, ABC):
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
+
+
+def has_receivers(item: Item) -> bool:
+    return item.entry is not None and item.entry.has_receivers
+
+
+def closing_statements(outcomes: Mapping[Item, Outcome]) -> list[Insert]:
+    """Return the statements that record these outcomes, just before their COMMIT."""
+    statements = []
+    for item, outcome in outcomes.items():
+        if item.entry:
+            statements += item.entry.end(item, outcome)
+    return statements

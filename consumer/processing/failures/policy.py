@@ -55,7 +55,7 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
         attempts += 1
     starts = 0
     if failure.cause in CRASH_REASONS:
-        starts = item.leased_retry.starts if item.leased_retry else item.delivery.count
+        starts = item.starts
     safe = SafeError(failure.error)
     text = safe.summary() + _location_suffix(failure.error, item.handler) + failure.advice_suffix
     kind = class_name(failure.error)

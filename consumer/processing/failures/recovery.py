@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from weakref import WeakKeyDictionary, WeakSet
+
 from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
 from consumer.processing.bookkeeping import LockWait
@@ -20,15 +22,18 @@ _MAX_RERUNS = 4
 class Recovery:
     """Its methods follow the rollback, and return the units to run next in place of the failed one."""
 
-    def __init__(self, consumer: Consumer, transactions: Transactions, lock_wait: LockWait, reporter: Reporter) -> None:
+    def __init__(self, consumer: Consumer, lock_wait: LockWait, reporter: Reporter) -> None:
         self._consumer = consumer
-        self._transactions = transactions
         self._lock_wait = lock_wait
         self._reporter = reporter
+        # An item keeps these through an outage, which its own handler may have caused.
+        self._reruns = WeakKeyDictionary[Item, int]()  # immediate retries after a deadlock or serialization failure
+        self._reconnected = WeakSet[Item]()  # it has had its one immediate retry on a new connection
 
-    def after_handler_error(self, unit: Unit, running: Unit, error: Exception) -> list[Unit]:
+    def after_handler_error(
+        self, transactions: Transactions, unit: Unit, running: Unit, error: Exception
+    ) -> list[Unit]:
         """Recover from an error of the handler or of its commit. `running` are the items that the handler received."""
-        transactions = self._transactions
         item = running[0]
         if requested_delay(error) is not None and not item.on_dead:
             # The whole unit: splitting it, or running its superseded versions, would call the service again.
@@ -38,12 +43,12 @@ class Recovery:
         is_lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
         if is_lost and self._consumer.has_queues and errors.exceeded_transaction_limit(error):
             is_lost = False  # the job's own duration is the cause
-            item.reconnected = True
-        if _take_rerun(item, error):
+            self._reconnected.add(item)
+        if self._take_rerun(item, error):
             return [unit]
-        if is_lost and not item.reconnected:  # that says nothing about this event, unless it happens again
+        if is_lost and item not in self._reconnected:  # only a second loss says anything about this event
             transactions.disconnect()
-            item.reconnected = True
+            self._reconnected.add(item)
             return [unit]
         # An earlier handler's settings may be the cause. That is only a suspicion, so the attempt still counts.
         if transactions.owns_connection and transactions.is_reused and errors.may_be_caused_by_settings(error):
@@ -60,23 +65,23 @@ class Recovery:
             return [[item], others]
         return [[item]]
 
-    def after_ledger_error(self, unit: Unit, error: Exception) -> list[Unit]:
+    def after_ledger_error(self, transactions: Transactions, unit: Unit, error: Exception) -> list[Unit]:
         """Recover from an error of the consumer's own statements.
 
         Raises:
             DatabaseUnavailable: The error is an outage.
         """
         item = unit[0]
-        if _take_rerun(item, error):
+        if self._take_rerun(item, error):
             return [unit]
         timed_out = errors.timed_out(error)
         if timed_out:
             if errors.sqlstate(error) != errors.LOCK_TIMEOUT:  # possibly a handler's statement_timeout
-                self._transactions.disconnect()
-            self._transactions.check_writable()  # a lock on the whole table is an outage
+                transactions.disconnect()
+            transactions.check_writable()  # a lock on the whole table is an outage
             self._lock_wait.shorten()
-        elif self._transactions.is_reused or errors.is_ledger_outage(error):
-            self.reconnect_or_raise(error)
+        elif transactions.is_reused or errors.is_ledger_outage(error):
+            transactions.reconnect_or_raise(error)
             return [unit]
         if len(unit) > 1:
             return _halves(unit)
@@ -88,19 +93,13 @@ class Recovery:
         item.outcome = LOCKED
         return []
 
-    def reconnect_or_raise(self, error: Exception) -> None:
-        """Discard the connection after a ledger error. Only on a new connection does the error prove an outage."""
-        self._transactions.disconnect()
-        if not self._transactions.is_reused:
-            raise errors.unavailable(error) from error
-
-
-def _take_rerun(item: Item, error: Exception) -> bool:
-    """Use one of the item's immediate retries, if the error calls for it."""
-    if not errors.can_rerun(error) or item.reruns >= _MAX_RERUNS:
-        return False
-    item.reruns += 1
-    return True
+    def _take_rerun(self, item: Item, error: Exception) -> bool:
+        """Use one of the item's immediate retries, if the error calls for it."""
+        reruns = self._reruns.get(item, 0)
+        if not errors.can_rerun(error) or reruns >= _MAX_RERUNS:
+            return False
+        self._reruns[item] = reruns + 1
+        return True
 
 
 def _halves(unit: Unit) -> list[Unit]:

@@ -5,15 +5,11 @@ One event's COMMIT shares a round trip with the next event's ledger insert and f
 The connection is the application's, which could put it in autocommit mode. A ledger row would then commit without its
 effect, so `begin` returns only if the server reports an open transaction. The insert that `begin` itself sends shares
 a script with a SAVEPOINT, and outside a transaction PostgreSQL rolls back that whole script.
-
-The barrier runs on the consumer's own connection: one flush covers the whole server. It also precedes the
-acknowledgement of durable commits, because it proves that both connections still reach the same server.
 """
 
 from __future__ import annotations
 
 import math
-import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar, cast
@@ -26,10 +22,11 @@ from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts, forget_prepared
-from consumer.ledger.session import describe
+from consumer.ledger.session import Description, describe
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
+from consumer.processing.gateway import Gateway, in_autocommit
 from consumer.processing.joined.database import Database
 from consumer.processing.joined.drivers import Driver
 from consumer.processing.joined.greenlets import outside_loop, repeat_on_loop
@@ -37,7 +34,6 @@ from consumer.processing.joined.invocation import JoinedInvocation
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
-from consumer.processing.own.transactions import OwnTransactions
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox import clock
@@ -68,7 +64,7 @@ class JoinedTransactions(Transactions):
         url: The consumer's own, for `Watch`.
     """
 
-    always_needs_barrier = True
+    owns_connection = False
 
     def __init__(
         self,
@@ -80,15 +76,13 @@ class JoinedTransactions(Transactions):
     ) -> None:
         self._url = url
         self._database = database
-        self._engine = engine
         self._ledger = ledger
         self._lock_wait = lock_wait
-        self._own = OwnTransactions(engine, ledger, lock_wait, runs_handlers=False)
+        self._gateway = Gateway(engine, ledger)
         self._scripts = InsertScripts()
         self._has_started = False  # `repeat` has asked whether statements may be prepared
         self._catalog = Catalog()
         self._catalog_read_at = -math.inf
-        self._aborted = False  # `abort` was called
         # The connection.
         self._driver: Driver | None = None
         self._is_lost = False  # the last one was discarded
@@ -177,8 +171,7 @@ class JoinedTransactions(Transactions):
             self._driver.watch.url = self._url
             self._driver.handler_watch.url = self._url
         driver = self._driver
-        if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
-            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
+        self._refuse_if_aborted()
         if driver.is_in_test or not driver.is_postgresql:
             raise SettingsError(
                 "database: a worker needs PostgreSQL connections of its own, outside a test's transaction; bind "
@@ -201,7 +194,7 @@ class JoinedTransactions(Transactions):
             self._first_savepoints += 1
         driver.is_reused = True
         loan = Loan(driver, self._catalog, depth=self._first_savepoints, schema=self._ledger.schema)
-        self._invocation = JoinedInvocation(handler, self._database(), loan, self._engine)
+        self._invocation = JoinedInvocation(handler, self._database(), loan, self._gateway.engine)
         return self._invocation
 
     def trial_invocation(self, handler: Registered) -> JoinedInvocation:
@@ -214,7 +207,8 @@ class JoinedTransactions(Transactions):
     def repeat(self, run_next: Callable[[], bool]) -> None:
         """With an async driver, run the units on the event loop, which saves the switches between threads."""
         if not self._has_started:
-            self._scripts.may_prepare = self._own.prepares_statements()
+            with self._gateway.autocommit() as raw:  # it shows whether the settings, and any pooler, allow that
+                self._scripts.may_prepare = raw.prepare_threshold is not None
             self._has_started = True
         if self._database().is_async:
             repeat_on_loop(run_next)
@@ -295,43 +289,42 @@ class JoinedTransactions(Transactions):
             except psycopg.Error:
                 self._release(discard=True)
 
-    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> dict[uuid.UUID, str]:
-        self.rollback()
-        self.is_reused = False
-        return self._own.barrier(ids, after_cancellations=after_cancellations)
-
     def check_same_server(self) -> None:
         self.connect()
-        self.check_writable()
         theirs = describe(self.raw)
-        ours = outside_loop(describe, self._own.raw)
         self.rollback()
-        outside_loop(self._own.rollback)
-        if theirs.identity != ours.identity:
-            self.disconnect()  # either may have outlived a change of address
-            raise DatabaseUnavailable(
-                f"the application's database ({theirs.address}) is no longer the one that the consumer's own "
-                f"connection reaches ({ours.address}); check where both addresses lead"
-            )
+        try:
+            outside_loop(self._compare_server, theirs)
+        except DatabaseUnavailable:
+            self.disconnect()
+            raise
+
+    def _compare_server(self, theirs: Description) -> None:
+        self.check_writable()
+        with self._gateway.connection() as connection:
+            ours = describe(in_autocommit(connection))
+            if theirs.identity != ours.identity:
+                connection.invalidate()  # either connection may have outlived a change of address
+                raise DatabaseUnavailable(
+                    f"the application's database ({theirs.address}) is no longer the one that the consumer's own "
+                    f"connection reaches ({ours.address}); check where both addresses lead"
+                )
 
     def check_writable(self) -> None:
-        outside_loop(self._own.check_writable)
+        outside_loop(self._gateway.query, self._ledger.processed.insert, ())
 
     def close(self) -> None:
         self._release(discard=False)
-        self._own.close()
         with suppress(SettingsError):  # `connect` has reported it
             self._database().end_fetch()
 
     def disconnect(self) -> None:
         self._release(discard=True)
-        self._own.disconnect()
 
     def abort(self) -> None:
-        self._aborted = True
+        super().abort()
         if driver := self._driver:
             driver.abort()
-        self._own.abort()
 
     def _release(self, *, discard: bool) -> None:
         if not discard:

@@ -7,8 +7,7 @@ reply to that insert, and `begin` uses the reply instead of sending the insert a
 from __future__ import annotations
 
 import select
-import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 import psycopg
@@ -20,28 +19,24 @@ from consumer.handlers import Registered
 from consumer.ledger import InsertResult, Ledger
 from consumer.ledger.processed import Insert
 from consumer.ledger.session import set_local
-from consumer.ledger.statements import execute, numbered
+from consumer.ledger.statements import execute
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
-from consumer.processing.gateway import connect, driver_connection
+from consumer.processing.gateway import connect, driver_connection, pipeline_of
 from consumer.processing.own.django_orm import Aliases, AliasFinder
 from consumer.processing.own.engine_settings import EngineSettings, read_engine_settings
 from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.planning import Unit, has_handler
-from consumer.processing.sql.pipeline import Pipeline, Statement, begin_statement
+from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Statement, begin_statement
 from consumer.processing.transactions import Transactions, first_statement, statement_limit
 from outbox import clock
-from outbox.errors import DatabaseUnavailable
 from outbox.postgres import watchdog
 from outbox.postgres.connections import shut_down
 
-_BEGIN_READ_COMMITTED = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")
-_COMMIT = Statement(b"COMMIT")
 _ASYNCHRONOUS_COMMIT = Statement(b"SET LOCAL synchronous_commit = off")
 #: The position of the ledger insert among the statements of `_opening`, after BEGIN.
 _LEDGER_INSERT = 1
-#: Keys in Connection.info, which lasts as long as the driver connection.
-_PIPELINE = "consumer.pipeline"
+#: A key in Connection.info, which lasts as long as the driver connection.
 _USED = "consumer.used"
 #: Time allowed for a cancel request to reach PostgreSQL.
 _CANCEL_SECONDS = 2.0
@@ -52,10 +47,7 @@ class OwnTransactions(Transactions):
 
     Args:
         application: Returns the current engine of ``session_factory``, whose settings handlers get.
-        runs_handlers: If false, Django's databases are not examined.
     """
-
-    owns_connection = True
 
     def __init__(
         self,
@@ -63,16 +55,14 @@ class OwnTransactions(Transactions):
         ledger: Ledger,
         lock_wait: LockWait,
         application: Callable[[], sqlalchemy.Engine | None] = lambda: None,
-        *,
-        runs_handlers: bool = True,
     ) -> None:
         self._application = application
-        self._runs_handlers = runs_handlers
         self._settings = EngineSettings()
         self._engine = engine
         self._ledger = ledger
         self._lock_wait = lock_wait
         self._connection: sqlalchemy.Connection | None = None
+        self._is_lost = False  # the last connection was discarded
         self._invocation: OwnInvocation | None = None
         self._alias_finder = AliasFinder()
         self._django: Aliases | None = None
@@ -80,11 +70,12 @@ class OwnTransactions(Transactions):
         self._chained_unit: Unit | None = None
         self._chained_reply: PGresult | psycopg.Error | None = None
         self._has_statement_limit = False  # the transaction's opening included `statement_limit`
-        self._aborted = False
 
     @property
     def is_connected(self) -> bool:
-        return self._connection is not None and not self.raw.closed
+        if self._connection is None:
+            return not self._is_lost
+        return not self.raw.closed
 
     @property
     def is_chained(self) -> bool:
@@ -104,7 +95,7 @@ class OwnTransactions(Transactions):
             results, error = self._pipeline.execute(opening)
             reply = error or results[_LEDGER_INSERT]
         elif not has_handler(unit):  # only handlers need their own isolation level
-            _, error = self._pipeline.execute([_BEGIN_READ_COMMITTED])
+            _, error = self._pipeline.execute([BEGIN_READ_COMMITTED])
             if error:
                 raise error
             return None
@@ -135,12 +126,12 @@ class OwnTransactions(Transactions):
         returned_statement = self._invocation and self._invocation.returned
         self._invocation = None
 
-        closing = [self._encode(*statement) for statement in journal]
+        closing = [self._pipeline.encode(*statement) for statement in journal]
         if returned_statement:
             closing.append(returned_statement)
         if not durable:
             closing.append(_ASYNCHRONOUS_COMMIT)
-        closing.append(_COMMIT)
+        closing.append(COMMIT)
 
         opening: list[Statement] = []
         if following and self._is_unmodified(self._connection):
@@ -162,6 +153,9 @@ class OwnTransactions(Transactions):
     @contextmanager
     def after_transaction(self) -> Iterator[None]:
         """Make the connection read-only for the hooks. They may load objects, but a write would be rolled back."""
+        if self._connection is None:
+            yield
+            return
         raw = self.raw
         read_only = raw.read_only
         if self.is_connected:
@@ -189,25 +183,10 @@ class OwnTransactions(Transactions):
         except DATABASE_ERRORS:
             self.disconnect()
 
-    def barrier(self, ids: Sequence[uuid.UUID], *, after_cancellations: bool = False) -> dict[uuid.UUID, str]:
-        self.rollback()
-        self._connect()
-        statements = [_BEGIN_READ_COMMITTED]
-        if after_cancellations:
-            statements.append(self._encode(*self._ledger.processed.wait_for_cancellations()))
-        check = self._encode(*self._ledger.processed.barrier(ids, self._lock_wait.seconds))
-        results, error = self._pipeline.execute([*statements, check, _COMMIT])
-        if error:
-            raise error
-        *_, rows, _ = results
-        return {
-            ids[int(rows.get_value(n, 0) or 0)]: (rows.get_value(n, 1) or b"").decode() for n in range(rows.ntuples)
-        }
-
-    def prepares_statements(self) -> bool:
-        """Return whether the settings, and any pooler, allow prepared statements."""
-        self._connect()
-        return self.raw.prepare_threshold is not None
+    def yield_to_barrier(self) -> None:
+        self.close()
+        self._is_lost = False  # the barrier checks what was committed before the loss
+        self._refuse_if_aborted()
 
     def check_writable(self) -> None:
         self._connect()
@@ -228,6 +207,7 @@ class OwnTransactions(Transactions):
     def disconnect(self) -> None:
         connection = self._connection
         self._connection = None
+        self._is_lost = True
         self._invocation = None
         self._chained_unit = None
         self._chained_reply = None
@@ -236,7 +216,7 @@ class OwnTransactions(Transactions):
             connection.close()
 
     def abort(self) -> None:
-        self._aborted = True
+        super().abort()
         if self._connection is None:
             return
         with suppress(psycopg.Error, OSError):
@@ -259,8 +239,7 @@ class OwnTransactions(Transactions):
             self.close()
         if self._connection is None:
             self._connection = self._check_out()
-        if self._aborted:  # after the assignment, so that `abort` either sees the connection or is seen here
-            raise DatabaseUnavailable("this process is exiting and cannot begin a transaction")
+        self._refuse_if_aborted()
         self.is_reused = _USED in self._info
 
     def _check_out(self) -> sqlalchemy.Connection:
@@ -270,7 +249,7 @@ class OwnTransactions(Transactions):
         raw = driver_connection(connection)
         self.raw = raw
         try:
-            self._django = self._alias_finder.find(raw) if self._runs_handlers else None
+            self._django = self._alias_finder.find(raw)
             if application not in (self._settings.engine, self._engine):
                 self._settings = read_engine_settings(application, raw)
             self._settings.configure(raw)
@@ -278,9 +257,10 @@ class OwnTransactions(Transactions):
             connection.invalidate()
             connection.close()
             raise unavailable(error) from error
+        self._is_lost = False
         self._info = connection.info
         self._watch: watchdog.Watch = watchdog.watch(raw)
-        self._pipeline: Pipeline = self._info.setdefault(_PIPELINE, Pipeline(raw, self._watch))
+        self._pipeline = pipeline_of(connection)
         self._options = connection.get_execution_options()
         self._begin = Statement(begin_statement(raw).encode())
         return connection
@@ -296,16 +276,9 @@ class OwnTransactions(Transactions):
         if not insert:
             return []
         try:
-            return [self._begin, self._encode(*insert), *limit]
+            return [self._begin, self._pipeline.encode(*insert), *limit]
         except UnicodeEncodeError:  # psycopg reports it in the event's own transaction
             return []
-
-    def _encode(self, statement: str, values_by_name: Mapping[str, str]) -> Statement:
-        text, names = numbered(statement)
-        values = [values_by_name[name] for name in names]
-        is_ascii = text.isascii() and "".join(values).isascii()
-        encoding = "ascii" if is_ascii else self.raw.info.encoding  # looking up the connection's encoding is slow
-        return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
 
 def _cancel(request: PGcancelConn) -> None:

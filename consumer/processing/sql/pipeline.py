@@ -10,7 +10,7 @@ import secrets
 import select
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import psycopg
 from psycopg.abc import AdaptContext
@@ -34,6 +34,10 @@ class Statement(NamedTuple):
     formats: Sequence[int] | None = None
 
 
+BEGIN_READ_COMMITTED: Final = Statement(b"BEGIN ISOLATION LEVEL READ COMMITTED")
+COMMIT: Final = Statement(b"COMMIT")
+
+
 class Pipeline:
     """Executes statements on one connection. Those with values are prepared if the connection prepares statements.
 
@@ -46,6 +50,14 @@ class Pipeline:
         self._watch = watch or nullcontext()
         self._prepares = raw.prepare_threshold is not None
         self._prepared: dict[object, bytes] = {}
+
+    def encode(self, statement: str, values_by_name: Mapping[str, str]) -> Statement:
+        """Encode a ledger statement, whose values are all text."""
+        text, names = numbered(statement)
+        values = [values_by_name[name] for name in names]
+        is_ascii = text.isascii() and "".join(values).isascii()
+        encoding = "ascii" if is_ascii else self._raw.info.encoding  # looking up the connection's encoding is slow
+        return Statement(text.encode(encoding), [value.encode(encoding) for value in values])
 
     def execute(self, statements: Sequence[Statement]) -> tuple[list[PGresult], psycopg.Error | None]:
         """Return the results of the statements up to the first error, and that error. The rest are not executed."""

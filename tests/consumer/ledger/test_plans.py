@@ -112,7 +112,7 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
         "insert_from_backlog": lambda: connection.execute(*processed.insert_from_backlog(old_id, key, retry, 1)),
         "insert": lambda: processed.insert(connection, [event.id, *old_ids]),
         "insert_waiting": lambda: processed.insert_waiting(connection, old_ids),
-        "barrier": lambda: processed.pass_barrier(connection, old_ids),
+        "barrier": lambda: connection.execute(*processed.barrier(old_ids, 1)),
         "would_remember": lambda: processed.would_remember(connection, origin, origin),
         "mark": lambda: processed.mark(connection, old_ids, "stale"),
         "lock_versions": lambda: versions.lock(connection, entities),

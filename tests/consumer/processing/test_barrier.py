@@ -180,7 +180,7 @@ def test_acknowledged_events_survive_a_crash(system: System) -> None:
 def test_commits_lost_before_the_barrier_run_again(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
-    before("barrier", system.crash)
+    before("yield_to_barrier", system.crash)
     assert process_group(worker) == {APPLIED: 3}
     assert (system.lost, system.calls) == ([3], [1, 2, 3, 1, 2, 3])
     system.assert_durable(1, 2, 3)
@@ -191,7 +191,7 @@ def test_commits_lost_before_the_barrier_run_again(system: System, before: Befor
 def test_the_barrier_detects_a_crash_that_leaves_the_connection_open(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
-    connections = before("barrier", system.crash)
+    connections = before("yield_to_barrier", system.crash)
     assert worker.run_once() == {APPLIED: 3}
     assert system.lost == [3]
     assert not connections[0].closed
@@ -202,7 +202,7 @@ def test_the_barrier_detects_a_crash_that_leaves_the_connection_open(system: Sys
 def test_nothing_is_acknowledged_while_the_barrier_cannot_run(system: System, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
-    before("barrier", system.server.kill)
+    before("yield_to_barrier", system.server.kill)
     with pytest.raises(DatabaseUnavailable):
         worker.run_once()
     system.server.start()
@@ -216,7 +216,7 @@ def test_a_stopping_worker_does_not_acknowledge_lost_commits(system: System, bef
     worker = system.worker()
     system.publish(1, 2, 3)
     before("commit", worker.stop, nth=2)
-    before("barrier", system.crash)
+    before("yield_to_barrier", system.crash)
     assert not worker.run_once()
     assert (system.lost, system.pending()) == ([2], 3)
 
@@ -278,12 +278,12 @@ def test_a_duplicate_of_another_workers_unflushed_commit(system: System, before:
 
     first, second = system.worker(), system.worker()
     system.publish(1, 2)
-    before("barrier", interrupt)
+    before("yield_to_barrier", interrupt)
     with pytest.raises(KeyboardInterrupt):
         first.run_once()
     system.publish(1)
     if crashes_first:
-        before("barrier", system.crash)
+        before("yield_to_barrier", system.crash)
     assert process_group(second) == {APPLIED if crashes_first else DUPLICATE: 1}
     assert system.pending() == 2
     system.crash()
@@ -314,7 +314,7 @@ def test_a_lost_message_repeats_no_effect(system: System, request_text: bytes, w
 
 @pytest.mark.long
 def test_a_lone_event_commits_durably_without_a_barrier(system: System, before: Before) -> None:
-    worker, barriers = system.worker(), before("barrier")
+    worker, barriers = system.worker(), before("yield_to_barrier")
     system.publish(1)
     assert process_group(worker) == {APPLIED: 1}
     assert not barriers
@@ -376,7 +376,7 @@ def test_a_short_job_is_reported_only_once_it_is_durable(system, before, monkeyp
         with open_job_admin(settings, "public") as admin:
             return list(map(status_of, admin.find_jobs([str(job.id) for job in jobs], ["clerk"], ["payouts"])))
 
-    before("barrier", lambda: (at_crash.extend(statuses()), system.crash()))
+    before("yield_to_barrier", lambda: (at_crash.extend(statuses()), system.crash()))
     with closing(ListTransport.from_url(redis_url, prefix=prefix)) as queues:
         enqueue(queues, *jobs)
     assert process_group(worker) + process_group(worker) == {APPLIED: 5}  # the first fetch has one job

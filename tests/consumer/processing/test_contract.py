@@ -6,12 +6,15 @@ from sqlalchemy import event, text
 
 from consumer import Consumer
 from consumer.ledger import InsertResult, Ledger
+from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.decoding import decode
 from consumer.processing.failures.policy import ProcessingLimits
+from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.startup import open_database
 from consumer.processing.joined.transactions import JoinedTransactions
+from consumer.processing.outcomes import Item
 from consumer.processing.own.transactions import OwnTransactions
 from outbox.errors import DatabaseUnavailable, HandlerMisuse
 from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
@@ -26,6 +29,7 @@ class Engine:
 
     def __init__(self, bank, driver):
         arguments = bank.engine(), Ledger("bank"), LockWait(2)
+        self.barrier = Barrier(Gateway(*arguments[:2]), LockWait(2), reporter=None)
         self.then, is_async = lambda session: None, driver in ASYNC_DRIVERS
         if driver == "own":
             self.consumer = Consumer("bank", topics=["bank"])
@@ -62,8 +66,9 @@ class Engine:
         assert self.invocation.close(committed=True) == []
 
     def stored(self, *units):
-        outcomes = self.transactions.barrier([unit[0].event.id for unit in units])
-        return [outcomes.get(unit[0].event.id) for unit in units]
+        items = [Item(unit[0].delivery, unit[0].event) for unit in units]
+        self.barrier.confirm(self.transactions, items, search_duplicates=True)
+        return [item.ledger_outcome for item in items]
 
 
 @pytest.fixture(params=["own", *SYNC_DRIVERS, *ASYNC_DRIVERS])

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from consumer.processing.barrier import Barrier
 from consumer.processing.outcomes import APPLIED, LOCKED, Item
 from consumer.worker.deliveries import BLOCKED, FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
 from outbox.errors import StaleConsumer, TransportUnavailable
@@ -27,7 +28,7 @@ class Scene:
             transport=self.transport,
             stopping=self.stopping,
         )
-        self.owned = Deliveries(context, checkpointer=self, on_commit_lost=None)
+        self.owned = Deliveries(context, checkpointer=self, barrier=Barrier(None, None, None))
         self.a, self.b, self.c = self.transport.read("group", "me", ["t"], 3, 0)
         self.owned.add([self.a, self.b, self.c])
 

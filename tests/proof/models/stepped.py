@@ -202,29 +202,29 @@ class SteppedWorker(Stepped):
         processor = self._worker._processor
         for name in ("seconds", "_longest"):
             _replace(processor._lock_wait, name, 0.02)  # suspended workers hold ledger rows
-        barrier = processor._transactions.barrier
+        yield_to_barrier = processor._transactions.yield_to_barrier
 
-        def stops_before_barrier(ids: Any) -> Any:
+        def stops_before_barrier() -> None:
             self.reach("before barrier")
-            return barrier(ids)
+            yield_to_barrier()
 
-        _replace(processor._transactions, "barrier", stops_before_barrier)
+        _replace(processor._transactions, "yield_to_barrier", stops_before_barrier)
         self._delay_acknowledgements()
 
     def _delay_acknowledgements(self) -> None:
         delay = self._worker._acknowledgement_delay
         seconds_for = delay.seconds_for
-        pass_barrier = self._worker._deliveries._pass_barrier
+        confirm_delayed = self._worker._processor.barrier.confirm_delayed
 
         def seconds_unless_suspended(*arguments: Any) -> float:
             return 0.0 if self._stop_at in self._ACKNOWLEDGEMENT_POINTS else seconds_for(*arguments)
 
-        def stops_before_barrier(items: Any) -> None:
+        def stops_before_barrier(items: Any) -> bool:
             self.reach("before delayed barrier")
-            pass_barrier(items)
+            return confirm_delayed(items)
 
         _replace(delay, "seconds_for", seconds_unless_suspended)
-        _replace(self._worker._deliveries, "_pass_barrier", stops_before_barrier)
+        _replace(self._worker._processor.barrier, "confirm_delayed", stops_before_barrier)
         delay.activate()
 
     def shut_down(self) -> None:

@@ -30,7 +30,9 @@ _SOURCES = {
     "consumer/ledger/operator/{}.py": "actions operations selection sequences",
     "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
-    "consumer/processing/{}.py": "runner durability bookkeeping planning outcomes decoding processor",
+    "consumer/processing/{}.py": (
+        "runner barrier durability bookkeeping planning unit_queue outcomes decoding processor"
+    ),
     "consumer/processing/failures/{}.py": "recovery policy",
     "consumer/processing/ordering/{}.py": "version_rules",
     "consumer/processing/sql/{}.py": "pipeline",

@@ -142,7 +142,7 @@ def test_a_fault_among_prepared_ledger_inserts_repeats_no_effect(system: JoinedS
     process_group(worker)
     system.publish(*range(2, 11))
     if fault == "crash":
-        before("barrier", system.crash)
+        before("yield_to_barrier", system.crash)
     system.proxy.cut_at(b"EXECUTE consumer_", lambda n: fault if n == 1 and fault != "crash" else None)
     assert process_group(worker) == {APPLIED: 9}
     assert (system.proxy.cuts, system.lost) == ((0, [9]) if fault == "crash" else (1, []))
@@ -176,7 +176,7 @@ def test_acknowledged_events_survive_a_crash(system: JoinedSystem, monkeypatch: 
 def test_commits_lost_before_the_barrier_run_again(system: JoinedSystem, before: Before) -> None:
     worker = system.worker()
     system.publish(1, 2, 3)
-    before("barrier", system.crash)
+    before("yield_to_barrier", system.crash)
     assert process_group(worker) == {APPLIED: 3}
     assert (system.lost, system.calls) == ([3], [1, 2, 3, 1, 2, 3])
     system.assert_durable(1, 2, 3)
