@@ -1,30 +1,25 @@
 """Turn deliveries into outcomes. Nothing in this package talks to Redis.
 
-A handler cannot tell how many events were read with its own: each call has its own transaction and Session::
+A handler cannot tell how many events were read with its own: each call has its own transaction and Session. The modules
+at the top level are the main path, which `runner` holds from top to bottom::
 
-    for each delivery, in stream order:                      planning, runner
-        BEGIN; insert the ledger row; advance the version    the engine, bookkeeping
-        call the handler with a new Session                  the engine
-        COMMIT, usually without waiting for the disk         the engine
-    barrier: wait for the disk and check the ledger rows     the engine
+    decode each delivery into an item                        processor, decoding, outcomes
+    for each item, in stream order:                          planning, unit_queue
+        BEGIN; insert the ledger row; advance the version    transactions, bookkeeping
+        call the handler with a new Session                  transactions
+        COMMIT, usually without waiting for the disk         transactions, durability
+    wait for the disk and check the ledger rows              barrier, gateway
 
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
 
-* `planning`, `runner`, `key_order`: divide a fetch into units, and run them.
-* `durability`: which commits wait for the disk. `recovery`: what follows a transaction that failed.
-* `transactions`: the interface of an engine, which runs the transactions and the handler calls in them.
-* `own`, `joined`: the engines, on the consumer's own connection and on the application's (``database=``).
-* `calls`: jobs without a transaction, the lifespan, and the statistics of all calls.
-* `bookkeeping`, `version_rules`, `on_dead`: write ledger rows, versions, retries and dead letters.
-* `journal`: a consumer's own record of each job.
-* `errors`, `outcomes`, `reporting`, `advice`: classify a failure, choose between retry and dead letter, and log it.
-* `gateway`: the consumer's own connections, and the worker's other queries.
+`transactions` is the interface of an engine. A consumer uses one of two, which do not import each other:
 
-Both engines use:
+* `joined`: runs handlers on the application's connection, for ``Consumer(database=…)``.
+* `own`: runs them on the consumer's own connection.
 
-* `wrapper`, `containment`, `aio`, `django_requests`: the context of a call, its timeout, and async calls.
-* `django_atomic`, `django_thread`: show the event's transaction to Django's add-ons, such as query caches.
-* `other_connections`: reports writes that are outside the transaction.
-* `sql_lexer`, `sql_text`: divide SQL into statements, and recognize transaction control.
-* `pipeline`: sends several statements per round trip.
+The other packages each serve one purpose:
+
+* `failures`: what follows an error. `ordering`: order by key and by version.
+* `calls`, `containment`, `aio`: the context of a call, its timeout, and async calls.
+* `django_support`: what both engines do for Django. `sql`: reads and pipelines statements.
 """

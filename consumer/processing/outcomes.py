@@ -126,9 +126,9 @@ class Entry(Protocol):
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Item:
-    """A delivery and its processing state. Only the steps named above a group of fields assign them."""
+    """A delivery and its processing state. The fields are grouped by the step that owns them."""
 
-    # Decoding. A journal may then replace the handler.
+    # Decoding, and a journal's `load`.
     delivery: Delivery
     event: Envelope | None = None  # None if the delivery cannot be decoded
     handler: Registered | None = None

@@ -256,6 +256,14 @@ def test_source_layout_names_directories_that_exist() -> None:
         assert (ROOT / line.split()[0]).is_dir(), line
 
 
+def test_path_of_an_event_names_functions_in_their_files() -> None:
+    steps = re.findall(r"\| `(\S+\.py)` \| `(\w+)\.(\w+)` \|", (ROOT / "CONTRIBUTING.md").read_text())
+    assert steps
+    for path, owner, function in steps:
+        source = (ROOT / path).read_text()
+        assert re.search(rf"^class {owner}\b.*^    def {function}\(", source, re.MULTILINE | re.DOTALL), path
+
+
 @pytest.mark.parametrize("name", ["CONTRIBUTING.md", "INTERNALS.md", "tests/README.md"])
 def test_contributor_page_names_files_that_exist(name: str) -> None:
     page = (ROOT / name).read_text()

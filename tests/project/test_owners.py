@@ -25,6 +25,9 @@ def sources():
         (r"sys\.executable", ["outbox/cli/interpreter.py"]),
         (r"""\.wait = |wait=wait\b|\["wait"\]|del \w+\.wait\b""", ["outbox/postgres/watchdog.py"]),
         (r"addaudithook", []),
+        (r"processed\.barrier\(", ["consumer/processing/barrier.py"]),
+        (r"\.reverted = ", ["consumer/processing/barrier.py"]),
+        (r"\.in_doubt = ", ["consumer/processing/runner.py"]),
     ],
 )
 def test_mechanism_has_one_owner(pattern, owners):

@@ -29,6 +29,7 @@ from outbox.embedded import PostgresServer, postgres_servers
 from outbox.envelope import QUEUE_PREFIX, uuid7
 from outbox.errors import DatabaseUnavailable
 from outbox.jobs import enqueue
+from outbox.postgres import connections
 from outbox.postgres import connections as postgres_connections
 from outbox.postgres import schema as schemas
 from outbox.transport import Delivery, ListTransport
@@ -38,6 +39,7 @@ from tests.support.proxy import Proxy, When, port_of, through
 from tests.support.standby import base_backup, promote
 from tests.support.waiting import eventually
 from tests.support.wal import BARRIER, LAZY_WAL, crash, wal_writer_suspended
+from tests.support.wallet import Database, deliveries, entry, wallet
 
 direct_and_pooled = pytest.mark.parametrize("system", ["direct", "pooled"], indirect=True)
 pooled = pytest.mark.parametrize("system", ["pooled"], indirect=True)
@@ -310,6 +312,15 @@ def test_a_lost_message_repeats_no_effect(system: System, request_text: bytes, w
         assert process_group(worker) == {APPLIED: 3}
         assert (proxy.cuts, system.calls) == (1, calls)
         system.assert_durable(1, 2, 3)
+
+
+@pytest.mark.long
+def test_the_barrier_needs_no_second_connection(database: Database, database_url: str) -> None:
+    engine = connections.engine(database_url, "test", pool_size=1, max_overflow=0, pool_timeout=0)
+    batch = deliveries(entry(), entry(), entry())
+    assert Processor(wallet(), engine).process(batch) == [APPLIED] * 3
+    assert Processor(wallet(), engine).process(batch) == [DUPLICATE] * 3
+    engine.dispose()
 
 
 @pytest.mark.long

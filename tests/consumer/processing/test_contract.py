@@ -122,6 +122,7 @@ def test_barrier_reports_only_committed_events(engine, bank):
     first, begun = engine.unit("a"), engine.unit("b")
     engine.apply(first, following=begun)
     assert engine.stored(first, begun) == ["applied", None]
+    assert engine.transactions.is_connected  # or the runner would repeat the barrier
     assert open_transactions(bank) == 0
 
 

@@ -104,6 +104,30 @@ def test_closing_the_connection_fails_the_event(
     assert processor.process(three("credited")) == [APPLIED] * 3
 
 
+@pytest.mark.long
+def test_lost_connection_counts_although_an_outage_follows_it(
+    database: Database, engine: sqlalchemy.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a handler that crashes the server would run forever."""
+    calls = []
+
+    def refuse(*_: object) -> None:
+        raise DatabaseUnavailable("the server is restarting")
+
+    def handler(event: Envelope, session: Any) -> None:
+        calls.append(event.id)
+        if len(calls) == 1:
+            monkeypatch.setattr("consumer.processing.own.transactions.connect", refuse)
+        session.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+
+    processor = Processor(bad(handler), engine)
+    batch = deliveries(entry("bad"))
+    with pytest.raises(DatabaseUnavailable):
+        processor.process(batch)
+    monkeypatch.undo()
+    assert (processor.process(batch), len(calls)) == ([RETRY], 2)
+
+
 @pytest.mark.parametrize("raised", [None, SystemExit(0), SystemExit(7), RuntimeError(), KeyboardInterrupt()], ids=repr)
 def test_child_forked_by_a_handler_exits_without_consuming(
     raised: BaseException | None, database: Database, engine: sqlalchemy.Engine

@@ -248,6 +248,16 @@ def test_a_pool_of_stale_connections_is_not_an_outage(system: JoinedSystem) -> N
     system.assert_settled(1, 2)
 
 
+@setups("psycopg", pooled=False)
+def test_a_stale_connection_at_the_barrier_is_not_an_outage(system: JoinedSystem, before: Before) -> None:
+    worker = system.worker()
+    system.publish(1, 2, 3)
+    before("yield_to_barrier", system.crash)
+    assert worker.run_once() == {APPLIED: 3}
+    assert system.lost == [3]
+    system.assert_durable(1, 2, 3)
+
+
 @setups(*DRIVERS)
 @pytest.mark.parametrize("caught", [False, True], ids=["propagated", "caught"])
 def test_a_connection_lost_in_the_handler_runs_the_event_again(system: JoinedSystem, caught: bool) -> None:
