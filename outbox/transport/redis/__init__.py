@@ -3,7 +3,7 @@
 * `connect`, `servers`, `cluster`: connections, error translation and cluster routing.
 * `reads`: blocking reads that span hash slots.
 * `relayed`: the base class of both transports. `pieces` splits oversized batches, and `durability` builds the waits.
-* `scripts`, `replies`: script loading and reply parsing.
+* `scripts`, `replies`: script execution and reply parsing.
 * `usage`: the memory usage of servers, streams and queues.
 * `lease`: the publisher lease.
 * `outboxes`: the registry of named outboxes.

@@ -17,7 +17,7 @@ from typing import Any
 
 from outbox.errors import TransportError
 from outbox.transport.redis.scripts import Script
-from outbox.transport.redis.servers import Command, Servers
+from outbox.transport.redis.servers import Servers
 
 _READ = Script.of("redis/checkpoints", flags="no-writes")
 _WRITE = Script.of("redis/checkpoints", flags="allow-oom")
@@ -137,22 +137,12 @@ class CheckpointStore:
         return {stream: reply for stream, reply in replies.items() if isinstance(reply, TransportError)}
 
     def _run(self, script: Script, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
-        """Call the script by its hash, and send its text to the servers that have not cached it."""
-        replies = self._evaluate((b"EVALSHA", script.sha), group, calls)
-        uncached = {stream: calls[stream] for stream, reply in replies.items() if _is_uncached(reply)}
-        return replies | self._evaluate((b"EVAL", script.text), group, uncached)
-
-    def _evaluate(self, command: Command, group: str, calls: Mapping[str, Sequence[Any]]) -> dict[str, Any]:
         keys = {stream: self.key(group, stream) for stream in calls}
-        commands = [(key, (*command, 1, key, *calls[stream])) for stream, key in keys.items()]
-        return dict(zip(calls, self._servers.run(commands) if commands else [], strict=True))
+        replies = script.run(self._servers, [(key, (1, key, *calls[stream])) for stream, key in keys.items()])
+        return dict(zip(calls, replies, strict=True))
 
     def key(self, group: str, stream: str) -> str:
         return f"{self._prefix}{{{stream}}}:checkpoints:{group}"
-
-
-def _is_uncached(reply: object) -> bool:
-    return isinstance(reply, TransportError) and reply.code == "NOSCRIPT"
 
 
 def _count_workers(checkpoints: Sequence[Checkpoint]) -> int | None:

@@ -261,24 +261,12 @@ class RelayedTransport:
     def _script(
         self, script: Script, calls: Sequence[tuple[str, tuple[Any, ...]]], then: Sequence[Command] = ()
     ) -> list[Any]:
-        """Run a script per stream or queue, followed by `then`, in one round trip. On NOSCRIPT, retry with EVAL."""
-        commands = [
-            (
-                stream,
-                (b"EVALSHA", script.sha, 2, self._key(stream), f"{self._key(stream)}:relay", *map(_argument, args)),
-            )
-            for stream, args in calls
-        ]
-        replies = self._pipeline(commands, then)
-        uncached = [n for n in range(len(calls)) if getattr(replies[n], "code", None) == "NOSCRIPT"]
-        if not uncached:
-            return replies
-        retried = self._pipeline(
-            [(commands[n][0], (b"EVAL", script.text, *commands[n][1][2:])) for n in uncached], then
-        )
-        for n, reply in zip(uncached, retried, strict=False):
-            replies[n] = reply
-        return [*replies, *retried[len(uncached) :]]
+        """Run a script per stream or queue, followed by `then`, in one round trip."""
+        keyed = []
+        for stream, arguments in calls:
+            key = self._key(stream)
+            keyed.append((key, (2, key, f"{key}:relay", *map(_argument, arguments))))
+        return script.run(self._servers, keyed, then)
 
     def _key(self, stream: str) -> str:
         return f"{self._prefix}{{{self.namespace.qualify(stream)}}}"

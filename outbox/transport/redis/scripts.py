@@ -1,4 +1,4 @@
-"""Lua script loading and event serialization for the publish scripts."""
+"""Lua script loading and execution, and event serialization for the publish scripts."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from outbox.envelope import Run
+from outbox.transport.redis.servers import Call, Command, Servers
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,23 @@ class Script:
         script = cls(text, hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
         LOADED[names[-1]] = script
         return script
+
+    def run(self, servers: Servers, calls: Sequence[Call], then: Sequence[Command] = ()) -> list[Any]:
+        """Call the script by its hash, and send its text to the servers that have not cached it. See `Servers.run`.
+
+        Args:
+            calls: For each call, the routing key and what follows the script in EVAL: key count, keys and arguments.
+        """
+        if not calls:
+            return []
+        replies = servers.run([(key, (b"EVALSHA", self.sha, *arguments)) for key, arguments in calls], then)
+        uncached = {n: call for n, call in enumerate(calls) if getattr(replies[n], "code", None) == "NOSCRIPT"}
+        if not uncached:
+            return replies
+        retried = servers.run([(key, (b"EVAL", self.text, *arguments)) for key, arguments in uncached.values()], then)
+        for n, reply in zip(uncached, retried, strict=False):
+            replies[n] = reply
+        return replies + retried[len(uncached) :]
 
     def dry_run(self) -> str:
         """Return a variant that the server compiles with the same flags, but that returns before any command."""

@@ -175,6 +175,7 @@ def test_cancel_job_changes_nothing_without_redis_or_queues(jobs, monkeypatch):
         raise TransportUnavailable("Redis: no reply", "TimeoutError")
 
     monkeypatch.setattr(ListTransport, "_pipeline", fail)
+    monkeypatch.setattr(ListTransport, "_script", fail)
     with pytest.raises(TransportError):
         cancel_job(mailer(), uuid.uuid4())
     with pytest.raises(SettingsError, match="reads topics"):
