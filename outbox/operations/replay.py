@@ -11,7 +11,6 @@ because the relay does not restore them.
 
 from __future__ import annotations
 
-import secrets
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass
@@ -20,15 +19,16 @@ from itertools import islice
 
 from outbox import clock
 from outbox.defaults import EVENTS_PER_SECOND as EVENTS_PER_SECOND
-from outbox.envelope import is_queue, wire
+from outbox.envelope import is_queue
 from outbox.errors import RelayRefused, SettingsError, StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.relay.recovery.lease import refusal_reason
+from outbox.relay.recovery.replay_writer import ReplayWriter, count_id
 from outbox.relay.streams import check_marker_owners
 from outbox.retry import Stop, retry_until_done
 from outbox.settings import RelaySettings
 from outbox.store import KEY, POSITION, TOPIC, Connection, Row, SelectionSummary, Store
-from outbox.transport import CONSUMER_NAME, Marker, Part, Transport, replay_stream, stream_of
+from outbox.transport import CONSUMER_NAME, Marker, Transport, replay_stream, stream_of
 from outbox.transport.capabilities import memory_share_of
 from outbox.transport.types import or_raise
 
@@ -112,9 +112,7 @@ def replay(
         psycopg.Error: PostgreSQL is unavailable.
     """
     parameters = _filter(store, connection, selection)
-    publisher = _ReplayPublisher(
-        store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop()
-    )
+    publisher = _ReplayPublisher(store, connection, transport, settings, consumer, events_per_second, stopping)
     return publisher.steps(lambda: publisher.pages(parameters), selection.after_position)
 
 
@@ -134,9 +132,7 @@ def replay_positions(
     Args:
         positions: Called again if the replay restarts.
     """
-    publisher = _ReplayPublisher(
-        store, connection, transport, settings, consumer, events_per_second or 0, stopping or Stop()
-    )
+    publisher = _ReplayPublisher(store, connection, transport, settings, consumer, events_per_second, stopping)
 
     def pages() -> Iterator[list[Row]]:
         rest = iter(positions())
@@ -192,10 +188,8 @@ class _EntriesLost(Exception):
 class _ReplayPublisher:
     """Publishes pages of rows and detects their loss with a step counter, since the relay does not restore them.
 
-    On a per-consumer stream, the marker counts the steps of all replays, and the first part of its token changes when
-    the stream is recreated. The rest of the token identifies this publisher, so concurrent replays cannot confuse their
-    markers. On a regular stream, the relay owns and repairs the marker, so steps are counted separately in the metadata
-    hash. Either counter decreases only if its stream loses data.
+    On a per-consumer stream, the counter is the marker (see `ReplayWriter`). On a regular stream, the relay owns and
+    repairs the marker, so steps are counted in the metadata hash. Either counter decreases only after data loss.
     """
 
     def __init__(
@@ -205,16 +199,19 @@ class _ReplayPublisher:
         transport: Transport,
         settings: RelaySettings,
         consumer: str | None,
-        events_per_second: float,
-        stopping: Stop,
+        events_per_second: float | None,
+        stopping: Stop | None,
     ) -> None:
         if consumer is not None:
             check_consumer(consumer)
         if reason := refusal_reason(store, connection, transport):
             raise RelayRefused(reason)
         self._store, self._connection, self._transport, self._settings = store, connection, transport, settings
-        self._consumer, self._rate, self._stopping = consumer, events_per_second, stopping
-        self._name, self._outbox = _random(), store.epochs.identity(connection)
+        self._consumer = consumer
+        self._rate = events_per_second
+        self._stopping = stopping or Stop()
+        self._writer = ReplayWriter(transport, settings)
+        self._outbox = store.epochs.identity(connection)
         self._due = 0.0
         self._waiting: str | None = None
         self._lengths: dict[str, tuple[int, float]] = {}  # length including later appends, and when it was read
@@ -276,17 +273,17 @@ class _ReplayPublisher:
 
     def _append(self, stream: str, rows: list[Row]) -> bool:
         """Append one step, retrying on marker conflicts. Preserves the relay's marker and missing-entry count."""
-        lanes, keep = self._settings.lanes.get(rows[0][TOPIC], 1), self._settings.retention_seconds
-        dedicated = self._is_replay_stream(stream)
         for _ in range(_MAX_ATTEMPTS):
             found, (counter_id, steps) = self._read_counter(stream)
-            ours = Marker(0, steps + 1, f"{counter_id}-{self._name}")
-            marker = ours if dedicated else found or Marker(0, 0, self._name)
-            # Counting steps requires a marker, so create one first if no relay has published here.
-            runs = wire(rows, marker.label if marker.seq else None) if dedicated or found else []
-            part = Part(stream, found, marker, runs, lanes, keep, append=found == marker)
-            reply = or_raise(self._transport.publish([part])[0])
-            if reply == marker and runs:
+            if self._is_replay_stream(stream):
+                marker = self._writer.next_marker(found)
+                counter_id = count_id(marker)
+            elif found:
+                marker = found
+            else:  # no relay has published here, and counting steps requires a marker
+                self._writer.append(stream, None, Marker(0, 0, self._writer.name), [])
+                continue
+            if self._writer.append(stream, found, marker, rows):
                 self._seen[stream] = counter_id, steps + 1
                 length, read_at = self._lengths[stream]
                 self._lengths[stream] = length + len(rows), read_at
@@ -311,13 +308,10 @@ class _ReplayPublisher:
         """
         found = or_raise(check_marker_owners(self._transport, self._outbox, self._transport.markers([stream]))[stream])
         count: tuple[str | int | None, int] = (None, 0)
-        dedicated = self._is_replay_stream(stream)
-        if found and dedicated:
-            count = found.token.partition("-")[0], found.seq
+        if found and self._is_replay_stream(stream):
+            count = count_id(found), found.seq
         elif found:
             count = self._transport.info(stream).replayed or count
-        elif dedicated:
-            count = _random(), 0
         counter_id, steps = self._seen.get(stream, (None, 0))  # the identity may be unknown after the first step
         if counter_id not in (None, count[0]) or count[1] < steps:
             raise _EntriesLost(f"stream {stream}")
@@ -362,10 +356,6 @@ class _ReplayPublisher:
         if self._consumer and self._is_replay_stream(stream):
             return [self._consumer]
         return [group.name for group in self._store.groups.all(self._connection) if group.stream == stream]
-
-
-def _random() -> str:
-    return secrets.token_hex(8)
 
 
 def _is_retryable(error: BaseException) -> bool:

@@ -3,6 +3,7 @@
 * `catch_up`: republishing to streams that are behind.
 * `losses`: announcing that Redis has lost data.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
+* `replay_writer`: appending the events of a backfill or a replay.
 * `epochs`, `lost_events`: failovers, restores and moves.
 * `lease`, `succession`: refusing relays on copies of the database.
 * `predecessors`: recognizing the streams of a database that was dropped and recreated.

@@ -6,8 +6,6 @@ the next page when it has processed this one. That bounds the replay stream and 
 
 from __future__ import annotations
 
-import secrets
-
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
@@ -16,15 +14,15 @@ from outbox.relay.context import RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.recovery.replay_writer import ReplayWriter
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row
 from outbox.store.statements import DATA, EVENT_ID, HEADERS, TYPE
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Marker, Part, is_queue, replay_stream, topic_of
+from outbox.transport import is_queue, replay_stream, topic_of
 from outbox.transport.capabilities import capabilities_of, memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
-from outbox.transport.types import or_raise
 
 _log = Logger("outbox.relay")
 
@@ -154,34 +152,18 @@ class BackfillServer:
         capacity = min(_PAGE_EVENTS, settings.max_stream_length - state.length)
         if capacity <= 0 or memory_share_of(transport, target) > settings.max_memory_share:
             return None
-        marker = state.marker
-        restart = bool(state.missing)
+        writer = ReplayWriter(transport, settings)
+        expected = state.marker
+        marker = None if state.missing else expected  # a new count also resets the count of deleted entries
         published = False
         for rows in span.page(span.through, capacity, _PAGE_BATCHES * self._context.batch_bytes):
             for start in range(0, len(rows), _PART_EVENTS):
-                marker = self._append(target, marker, rows[start : start + _PART_EVENTS], restart)
-                restart = False
+                marker = writer.next_marker(marker)
+                if not writer.append(target, expected, marker, rows[start : start + _PART_EVENTS]):
+                    raise StreamUnusable(f"stream {target} lost data or has another writer", "BUSY")
+                expected = marker
                 published = True
         return span.reply(marker=str(marker) if published else None)
-
-    def _append(self, target: str, expected: Marker | None, rows: list[Row], restart: bool) -> Marker:
-        """Append rows and return the marker, which counts steps as in `outbox.operations.replay`.
-
-        Args:
-            restart: Begin a new count, which also resets the stream's count of deleted entries.
-        """
-        if expected is None or restart:
-            marker = Marker(0, 1, f"{secrets.token_hex(8)}-{secrets.token_hex(8)}")
-        else:
-            marker = Marker(0, expected.seq + 1, f"{expected.token.partition('-')[0]}-{secrets.token_hex(8)}")
-        settings = self._context.settings
-        lanes = settings.lanes.get(topic_of(target), 1)
-        runs = wire(rows, marker.label)
-        part = Part(target, expected, marker, runs, lanes=lanes, keep_seconds=settings.retention_seconds)
-        (reply,) = self._context.transport.publish([part])
-        if or_raise(reply) != marker:
-            raise StreamUnusable(f"stream {target} lost data or has another writer", "BUSY")
-        return marker
 
     def _log_failure(self, consumer: str, stream: str, error: TransportError) -> None:
         if error.code != "BUSY" and self._failure_log.allows():

@@ -18,7 +18,7 @@ _SOURCES = {
         "loop sealer publisher context streams backpressure failures inspection maintenance retention trimming "
         "memory_limits"
     ),
-    "outbox/relay/recovery/{}.py": "epochs catch_up lost_events lease succession backfill backfill_range",
+    "outbox/relay/recovery/{}.py": "epochs catch_up lost_events lease succession backfill backfill_range replay_writer",
     "outbox/store/{}.py": (
         "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
     ),
