@@ -13,7 +13,7 @@ from outbox.envelope import Run, wire
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sleep import Sleeper
-from outbox.store import KEY, POSITION, TOPIC, Batch, Connection, Row, StreamPart
+from outbox.store import KEY, POSITION, TOPIC, Batch, Connection, Row, Store, StreamPart
 from outbox.store.windows import INITIAL_WINDOW, Page
 from outbox.telemetry import Sealed
 from outbox.transport import stream_of, topic_of
@@ -128,6 +128,13 @@ class Sealer:
         label = self._epochs.marker(batch).label
         encoded_parts = [(part, prepare(wire(streams[part.stream], label))) for part in parts]
         return EncodedBatch(batch, encoded_parts)
+
+
+def read_share(store: Store, connection: Connection, batch: Batch, share: StreamPart) -> list[Row]:
+    """Return one stream's rows of a sealed batch, in order."""
+    topic = topic_of(share.stream)
+    rows = store.windows.read_batch(connection, batch, topic)
+    return group_by_stream(rows, {topic: share.lanes}).get(share.stream, [])
 
 
 def group_by_stream(rows: list[Row], lanes: Mapping[str, int]) -> dict[str, list[Row]]:

@@ -10,11 +10,11 @@ from typing import Any, Literal
 from outbox import clock
 from outbox.relay.context import RelayContext
 from outbox.relay.recovery.epochs import EpochTracker
-from outbox.relay.sealer import group_by_stream
+from outbox.relay.sealer import read_share
 from outbox.relay.streams import Stream, Streams
-from outbox.store import Batch, Row, StreamPart
+from outbox.store import Batch, Row
 from outbox.store.statements import DATA, EVENT_ID, TYPE
-from outbox.transport import Marker, StreamState, batch_number, is_queue, topic_of
+from outbox.transport import Marker, StreamState, batch_number, is_queue
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
@@ -210,7 +210,7 @@ class BackfillRange:
                     # The position skips other streams' batches, whose expiry would otherwise look like a loss.
                     self._advance(batch.seq - 1, batch)
                     return
-                rows = self._rows(batch, share)
+                rows = read_share(self._context.store, self._connection, batch, share)
                 if len(rows) < share.events:  # rows can expire before their batch
                     self._record_expiry(batch.seq)
                 yield rows
@@ -224,11 +224,6 @@ class BackfillRange:
     def _advance(self, after: int, basis: Batch) -> None:
         self.after = after
         self._position = _position(after, basis)
-
-    def _rows(self, batch: Batch, share: StreamPart) -> list[Row]:
-        topic = topic_of(self.stream)
-        rows = self._context.store.windows.read_batch(self._connection, batch, topic)
-        return group_by_stream(rows, {topic: share.lanes}).get(self.stream, [])
 
     def count(self) -> BackfillReply:
         """Count the range, and sample the first and last event of batches that are evenly spread over it."""
@@ -245,7 +240,7 @@ class BackfillRange:
         sample: dict[uuid.UUID, str] = {}
         for start in sorted(starts):
             for batch, share in self._batches.of_stream(self._connection, self.stream, start - 1, 1):
-                rows = self._rows(batch, share)
+                rows = read_share(self._context.store, self._connection, batch, share)
                 if batch.seq == last:
                     rows = rows[: max(0, len(rows) - remainder)]
                 sample |= {uuid.UUID(row[EVENT_ID]): row[TYPE] for row in rows[:1] + rows[-1:]}

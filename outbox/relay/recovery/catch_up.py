@@ -19,11 +19,11 @@ from outbox.relay.failures import StreamFailures
 from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.recovery.losses import LossTracker
 from outbox.relay.recovery.lost_events import LostEventFinder
-from outbox.relay.sealer import group_by_stream
+from outbox.relay.sealer import read_share
 from outbox.relay.streams import Stream, Streams, check_marker_owners
-from outbox.store import Connection
+from outbox.store import Connection, StreamPart
 from outbox.telemetry import Published, StreamBehind
-from outbox.transport import Marker, Part, is_queue, topic_of
+from outbox.transport import Marker, Part, is_queue
 
 _log = Logger("outbox.relay")
 
@@ -67,10 +67,7 @@ class CatchUp:
         for name, marker in markers.items():
             stream = self._streams[name]
             if isinstance(marker, TransportError):
-                stream.current = False
-                self._failures.record(name, marker)
-                if isinstance(marker, TransportUnavailable):
-                    raise marker
+                self._record_failure(name, marker)
                 continue
             has_newest_batch = marker is not None and (marker.seq, marker.token) == (stream.seq, stream.token)
             has_current_epoch = marker is not None and marker.epoch == self._epochs.current
@@ -121,68 +118,38 @@ class CatchUp:
             after = self._resume_after(connection, name, expected)
         if after < stream.seq:
             self._context.observe(StreamBehind(name, after))
-        while True:
-            batches = self._context.store.batches.of_stream(connection, name, after, 32)
+        while batches := self._context.store.batches.of_stream(connection, name, after, 32):
             listed_at = clock.monotonic()
-            if not batches:
-                break
             for batch, share in batches:
                 began = clock.monotonic()
-                rows = self._context.store.windows.read_batch(connection, batch, topic_of(name))
-                rows = group_by_stream(rows, {topic_of(name): share.lanes}).get(name, [])
+                rows = read_share(self._context.store, connection, batch, share)
                 marker = self._epochs.marker(batch)
                 part = self._epochs.part(share, expected, marker, wire(rows, marker.label))
                 delay_seconds = max(0.0, share.age_seconds) + clock.monotonic() - listed_at
-                (reply,) = self._context.transport.publish([replace(part, delay_ms=int(delay_seconds * 1000))])
-                self._context.heartbeat.record_progress()
-                if reply != marker:
-                    reply = self._epochs.check_owners({name: reply})[name]
+                reply = self._publish(replace(part, delay_ms=int(delay_seconds * 1000)))
                 if isinstance(reply, TransportError):
-                    stream.current = False
-                    self._failures.record(name, reply)
-                    if isinstance(reply, TransportUnavailable):
-                        raise reply
+                    self._record_failure(name, reply)
                     if isinstance(reply, TooLarge):
                         now = clock.monotonic()
                         backoff_seconds = min(_BACKOFF_FACTOR * (now - began), _MAX_BACKOFF_SECONDS)
                         stream.backoff = (expected, now + backoff_seconds)
                     return
+                expected = reply
                 if reply != marker:
                     self._losses.check({name: reply})
-                    expected = reply
-                    after = self._resume_after(connection, name, expected)
+                    after = self._resume_after(connection, name, reply)
                     break
-                expected = marker
                 after = batch.seq
                 stream.marker = marker
                 repaired += len(rows)
-                self._backpressure.count(part)
-                if len(rows) != share.events:
-                    self._log_missing_rows(connection, name, batch.seq, share.events - len(rows))
-                seconds = clock.monotonic() - started
-                self._context.observe(Published(name, batch.seq, len(rows), repair=True, seconds=seconds))
-                self._backpressure.check_published(connection, [name])
+                self._record_published(connection, part, share, started)
                 if clock.monotonic() >= until or stream.paused or self._context.stopping.is_set():
                     # Yield to the other streams and continue in the next iteration.
                     self._context.marker_check.trigger()
                     counts.repaired += repaired
                     return
         counts.repaired += repaired
-        # Another relay may have sealed and published meanwhile. An unknown batch was lost, and its marker is replaced.
-        if expected is not None and expected.seq > stream.seq and self._epochs.is_known(connection, name, expected):
-            stream.seq = expected.seq
-            stream.token = expected.token
-        newest = Marker(self._epochs.current, stream.seq, stream.token)
-        # Nothing is left to publish, but the marker is outdated or lost. A new group takes its position from it.
-        if stream.seq and expected != newest:
-            (reply,) = self._context.transport.publish([Part(name, expected, newest, [], outbox=self._epochs.identity)])
-            if reply != newest:
-                return
-            expected = newest
-        stream.marker = expected
-        stream.current = True
-        self._failures.clear(name)
-        if repaired:
+        if self._mark_current(connection, name, stream, expected) and repaired:
             _log.info(
                 "stream %s caught up to batch %d: published %d delayed or repeated events",
                 name,
@@ -190,6 +157,47 @@ class CatchUp:
                 repaired,
                 extra={"action": "stream_repaired", "stream": name, "events": repaired},
             )
+
+    def _publish(self, part: Part) -> Marker | TransportError | None:
+        """Return the stream's resulting marker, or an error, which includes a marker of another outbox."""
+        (reply,) = self._context.transport.publish([part])
+        self._context.heartbeat.record_progress()
+        if reply == part.marker:
+            return reply
+        return self._epochs.check_owners({part.stream: reply})[part.stream]
+
+    def _record_failure(self, name: str, error: TransportError) -> None:
+        """Record a stream's error, and raise it if Redis is unavailable."""
+        self._streams[name].current = False
+        self._failures.record(name, error)
+        if isinstance(error, TransportUnavailable):
+            raise error
+
+    def _record_published(self, connection: Connection, part: Part, share: StreamPart, started: float) -> None:
+        self._backpressure.count(part)
+        if part.events != share.events:
+            self._log_missing_rows(connection, part.stream, part.marker.seq, share.events - part.events)
+        seconds = clock.monotonic() - started
+        self._context.observe(Published(part.stream, part.marker.seq, part.events, repair=True, seconds=seconds))
+        self._backpressure.check_published(connection, [part.stream])
+
+    def _mark_current(self, connection: Connection, name: str, stream: Stream, marker: Marker | None) -> bool:
+        """Finish a stream that has nothing left to publish. Return False if its marker could not be updated."""
+        # Another relay may have sealed and published meanwhile. An unknown batch was lost, and its marker is replaced.
+        if marker is not None and marker.seq > stream.seq and self._epochs.is_known(connection, name, marker):
+            stream.seq = marker.seq
+            stream.token = marker.token
+        newest = Marker(self._epochs.current, stream.seq, stream.token)
+        # The marker may be outdated or lost. A new group takes its position from it.
+        if stream.seq and marker != newest:
+            (reply,) = self._context.transport.publish([Part(name, marker, newest, [], outbox=self._epochs.identity)])
+            if reply != newest:
+                return False
+            marker = newest
+        stream.marker = marker
+        stream.current = True
+        self._failures.clear(name)
+        return True
 
     def _resume_after(self, connection: Connection, name: str, marker: Marker | None) -> int:
         """Return the batch after which to republish a stream that has this marker.
