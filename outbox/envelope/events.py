@@ -23,13 +23,13 @@ from outbox.envelope.validation import (
     Priority,
     check_content_type,
     check_headers,
+    check_key,
     check_queue,
     check_run_at,
     check_text,
     check_topic,
     is_json,
     is_queue,
-    key_text,
     rfc3339,
     short_repr,
     to_utc,
@@ -102,11 +102,7 @@ class Event:
         check_topic(self.topic)
         check_text("type", self.type)
         if self.key is not None:
-            if not isinstance(key := key_text(self.key), str):
-                raise InvalidEvent("key", f"must be a string, integer or UUID, got {type(key).__name__}")
-            check_text("key", key)
-            if key is not self.key:
-                object.__setattr__(self, "key", key)
+            object.__setattr__(self, "key", check_key(self.key))
         if self.source is not None:
             check_text("source", self.source)
         if self.version is not None:
@@ -120,24 +116,15 @@ class Event:
             if not isinstance(self.time, datetime):
                 raise InvalidEvent("time", f"must be a datetime, got {type(self.time).__name__}")
             to_utc("time", self.time)
-        object.__setattr__(self, "headers", check_headers(self.headers, for_queue=is_queue(self.topic)))
-        if isinstance(self.payload, BYTES_TYPES):
-            if self.content_type is None:
-                raise InvalidEvent("content_type", "must be given with a bytes payload, e.g. application/octet-stream")
+        headers = check_headers(self.headers, for_queue=is_queue(self.topic))
+        object.__setattr__(self, "headers", headers)
+        if self.content_type is not None:
             check_content_type(self.content_type)
-            if (size := memoryview(self.payload).nbytes) > MAX_BYTES:
-                raise InvalidEvent("payload", f"has {size} bytes, more than the limit of {MAX_BYTES}")
-            data = bytes(self.payload)
-            if is_json(self.content_type):
-                try:
-                    decode_json(data)
-                except (ValueError, RecursionError) as error:
-                    raise InvalidEvent("payload", f"is not valid JSON, which content_type requires: {error}") from None
+        if isinstance(self.payload, BYTES_TYPES):
+            data = _checked_bytes(self.payload, self.content_type)
+        elif self.content_type is not None and not is_json(self.content_type):
+            raise InvalidEvent("content_type", "must be a JSON media type unless the payload is bytes")
         else:
-            if self.content_type is not None:
-                check_content_type(self.content_type)
-                if not is_json(self.content_type):
-                    raise InvalidEvent("content_type", "must be a JSON media type unless the payload is bytes")
             data = encode_json(self.payload)
         object.__setattr__(self, "data", data)
 
@@ -145,6 +132,21 @@ class Event:
     def all_headers(self) -> Mapping[str, str]:
         """The headers as they are recorded."""
         return self.headers
+
+
+def _checked_bytes(payload: bytes | bytearray | memoryview, content_type: str | None) -> bytes:
+    if content_type is None:
+        raise InvalidEvent("content_type", "must be given with a bytes payload, e.g. application/octet-stream")
+    size = memoryview(payload).nbytes
+    if size > MAX_BYTES:
+        raise InvalidEvent("payload", f"has {size} bytes, more than the limit of {MAX_BYTES}")
+    data = bytes(payload)
+    if is_json(content_type):
+        try:
+            decode_json(data)
+        except (ValueError, RecursionError) as error:
+            raise InvalidEvent("payload", f"is not valid JSON, which content_type requires: {error}") from None
+    return data
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

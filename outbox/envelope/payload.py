@@ -8,7 +8,7 @@ import json
 import math
 import sys
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -18,9 +18,7 @@ import msgspec
 
 from outbox.envelope import pydantic_json
 from outbox.envelope.size import UNIT, Budget, check_size
-from outbox.envelope.validation import (
-    short_repr,
-)
+from outbox.envelope.validation import short_repr
 from outbox.errors import InvalidEvent
 
 #: A tuple, because building `a | b` for every event costs more than the `isinstance` call.
@@ -116,50 +114,61 @@ def _to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
         raise InvalidEvent(path, f"is nested deeper than {_MAX_DEPTH}")
     if kind in WRITTEN_AS_TEXT:
         return _to_text(value, path, budget)
+    convert = _CONVERTERS.get(kind, _object_to_json)
     # The output of serializers has not been measured, so any of it may be repeated.
     if budget.repeated_ids is None or not (budget.has_objects or id(value) in budget.repeated_ids):
-        return _object_to_json(value, path, depth, budget)
+        return convert(value, path, depth, budget)
     key = id(value), depth
     if key not in budget.converted:
-        budget.converted[key] = value, _object_to_json(value, path, depth, budget)
+        budget.converted[key] = value, convert(value, path, depth, budget)
     return budget.converted[key][1]
+
+
+def _mapping_to_json(value: Mapping[Any, Any], path: str, depth: int, budget: Budget) -> dict[str, Any]:
+    budget.left -= len(value)
+    if budget.left < 0:
+        budget.measure()
+    plain: dict[str, Any] = {}
+    for key, item in value.items():
+        # Short ASCII strings and small integers skip `_to_json`: building their error path would dominate the cost.
+        if type(key) is str and key.isascii() and len(key) <= UNIT:
+            name = key
+        elif isinstance(key, str):
+            name = _to_json(str.__str__(key), f"{path}.<key>", depth, budget)
+        else:
+            raise InvalidEvent(path, f"has the key {short_repr(key)}; keys must be strings")
+        if type(item) is int and item.bit_length() < 64:  # noqa: SIM114  # one case per line
+            plain[name] = item
+        elif type(item) is str and item.isascii() and len(item) <= UNIT:
+            plain[name] = item
+        else:
+            plain[name] = _to_json(item, f"{path}.{key}", depth + 1, budget)
+    return plain
+
+
+def _sequence_to_json(value: Sequence[Any], path: str, depth: int, budget: Budget) -> list[Any]:
+    budget.left -= len(value)
+    if budget.left < 0:
+        budget.measure()
+    items = list(value)
+    for index, item in enumerate(items):
+        if type(item) is not int or item.bit_length() >= 64:  # small integers skip `_to_json`, as above
+            items[index] = _to_json(item, f"{path}[{index}]", depth + 1, budget)
+    return items
+
+
+#: The most common containers, which skip the type tests of `_object_to_json`.
+_CONVERTERS: Final[dict[type, Callable[..., Any]]] = {dict: _mapping_to_json, list: _sequence_to_json}
 
 
 def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
     kind = type(value)
-    if kind is not dict and kind is not list and pydantic_json.is_pydantic(kind):
+    if pydantic_json.is_pydantic(kind):
         return _pydantic_to_json(value, path, depth, budget)
-    if kind is dict or (kind is not list and isinstance(value, Mapping)):
-        budget.left -= len(value)
-        if budget.left < 0:
-            budget.measure()
-        plain: dict[str, Any] = {}
-        for key, item in value.items():
-            if (
-                type(key) is str
-                and key.isascii()
-                and len(key) <= UNIT
-                and (
-                    (type(item) is int and item.bit_length() < 64)
-                    or (type(item) is str and item.isascii() and len(item) <= UNIT)
-                )
-            ):
-                plain[key] = item  # fast path: building the error path would dominate the cost
-                continue
-            if not isinstance(key, str):
-                raise InvalidEvent(path, f"has the key {short_repr(key)}; keys must be strings")
-            name = _to_json(str.__str__(key), f"{path}.<key>", depth, budget)
-            plain[name] = _to_json(item, f"{path}.{key}", depth + 1, budget)
-        return plain
-    if kind is list or isinstance(value, list | tuple):
-        budget.left -= len(value)
-        if budget.left < 0:
-            budget.measure()
-        items = list(value)
-        for index, item in enumerate(items):
-            if type(item) is not int or item.bit_length() >= 64:  # fast path, as above
-                items[index] = _to_json(item, f"{path}[{index}]", depth + 1, budget)
-        return items
+    if isinstance(value, Mapping):
+        return _mapping_to_json(value, path, depth, budget)
+    if isinstance(value, list | tuple):
+        return _sequence_to_json(value, path, depth, budget)
     if isinstance(value, enum.Enum):
         return _to_json(value.value, path, depth + 1, budget)
     if isinstance(value, str):
@@ -173,16 +182,7 @@ def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
             path, "is bytes, which JSON cannot represent; make the whole payload bytes with a content_type"
         )
     if isinstance(value, msgspec.Struct):
-        budget.spend_on_object(value)
-        try:
-            value = pydantic_json.dump_nested(value, path, partial(_pydantic_to_json, depth=depth, budget=budget))
-            encode_other = partial(_struct_field_to_json, path, depth, budget)
-            fields = msgspec.to_builtins(value, builtin_types=_LEAVES, enc_hook=encode_other)
-        except InvalidEvent:
-            raise
-        except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidEvent(path, f"cannot be encoded as JSON: {error}") from None
-        return _to_json(fields, path, depth + 1, budget)
+        return _struct_to_json(value, path, depth, budget)
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         fields = {f.name: getattr(value, f.name) for f in dataclasses.fields(value)}
         return _to_json(fields, path, depth + 1, budget)
@@ -217,6 +217,20 @@ def _is_lazy_text(value: object) -> bool:
     """Return whether it is one of Django's lazy strings, such as a translation. Other lazy values share their class."""
     functional = sys.modules.get("django.utils.functional")
     return functional is not None and isinstance(value, functional.Promise) and value == str(value)
+
+
+def _struct_to_json(value: msgspec.Struct, path: str, depth: int, budget: Budget) -> Any:
+    budget.spend_on_object(value)
+    encode_model = partial(_pydantic_to_json, depth=depth, budget=budget)
+    encode_other = partial(_struct_field_to_json, path, depth, budget)
+    try:
+        without_models = pydantic_json.dump_nested(value, path, encode_model)
+        fields = msgspec.to_builtins(without_models, builtin_types=_LEAVES, enc_hook=encode_other)
+    except InvalidEvent:
+        raise
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidEvent(path, f"cannot be encoded as JSON: {error}") from None
+    return _to_json(fields, path, depth + 1, budget)
 
 
 def _struct_field_to_json(path: str, depth: int, budget: Budget, value: object) -> Any:

@@ -112,6 +112,15 @@ def key_text(key: Any) -> Any:
     return key
 
 
+def check_key(key: object) -> str:
+    """Validate a key, and return it as text."""
+    text = key if type(key) is str else key_text(key)
+    if not isinstance(text, str):
+        raise InvalidEvent("key", f"must be a string, integer or UUID, got {type(text).__name__}")
+    check_text("key", text)
+    return text
+
+
 def check_text(name: str, value: str) -> None:
     if not isinstance(value, str):
         raise InvalidEvent(name, f"must be a string, got {type(value).__name__}")
