@@ -17,7 +17,7 @@ from outbox.settings import RelaySettings
 from outbox.store import Connection, Store, groups_by_stream
 from outbox.text.counts import format_count
 from outbox.transport import Router, is_queue, replay_stream, streams_of, topic_of
-from outbox.transport.naming import Namespace
+from outbox.transport.naming import Namespace, outbox_of
 from outbox.transport.types import or_raise
 
 
@@ -33,8 +33,9 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
         TransportError: Redis failed.
     """
     with opened(settings) as (store, connection, transport):
-        if name not in (None, transport.namespace.outbox):
-            return name or None, _retire_other(transport, str(name), force)
+        if name is not None and name != transport.namespace.outbox:
+            topics = _retire_other(transport, name, force)
+            return name or None, topics
         if not force and (unfinished := list(_unfinished(store, connection, transport))):
             raise SettingsError(
                 f"the outbox was not retired: {'; '.join(unfinished)}. Stop its producers, and run its relay until "
@@ -42,30 +43,40 @@ def retire(settings: RelaySettings, name: str | None = None, *, force: bool = Fa
             )
         if _has_relay(store, connection, transport):
             raise SettingsError("the outbox was not retired: its relay would register it again. Stop the relay first")
-        streams = {head.stream for head in store.batches.heads(connection)}
-        streams.update(group.stream for group in store.groups.all(connection))
-        identity = store.epochs.identity(connection)
-        owners = transport.owners(sorted(streams))
-        own = [stream for stream, owner in owners.items() if not is_other_outbox(owner, identity)]
-        for stream in own:
-            transport.inspect(stream, keep_seconds=0)  # no relay will trim it
-        transport.streams.withdraw([stream for stream in own if not transport.namespace.is_named(stream)])
-        topics = sorted(set(map(topic_of, own)))
-        for topic in topics:
-            outbox = transport.namespace.outbox if transport.namespace.is_named(topic) else None
-            transport.streams.outboxes.retire(outbox or "", topic)
+        topics = _retire_own(store, connection, transport)
         return transport.namespace.outbox, topics
 
 
+def _retire_own(store: Store, connection: Connection, transport: Router) -> list[str]:
+    namespace = transport.namespace
+    streams = {head.stream for head in store.batches.heads(connection)}
+    streams.update(group.stream for group in store.groups.all(connection))
+    identity = store.epochs.identity(connection)
+    owners = transport.owners(sorted(streams))
+    own = [stream for stream, owner in owners.items() if not is_other_outbox(owner, identity)]
+    for stream in own:
+        transport.inspect(stream, keep_seconds=0)  # no relay will trim it
+    transport.streams.withdraw([stream for stream in own if not namespace.is_named(stream)])
+    topics = sorted(set(map(topic_of, own)))
+    for topic in topics:
+        outbox = outbox_of(namespace.qualify(topic))
+        transport.streams.outboxes.retire(outbox or "", topic)
+    return topics
+
+
 def _has_relay(store: Store, connection: Connection, transport: Router) -> bool:
-    count = store.status.relay_count(connection)  # None behind a pooler
-    return _holds_lease(transport, store.epochs.identity(connection)) if count is None else count > 0
+    count = store.status.relay_count(connection)
+    if count is None:  # behind a pooler
+        return _holds_lease(transport, store.epochs.identity(connection))
+    return count > 0
 
 
 def _holds_lease(transport: Router, identity: str) -> bool:
     now, lease = transport.streams.leases.read(identity)
-    seconds = EXPIRY_SECONDS if lease and lease.is_resting else 3 * RENEW_SECONDS
-    return lease is not None and now - lease.renewed < 1000 * seconds
+    if lease is None:
+        return False
+    seconds = EXPIRY_SECONDS if lease.is_resting else 3 * RENEW_SECONDS
+    return now - lease.renewed < 1000 * seconds
 
 
 def _unfinished(store: Store, connection: Connection, transport: Router) -> Iterator[str]:
@@ -84,7 +95,10 @@ def _unfinished(store: Store, connection: Connection, transport: Router) -> Iter
     for (stream, name), seconds in store.groups.backfill_ages(connection).items():
         if seconds is not None:
             yield f"{name} awaits a backfill of {stream}"
-    replays = {replay_stream(topic_of(each), name) for each in groups if not is_queue(each) for name in groups[each]}
+    replays: set[str] = set()
+    for stream, names in groups.items():
+        if not is_queue(stream):
+            replays.update(replay_stream(topic_of(stream), name) for name in names)
     for stream in sorted(replays):
         if any(group.pending or group.undelivered for group in transport.inspect(stream).groups):
             yield f"{stream} has unacknowledged replayed events"
@@ -93,14 +107,20 @@ def _unfinished(store: Store, connection: Connection, transport: Router) -> Iter
 def _retire_other(transport: Router, name: str, force: bool) -> list[str]:
     """Retire an outbox without its database. An empty name is the unnamed outbox of each topic that has named ones."""
     transport.select_namespace(Namespace())
-    registry, reports = transport.streams.outboxes, transport.reports.read().values() if transport.reports else ()
+    registry = transport.streams.outboxes
+    reports = transport.reports.read() if transport.reports else {}
     identity = registry.holder(name) if name else None
     if identity and _holds_lease(transport, identity):
         raise SettingsError(f"outbox {name} was not retired: its relay is running. Stop the relay first")
-    absent = [each for report in reports for each in report.absent_outboxes or ()]
-    retired = {(each.topic, name) for each in absent if (each.outbox or "") == name}
+    retired: set[tuple[str, str]] = set()  # topic and outbox name
+    topics: set[str] = set()
+    for report in reports.values():
+        topics.update(report.topics)
+        for absent in report.absent_outboxes or ():
+            if (absent.outbox or "") == name:
+                retired.add((absent.topic, name))
     unnamed_streams = []
-    for topic, reply in registry.read(sorted({topic for report in reports for topic in report.topics})).items():
+    for topic, reply in registry.read(sorted(topics)).items():
         entries = or_raise(reply)
         if name in entries:
             retired.add((topic, name))
