@@ -61,12 +61,13 @@ def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
     """Do what `outbox migrate` or `consumer migrate` does, on Django's connection."""
     # These load SQLAlchemy, which web processes do not need.
     from outbox.migrate import migrate
-    from outbox.postgres.caller_migration import upgrade_with_timeouts
+    from outbox.postgres.caller_migration import upgrade_in_transaction
 
     def attempt() -> None:
         with transaction.atomic(using):
             if connections[using].vendor == "postgresql":
-                upgrade_with_timeouts(drivers.connection_of(connections[using], "migrate"), branch, schema)
+                connection = drivers.connection_of(connections[using], "migrate")
+                upgrade_in_transaction(connection, [branch], schema, timeouts=True)
             else:
                 migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
 

@@ -22,19 +22,12 @@ from pydantic import AnyUrl, MongoDsn, NameEmail, NatsDsn, PostgresDsn
 
 from outbox.envelope.payload import BYTES_TYPES, to_json, uuid_text
 from outbox.envelope.pydantic_json import is_pydantic
+from outbox.envelope.wire_decoding import parse_uuid
 from outbox.errors import InvalidEvent, PayloadMismatch
-
-
-def _read_uuid(text: str) -> uuid.UUID:
-    try:
-        return msgspec.convert(text, uuid.UUID)  # three times as fast, but it knows only the usual forms
-    except msgspec.ValidationError:
-        return uuid.UUID(text)
-
 
 #: Each tag's type, and its conversions to and from text. A datetime is also a date, so it comes first.
 _SCALARS: dict[str, tuple[Any, Callable[[Any], str], Callable[[str], Any]]] = {
-    "$uuid": (uuid.UUID, uuid_text, _read_uuid),
+    "$uuid": (uuid.UUID, uuid_text, parse_uuid),
     "$decimal": (Decimal, str, Decimal),
     "$datetime": (datetime, datetime.isoformat, datetime.fromisoformat),
     "$date": (date, date.isoformat, date.fromisoformat),

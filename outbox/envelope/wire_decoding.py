@@ -45,7 +45,7 @@ def decode(topic: str, fields: Mapping[bytes, bytes], delivery_count: int = 1, o
     if data is None:
         raise UndecodableEntry("data", "is missing")
     try:
-        event_id = _uuid(raw_id)
+        event_id = parse_uuid(raw_id)
     except ValueError:
         raise UndecodableEntry("id", "is not a UUID") from None
     version = None
@@ -158,7 +158,7 @@ def _rows(columns: Mapping[str, Sequence[str]]) -> Iterator[dict[str, str]]:
     return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
 
 
-def _uuid(text: str) -> uuid.UUID:
+def parse_uuid(text: str) -> uuid.UUID:
     """The same as ``uuid.UUID(text)``, three times as fast for the canonical form."""
     try:
         return msgspec.convert(text, uuid.UUID)

@@ -12,31 +12,29 @@ from sqlalchemy import Connection
 from outbox.postgres import schema as schemas
 from outbox.postgres.connections import check_server
 
+#: In a test, the transaction is a savepoint, whose settings would outlive it.
+_RESET_TIMEOUTS = ("SET LOCAL lock_timeout TO DEFAULT", "SET LOCAL idle_in_transaction_session_timeout TO DEFAULT")
+
 
 def upgrade_in_transaction(
-    connection: Connection | psycopg.Connection[Any], branches: Sequence[schemas.Branch], schema: str
+    connection: Any, branches: Sequence[schemas.Branch], schema: str, *, timeouts: bool = False
 ) -> None:
-    """Apply the missing revisions. The migration lock is held until the caller's transaction ends."""
+    """Apply the missing revisions. The migration lock is held until the caller's transaction ends.
+
+    Args:
+        timeouts: Use those of `schemas.upgrade`, in a transaction that was begun for the migration.
+    """
     check_server(int(_execute(connection, "SHOW server_version_num")[0][0]))
     # Earlier releases lock each branch separately, by default in this order.
     for branch in sorted(branches, reverse=True):
         _execute(connection, schemas.migration_lock(branch, schema))
-        for statement in _prepare(connection, branch, schema):
+        if timeouts:
+            _execute(connection, schemas.LIMIT_LOCK_WAITS, rows=False)
+        statements = _prepare(connection, branch, schema)  # may be slow, because it imports Alembic
+        if timeouts:
+            statements = [schemas.LIMIT_IDLE_TIME, *statements, *_RESET_TIMEOUTS]
+        for statement in statements:
             _execute(connection, statement, rows=False)
-
-
-def upgrade_with_timeouts(connection: Any, branch: schemas.Branch, schema: str) -> None:
-    """Make one attempt of `schemas.upgrade`, with its timeouts, in a transaction that was begun for it."""
-    check_server(int(_execute(connection, "SHOW server_version_num")[0][0]))
-    _execute(connection, schemas.migration_lock(branch, schema))
-    _execute(connection, schemas.LIMIT_LOCK_WAITS, rows=False)
-    statements = _prepare(connection, branch, schema)  # may be slow, because it imports Alembic
-    _execute(connection, schemas.LIMIT_IDLE_TIME, rows=False)
-    for statement in statements:
-        _execute(connection, statement, rows=False)
-    # In a test, the transaction is a savepoint, whose settings would outlive it.
-    _execute(connection, "SET LOCAL lock_timeout TO DEFAULT", rows=False)
-    _execute(connection, "SET LOCAL idle_in_transaction_session_timeout TO DEFAULT", rows=False)
 
 
 def _prepare(connection: Connection | psycopg.Connection[Any], branch: schemas.Branch, schema: str) -> list[str]:

@@ -262,3 +262,21 @@ class PartitionedTable:
             "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, 0))", (f"{operation} {self.schema} {self.table}",)
         ).fetchone()
         return row is not None and bool(row[0])
+
+
+def relation_sizes(connection: Connection, schema: str, tables: list[str]) -> dict[str, int]:
+    """Return the size in bytes of each existing table, including indexes and partitions."""
+    rows = connection.execute(
+        """
+        SELECT c.relname::text, sum(pg_total_relation_size(tree.relid))::bigint
+        FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+             CROSS JOIN LATERAL (
+                SELECT c.oid AS relid WHERE c.relkind = 'r'
+                UNION ALL SELECT relid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p'
+             ) tree
+        WHERE n.nspname = %s AND c.relname = ANY(%s)
+        GROUP BY c.relname
+        """,
+        (schema, tables),
+    )
+    return dict(rows.fetchall())

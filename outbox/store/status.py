@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from outbox.postgres import poolers
+from outbox.postgres.partitioned_table import relation_sizes
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Statements
 from outbox.store.windows import INITIAL_WINDOW
@@ -43,24 +44,8 @@ class StatusQueries:
         return {topic: (count, age) for topic, count, age in rows}
 
     def sizes(self, connection: Connection) -> dict[str, int]:
-        """Return the size in bytes of the outbox tables.
-
-        Includes indexes and partitions, and queries the file system for each partition.
-        """
-        rows = connection.execute(
-            """
-            SELECT c.relname::text, sum(pg_total_relation_size(tree.relid))::bigint
-            FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-                 CROSS JOIN LATERAL (
-                    SELECT c.oid AS relid WHERE c.relkind = 'r'
-                    UNION ALL SELECT relid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p'
-                 ) tree
-            WHERE n.nspname = %s AND c.relname IN ('outbox', 'outbox_batch', 'outbox_stream')
-            GROUP BY c.relname
-            """,
-            (self._sql.schema,),
-        )
-        return dict(rows.fetchall())
+        """Return the size in bytes of the outbox tables. Queries the file system for each partition."""
+        return relation_sizes(connection, self._sql.schema, ["outbox", "outbox_batch", "outbox_stream"])
 
     def relay_count(self, connection: Connection) -> int | None:
         """Count this schema's connected relays that are visible to the current role.

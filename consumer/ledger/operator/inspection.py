@@ -18,6 +18,7 @@ from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
 from consumer.ledger.schedules import list_schedules
 from outbox.envelope import QUEUE_PREFIX
+from outbox.postgres.partitioned_table import relation_sizes
 from outbox.postgres.schema import is_readable
 from outbox.text.counts import LowerBound
 from outbox.transport.reports import (
@@ -182,21 +183,8 @@ def consumers_with_writers(
 
 def table_sizes(connection: Connection[Any], schema: str) -> dict[str, int]:
     """Return the size in bytes of each existing consumer table, including indexes and partitions."""
-    rows = connection.execute(
-        """
-        SELECT c.relname::text, sum(pg_total_relation_size(tree.relid))::bigint
-        FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-             CROSS JOIN LATERAL (
-                SELECT c.oid AS relid WHERE c.relkind = 'r'
-                UNION ALL SELECT relid FROM pg_partition_tree(c.oid) WHERE c.relkind = 'p'
-             ) tree
-        WHERE n.nspname = %s
-          AND c.relname IN ('processed_messages', 'entity_versions', 'message_failures', 'dead_letters')
-        GROUP BY c.relname
-        """,
-        (schema,),
-    )
-    return dict(rows.fetchall())
+    tables = ["processed_messages", "entity_versions", "message_failures", "dead_letters"]
+    return relation_sizes(connection, schema, tables)
 
 
 def _consumers(connection: Connection[Any], schema: str, table: str) -> list[str]:
