@@ -102,7 +102,9 @@ class Event:
         check_topic(self.topic)
         check_text("type", self.type)
         if self.key is not None:
-            object.__setattr__(self, "key", check_key(self.key))
+            key = check_key(self.key)
+            if key is not self.key:
+                object.__setattr__(self, "key", key)
         if self.source is not None:
             check_text("source", self.source)
         if self.version is not None:

@@ -8,7 +8,7 @@ import json
 import math
 import sys
 import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -158,7 +158,7 @@ def _sequence_to_json(value: Sequence[Any], path: str, depth: int, budget: Budge
 
 
 #: The most common containers, which skip the type tests of `_object_to_json`.
-_CONVERTERS: Final[dict[type, Callable[..., Any]]] = {dict: _mapping_to_json, list: _sequence_to_json}
+_CONVERTERS: Final[dict[type, Any]] = {dict: _mapping_to_json, list: _sequence_to_json}
 
 
 def _object_to_json(value: Any, path: str, depth: int, budget: Budget) -> Any:
