@@ -276,9 +276,7 @@ def _lines(report: Report, consumer: Consumer) -> Iterator[str]:
     if report.older:
         yield f"{report.older:,} processed events predate the oldest event in the outbox and were not compared"
     names = ", ".join(name or "the unnamed one" for name in report.unchecked_outboxes)
-    if report.unchecked and not names:
-        yield f"{report.unchecked:,} processed jobs are not in this outbox, as when they are enqueued directly to Redis"
-    elif report.unchecked:
+    if report.unchecked:
         yield (
             f"{report.unchecked:,} processed events may belong to other outboxes ({names}) and were not compared; "
             "to find extra events, pass their databases with --other-outbox"

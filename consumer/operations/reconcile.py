@@ -153,7 +153,7 @@ def reconcile(
             outbox's tables decide which topics it publishes.
 
     Raises:
-        SettingsError: The outbox publishes none of the topics, except on a new site or for jobs that bypass it.
+        SettingsError: The outbox publishes none of the topics, so nothing can be compared.
     """
     report, store, unknown = Report(), Store(outbox_schema), Found()
     ledger_since = since - _CLOCK_SKEW
@@ -167,10 +167,8 @@ def reconcile(
     for topic in consumer.topics:
         if topic not in own_topics:
             report.uncompared_topics[topic] = "other_outbox" if topic in publishers.topics else "unpublished"
-    is_published_elsewhere = "other_outbox" in report.uncompared_topics.values()
-    # Jobs can bypass every outbox, and a new site has no events at all.
-    may_have_none = consumer.has_queues or store.events.retained_since(outbox) is None
-    if not topics and (is_published_elsewhere or not may_have_none):
+    if not topics:  # even on a new site, which looks like the wrong outbox once Redis is empty or unavailable
+        is_published_elsewhere = "other_outbox" in report.uncompared_topics.values()
         raise wrong_outbox_error(consumer.name, consumer.topics, is_published_elsewhere=is_published_elsewhere)
     for other in others:
         searched |= publishers.of_outbox(store, other, ledger_topics)
@@ -227,7 +225,7 @@ def reconcile(
                 continue
             if recorded_by <= retained_ms:
                 report.older += 1
-            elif report.unchecked_outboxes or not topics:
+            elif report.unchecked_outboxes:
                 report.unchecked += 1
             else:
                 report.extra.add(event_id)

@@ -24,7 +24,7 @@ from consumer.ledger import Ledger
 from consumer.operations.reconcile import reconcile
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
-from outbox import NoTransaction, SchemaError, SettingsError
+from outbox import Event, NoTransaction, SchemaError, SettingsError, record
 from outbox.errors import InvalidKey
 from outbox.postgres import connections, schema
 from tests.support.bouncer import Bouncer
@@ -411,6 +411,7 @@ def test_keys_do_not_collide_with_events(url: str) -> None:
     consumer.on("paid")(lambda event, session: None)
     with psycopg.connect(url) as connection:
         assert first_time(connection, SCOPE, "evt_1")
+        record(connection, Event(topic="payments", type="viewed", payload={}))  # so that the topic is compared
     ((_, event_id),) = keys(url)
     now = datetime.now(UTC)
     with psycopg.connect(url) as outbox, psycopg.connect(url) as ledger:

@@ -188,9 +188,28 @@ def test_topic_whose_events_have_expired_is_compared_after_a_flush(teams, define
     assert teams.report("eu")["uncompared_topics"] == {}
 
 
-def test_new_site_passes_until_it_has_events_of_other_topics_only(teams, define, no_redis):
+@pytest.mark.parametrize("state", ["flushed", "unavailable"])
+@pytest.mark.parametrize("kind", ["topic", "queue"])
+def test_unused_outbox_is_refused_although_no_other_is_known(teams, define, no_redis, kind, state):
+    with psycopg.connect(teams.urls["eu"]) as connection:
+        if kind == "topic":
+            define("orders")
+            record(connection, Event(topic="orders", type="changed", payload={}))
+        else:
+            define(queues=["mail"])
+            record(connection, Job(queue="mail", type="changed", payload={}))
+    teams.start_unnamed("eu")
+    teams.run(lambda: teams.sql("eu", "SELECT FROM outbox_stream"))
+    teams.stop()
+    teams.flush()
+    environment = no_redis if state == "unavailable" else {}
+    assert "nothing was compared" in teams.refusal(**environment)
+    assert len(teams.report("eu", code=3, **environment)["missing"]) == 1
+
+
+def test_new_site_fails_until_it_has_an_event(teams, define, no_redis):
     consumer = define("orders")
-    assert teams.report(None)["uncompared_topics"] == {"orders": "unpublished"}
+    assert "nothing was compared" in teams.refusal()
     teams.start_unnamed(None)
     teams.start_worker(consumer)
     teams.record(None, Event(topic="invoices", type="issued", payload={}))
@@ -223,7 +242,7 @@ def test_queue_is_compared_with_its_producer(teams, define):
     assert teams.report("eu")["compared"] == 1
 
 
-def test_queue_that_bypasses_the_outbox_passes(teams, define):
+def test_queue_that_bypasses_the_outbox_cannot_be_compared(teams, define):
     teams.start_unnamed(None)
     teams.start_worker(define(queues=["mail"]))
     job = Job(queue="mail", type="changed", payload={})
@@ -231,9 +250,7 @@ def test_queue_that_bypasses_the_outbox_passes(teams, define):
     teams.await_applied([str(job.id)])
     teams.run(lambda: teams.sql(None, "SELECT FROM consumer_positions"))
     teams.stop()
-    report = teams.report(None)
-    assert (report["unchecked"], report["uncompared_topics"]) == (1, {"queue/mail": "unpublished"})
-    assert "directly to Redis" in teams.command(*COMMAND).stdout
+    assert "nothing was compared" in teams.refusal()
 
 
 def test_periodic_jobs_are_not_extra(teams, define):

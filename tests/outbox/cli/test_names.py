@@ -11,6 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from outbox import Event, record
 from outbox.cli.commands import run_app
 from outbox.postgres import schema
 from tests.support.commands import APPS, EXAMPLE, commands
@@ -111,6 +112,8 @@ def test_sql_in_environment_variables_is_rejected(run: Run, monkeypatch: pytest.
 def test_commands_quote_schema_names(run: Run, database_url: str) -> None:
     for branch in ("outbox", "consumer"):
         schema.upgrade(database_url, branch, schema=ODD)  # type: ignore[arg-type]  # both are branches
+    with psycopg.connect(database_url) as connection:  # reconciliation fails without a topic to compare
+        record(connection, Event(topic="payments", type="paid", payload={}))
     for line in (
         "outbox status",
         "outbox queues",
