@@ -3,7 +3,7 @@
 A function runs as if it were called directly, but its commits become permanent together::
 
     take a connection from the application; BEGIN; insert the ledger row        `transactions`, `drivers`
-    call the handler. Each checkout in its context gets a view of the connection:   `invocation`, `loan`, `connection`
+    call the handler. Each checkout in its context gets a view of the connection:   `invocation`, `loan`, `view`
         first statement         SAVEPOINT                                       `savepoints`
         commit()                check deferred constraints, queue the hooks     `local_settings`, `hook_state`
         rollback(), close()     ROLLBACK TO SAVEPOINT
@@ -11,7 +11,7 @@ A function runs as if it were called directly, but its commits become permanent 
 
 The view is a DB-API connection, below both ORMs, so their sessions and atomic blocks run unchanged.
 
-* `cursor`, `proxy`: a view's cursor, and the base class of both.
+* `connection`, `cursor`: the drivers' interfaces on top of a `view`. `proxy` is their base class.
 * `pipelines`: a view's substitute for psycopg's pipeline mode.
 * `pending_commits`, `stand_ins`, `snapshots`: keep the work of a Session's commits from its rollback listeners.
 * `database`: the interface to the application's database. `adapters` implements it for each library.

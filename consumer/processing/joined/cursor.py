@@ -6,15 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import psycopg
 
 from consumer.processing.joined.proxy import Proxy
+from consumer.processing.joined.view import NeedsTurn, View
 from consumer.processing.sql.text import Effect, ParsedSql, parse, parse_call, text_of, with_parameters
-
-if TYPE_CHECKING:
-    from consumer.processing.joined.connection import LentConnection
 
 #: A view performs or refuses these commands itself, so the server must never report one for the handler's SQL.
 _CONTROL_TAGS = frozenset(
@@ -24,17 +22,13 @@ _CONTROL_TAGS = frozenset(
 _FETCHING_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 
 
-class NeedsTurn(Exception):
-    """A query has written while another task had the turn, and was undone."""
-
-
 class LentCursor(Proxy):
-    """A cursor that reports its statements to its `LentConnection`."""
+    """A cursor that reports its statements to its `View`."""
 
-    connection: LentConnection
+    connection: View
     _effect: Effect
 
-    def __init__(self, connection: LentConnection, real: Any, *, is_named: bool) -> None:
+    def __init__(self, connection: View, real: Any, *, is_named: bool) -> None:
         # A rollback would close a named cursor.
         effect = Effect.STATE if is_named else Effect.NONE
         self.__dict__.update(_real=real, connection=connection, _effect=effect)
