@@ -8,7 +8,7 @@ from typing import Final, Literal
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
-from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures
+from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures, with_unknown_failures
 from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import problems, unpublished_seconds
 from outbox.operations.rates import StatusSnapshot
@@ -33,7 +33,7 @@ class Topic:
     streams: list[StreamStatus] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     former_groups: list[UngroupedFailures] = field(default_factory=list)
-    subscribers: list[str] = field(default_factory=list)  # only for a topic on which nothing was ever recorded
+    subscribers: list[str] = field(default_factory=list)  # of one of `Status.unknown_topics`, except former groups
     has_outbox: bool = True  # see `Status.has_outbox`
 
     @property
@@ -65,7 +65,7 @@ def oldest(ages: Iterable[float | None]) -> float | None:
 
 def topics(found: Overview) -> list[Topic]:
     """Return the topics sorted by name, excluding queues."""
-    status = found.status
+    status = with_unknown_failures(found.status)
     by_name: dict[str, Topic] = {}
     for name, (count, age) in status.unsealed.items():
         by_name[name] = Topic(name, count, age)
@@ -74,18 +74,16 @@ def topics(found: Overview) -> list[Topic]:
     for name in status.unknown_topics:
         by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
     ungrouped = _ungrouped_by_topic(found)
-    counted = {each.name for each in status.consumers if each.is_local or each.reported_seconds is not None}
     for topic in by_name.values():
         topic.has_outbox = status.has_outbox
         by_consumer = ungrouped.get(topic.name, {})
         for name, lanes in _groups_by_name(topic.streams).items():
             group = _merge_lanes(lanes)
-            if name not in counted:  # a zero shows only that this database has no rows of the consumer
-                group = replace(group, dead=group.dead or None, waiting=group.waiting or None)
             if more := by_consumer.pop(name, None):
                 group = replace(group, dead=(group.dead or 0) + more.dead, waiting=(group.waiting or 0) + more.waiting)
             topic.groups.append(group)
         topic.former_groups = [by_consumer[name] for name in sorted(by_consumer)]
+        topic.subscribers = [name for name in topic.subscribers if name not in by_consumer]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
 
 

@@ -8,7 +8,7 @@ from typing import get_args
 from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import Priority
-from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures
+from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures, with_unknown_failures
 from outbox.operations.losses import repaired_losses
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
@@ -79,7 +79,7 @@ def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
 
 def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
-    found = overview.status
+    found = with_unknown_failures(overview.status)
     memory = "?" if found.redis_error else "no limit"
     if found.memory_share is not None:
         memory = f"{found.memory_share:.0%} used"

@@ -27,7 +27,7 @@ from outbox.doctor.findings import Level
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
-from outbox.operations.consumer_status import ungrouped_failures
+from outbox.operations.consumer_status import ungrouped_failures, with_unknown_failures
 from outbox.operations.problems import problems
 from outbox.operations.rates import (
     RESPONSE_TIMEOUT_SECONDS,
@@ -175,7 +175,8 @@ _QUEUE_COLUMNS = {
 
 def _streams(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per group, largest backlog first, and then the failures that no group counts."""
-    streams = [stream for stream in last.found.status.streams if not is_queue(stream.stream)]
+    status = with_unknown_failures(last.found.status)
+    streams = [stream for stream in status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
     cells = [_cells(last, states, *row) for row in rows]
@@ -212,11 +213,12 @@ def _cells(
 
 def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per queue, most ready jobs first."""
-    found, rows = last.found, []
+    status = with_unknown_failures(last.found.status)
+    rows = []
     groups: dict[tuple[str, str | None], GroupStatus] = {
-        (each.stream, group.name): group for each in found.status.streams for group in each.groups
+        (each.stream, group.name): group for each in status.streams for group in each.groups
     }
-    for queue in sorted(found.status.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
+    for queue in sorted(status.queues or (), key=lambda queue: (-queue.counts["ready"], queue.queue)):
         stream = queue.stream
         rates = last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))

@@ -14,7 +14,7 @@ from itertools import combinations
 from outbox.envelope import is_queue
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.extension import consumer_extension
-from outbox.operations.models import Overview
+from outbox.operations.models import Overview, Status
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
 from outbox.text.counts import LowerBound
@@ -148,6 +148,22 @@ def reported_counts(consumer: ConsumerStatus, stream: str) -> tuple[int, int]:
         elif isinstance(each.count, LowerBound):  # the rows that the summary omits may be in this stream
             counts[each.state == "dead"] += LowerBound(0)
     return counts[True], counts[False]
+
+
+def with_unknown_failures(status: Status) -> Status:
+    """Replace with None the zero counts of the groups whose consumers have neither tables here nor a report.
+
+    Such a zero shows only that this database has no rows of the consumer. The JSON output keeps it, as released.
+    """
+    counted = {each.name for each in status.consumers if each.is_local or each.reported_seconds is not None}
+    streams = []
+    for stream in status.streams:
+        groups = [
+            each if each.name in counted else replace(each, dead=each.dead or None, waiting=each.waiting or None)
+            for each in stream.groups
+        ]
+        streams.append(replace(stream, groups=groups))
+    return replace(status, streams=streams)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -21,6 +22,7 @@ from outbox.settings import RelaySettings
 from outbox.transport import stream_of
 from outbox.transport.redis import acl
 from outbox.transport.redis.servers import Server
+from outbox.transport.reports import REPORTS_KEY
 from tests.support.teams import NewTeam, Team
 from tests.support.waiting import eventually
 
@@ -219,6 +221,23 @@ def test_what_only_the_producer_knows_is_unknown(team: NewTeam, shop: Team) -> N
         text = store.run(command).stdout
         assert ("no outbox" in text, "relays ?" in text, "awaiting a relay" in text) == (True, False, False)
     assert json.loads(store.run("top", "--json").stdout)["recorded"] is None
+
+
+def test_failures_of_a_consumer_without_a_report_are_unknown(team: NewTeam, redis_url: str, prefix: str) -> None:
+    shop, store = team("outbox", "consumer"), team("consumer")
+    workers = [shop.start(consumer("mailer")), store.start(consumer())]
+    shop.publish(*orders(1, "invalid"))
+    catch_up(store, workers[1])
+    for worker in workers:
+        worker.close()
+    with redis.Redis.from_url(redis_url) as client:
+        client.delete(prefix + REPORTS_KEY)
+
+    assert re.findall(r"group (\w+):.*\? dead letters", shop.run("status").stdout) == ["store"]
+    rows = [line.split() for line in shop.run("top").stdout.splitlines() if line.startswith("orders ")]
+    assert {row[1]: row[-4:-2] for row in rows} == {"mailer": ["0", "0"], "store": ["?", "?"]}
+    [stream] = json.loads(shop.run("status", "--json").stdout)["streams"]
+    assert [group["dead"] for group in stream["groups"]] == [0, 0], "these have been numbers in every release"
 
 
 def test_rates(team: NewTeam, shop: Team) -> None:
