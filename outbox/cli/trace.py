@@ -23,8 +23,7 @@ from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.text.formatting import plain
 
 if TYPE_CHECKING:
-    from outbox.operations.trace import Newest, Trace
-    from outbox.settings import RelaySettings
+    from outbox.operations.trace import KeyTrace, Newest, Trace
 
 
 def trace(
@@ -57,7 +56,7 @@ def trace(
 
     Example: outbox trace --topic orders --key 9
     """
-    from outbox.operations.trace import newest_events
+    from outbox.operations.trace import newest_events, trace_foreign_key
 
     if (id is None) == (topic is None and key is None):
         raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
@@ -69,7 +68,8 @@ def trace(
         found = newest_events(settings, topic, key, search_seconds=seconds, consumer_schema=consumer_schema_name())
     foreign = []
     if key is not None and not as_json:
-        foreign = list(_foreign_lines(settings, topic, key))
+        history = trace_foreign_key(settings, key, consumer_schema_name(), [event.id for event in found.events])
+        foreign = list(_foreign_lines(history, topic))
         if not (foreign or found.has_outbox):
             typer.echo("no consumer of this database has a version or a failed event of this key", err=True)
     if found.events or not foreign:
@@ -78,21 +78,16 @@ def trace(
         typer.echo(plain(line))
 
 
-def _foreign_lines(settings: RelaySettings, topic: str | None, key: str) -> Iterator[str]:
+def _foreign_lines(history: KeyTrace, topic: str | None) -> Iterator[str]:
     """Describe a key's versions and failed events in the topics of other outboxes."""
-    from outbox.operations.trace import trace_key
-
-    history = trace_key(settings, key, consumer_schema_name(), search_seconds=0)
     for each in history.versions:
-        is_foreign = each.topic in history.foreign_topics or not history.has_outbox
-        if is_foreign and topic in (None, each.topic):
+        if topic in (None, each.topic):
             scope = f"{each.topic} {each.type}" if each.type else each.topic
             source = f", from event {each.event_id}" if each.event_id else ""
             yield f"{each.consumer} has applied version {each.version} of {scope}{source}"
     for found in history.traces:
         # The topic of a requeued or discarded event is not known here.
-        is_selected = topic is None or found.subject is None or found.subject.topic == topic
-        if found.is_foreign and is_selected:
+        if found.subject is None or topic in (None, found.subject.topic):
             yield from _trace_lines(found)
 
 

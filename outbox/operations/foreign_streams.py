@@ -110,12 +110,17 @@ def read_foreign_streams(
         for topic in {*reader.topics, *reader.earlier_topics}:
             by_topic.setdefault(topic, []).append(reader)
     inspection = _Inspection(transport, outbox, by_topic, count_failures)
+    names = find_foreign_streams(transport, outbox, by_topic)
     with unnamed_streams(transport):
-        named = set(_named_streams(transport, outbox, by_topic))
-        names = sorted(named.union(_streams_without_name(transport, outbox, by_topic)))
         streams, replay_streams = inspection.streams([name for name in names if not is_queue(name)])
         queue_streams, queues = inspection.queues([name for name in names if is_queue(name)])
     return ForeignStreams([*streams, *queue_streams], queues, replay_streams)
+
+
+def find_foreign_streams(transport: Router, outbox: LocalOutbox, topics: Collection[str]) -> list[str]:
+    """Return the qualified names of the topics' foreign streams, sorted. Raises `TransportError` if Redis fails."""
+    with unnamed_streams(transport):
+        return sorted({*_named_streams(transport, outbox, topics), *_streams_without_name(transport, outbox, topics)})
 
 
 def _named_streams(transport: Router, outbox: LocalOutbox, topics: Collection[str]) -> Iterator[str]:

@@ -21,6 +21,7 @@ from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, KeyVersion, consumer_extension
 from outbox.operations import Status
 from outbox.operations.connections import opened_site
+from outbox.operations.foreign_streams import LocalOutbox, find_foreign_streams
 from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.reported_outcomes import ReportedOutcomes
 from outbox.operations.states import ConsumerState, consumer_states
@@ -32,7 +33,7 @@ from outbox.store import Connection, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
 from outbox.transport.types import or_raise
 
-__all__ = ["KeyTrace", "Newest", "QueryDatabases", "Trace", "newest_events", "trace", "trace_key"]
+__all__ = ["KeyTrace", "Newest", "QueryDatabases", "Trace", "newest_events", "trace", "trace_foreign_key", "trace_key"]
 
 T = TypeVar("T")
 
@@ -147,6 +148,23 @@ def trace_key(
         )
 
 
+def trace_foreign_key(settings: RelaySettings, key: str, consumer_schema: str, own: Collection[uuid.UUID]) -> KeyTrace:
+    """Return a key's versions and failed events in other outboxes' topics. This does not search the outbox.
+
+    Args:
+        own: Events of the key that were found in this outbox.
+    """
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
+        tracer = _Tracer(settings, store, connection, transport, consumer_schema)
+        failed, _ = tracer.failed_events(key, len(own) + MAX_LISTED)
+        unlisted = [event_id for event_id in failed if event_id not in own]
+        if store and not unlisted and not tracer.has_foreign_streams(store):
+            return KeyTrace()
+        page = tracer.trace(dict.fromkeys(unlisted), key, searched=False)
+    versions = [each for each in page.versions if store is None or each.topic in page.foreign_topics]
+    return KeyTrace([each for each in page.traces if each.is_foreign], versions=versions)
+
+
 @dataclass(frozen=True, slots=True)
 class _Tracer:
     """Traces several events together, so that each consumer table and the status are read once."""
@@ -156,8 +174,19 @@ class _Tracer:
     connection: Connection
     transport: Router
     consumer_schema: str
-    databases: QueryDatabases | None
-    cached_status: Callable[[], Status | None]
+    databases: QueryDatabases | None = None
+    cached_status: Callable[[], Status | None] = lambda: None
+
+    def has_foreign_streams(self, store: Store) -> bool:
+        """Return whether Redis shows that a consumer of this database reads another outbox. Cheaper than a status."""
+        with connections.response_timeout(self.connection, _DATABASE_SECONDS):
+            subscriptions = consumer_extension().subscriptions(self.connection, self.consumer_schema) or ()
+            recorded = {topic_of(head.stream) for head in store.batches.heads(self.connection)}
+            outbox = LocalOutbox(store.epochs.identity(self.connection), self.transport.namespace, recorded)
+        try:
+            return bool(find_foreign_streams(self.transport, outbox, {topic for _, topic, _ in subscriptions}))
+        except TransportError:
+            return False
 
     def failed_events(self, key: str, limit: int) -> tuple[list[uuid.UUID], list[str]]:
         """Return up to `limit` failed events of a key per database, newest first, and the database errors."""

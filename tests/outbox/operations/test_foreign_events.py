@@ -1,15 +1,19 @@
 """Tracing another team's event on a consumer's database, with or without an outbox of its own."""
 
 import json
+import re
 import uuid
 from contextlib import ExitStack
+from unittest import mock
 
 import pytest
+import redis
 
 from consumer import Consumer, Order, Reject
 from consumer.cli import app as consumer_cli
 from outbox import Event
 from outbox.errors import AccessDenied
+from outbox.operations import trace
 from outbox.transport import Router
 from tests.consumer.dashboard.searching import outcomes
 from tests.support import cached_cli
@@ -94,6 +98,38 @@ def test_history_explains_a_stale_copy(incident):
     assert (str(applied.id) in page, "version 2" in page, "store is absent" in page) == (True, True, True)
     assert "History of this key" in browser.get(f"/event?id={dead.id}").text
     assert "applied by store" in browser.get(f"/event?id={applied.id}").text
+
+
+def test_overview_lists_the_consumer_once_after_a_flush(incident):
+    store, worker, *_ = incident
+    worker.close()
+    servers = store.servers
+    with redis.Redis.from_url(servers["redis_url"]) as server:
+        server.delete(*server.keys(f"{servers['key_prefix']}*"))
+    browser = log_in(client(store.url, servers["redis_url"], key_prefix=servers["key_prefix"], sources=None))
+    cells = re.findall(r'data-label="Consumers">(.*?)</td>', browser.get("/").text, re.DOTALL)
+    [cell] = [each for each in cells if "store" in each]
+    assert (cell.count('<span class="group'), "1 dead" in cell) == (1, True)
+
+
+def test_key_is_searched_once_and_needs_no_status_without_foreign_topics(team, monkeypatch):
+    site = team("outbox", "consumer")
+    events = saved(1, 300), saved(2, -1)
+    site.publish(*events)
+    consume(site, prices())
+    spies = [mock.Mock(wraps=trace._newest), mock.Mock(wraps=trace.collect_status)]
+    monkeypatch.setattr(trace, "_newest", spies[0])
+    monkeypatch.setattr(trace, "collect_status", spies[1])
+    lines = site.run("trace", "--key", "tea").stdout.splitlines()
+    assert [line.split()[-1] for line in reversed(lines)] == [str(event.id) for event in events]
+    assert [spy.call_count for spy in spies] == [1, 0]
+
+
+def test_key_shows_a_foreign_version_without_any_failure(team):
+    team("outbox").publish(saved(1, 300))
+    store = team("outbox", "consumer")
+    consume(store, prices())
+    assert "store has applied version 1 of products" in store.run("trace", "--key", "tea").stdout
 
 
 def test_command_shows_a_discarded_event_of_the_key(incident):

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from sqlalchemy import make_url
 
-from consumer import Consumer, Reject, Retry
+from consumer import Consumer, Order, Reject, Retry
 from consumer.ledger import Operations, Selection
 from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.ledger.operator import outcome_reports
@@ -147,6 +147,19 @@ def test_each_outcome_reaches_the_producer(scene, start):
     assert [found.outcomes[-1].text for found in reversed(history)] == expected
     assert [found.outcomes[-1].state for found in reversed(history)] == ["done", "done", "wrong", "open", "open"]
     assert b"Ada" not in b"".join(scene.redis.hvals(report_key(scene)))
+
+
+def test_finished_event_of_a_key_with_a_reused_version_needs_attention(scene):
+    consumer = store()
+    consumer.on("set", order=Order.LATEST)(note)
+    worker = scene.worker(consumer=consumer)
+    worker.run_once()
+    versions = [("other", 1), ("4711", 2), ("4711", 1)]
+    other, _, reused = (publish(scene, "set", key=key, version=version)[0] for key, version in versions)
+    settle(scene, worker)
+    steps = [trace(scene.outbox.settings(), uuid.UUID(each)).steps[-1] for each in (other, reused)]
+    assert [(step.text, step.state) for step in steps] == [(FINISHED, "done"), (FINISHED, "wrong")]
+    assert "reused version of this key" in steps[1].do
 
 
 def test_requeued_dead_letter_waits_and_a_discarded_one_never_finishes(scene):
