@@ -21,7 +21,7 @@ billing.on("placed")(lambda event: None)
 def test_another_services_topic_needs_its_database(project, empty_database_url, redis_url, prefix):
     project.module("handlers", HANDLERS)
     command = "consumer", "reconcile", "shop.handlers:billing", "--grace=0"
-    assert "orders was not compared" in project.manage(*command).stdout
+    assert "nothing was compared" in project.manage(*command, check=False).stderr
     schemas.upgrade(empty_database_url, "outbox")
     with psycopg.connect(empty_database_url) as connection:
         record(connection, Event(topic="orders", type="placed", payload={}))
