@@ -26,10 +26,10 @@ from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.reported_outcomes import ReportedOutcomes
 from outbox.operations.states import ConsumerState, consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
-from outbox.operations.trace_report import GroupTrace, Trace, creation_time
+from outbox.operations.trace_report import DeliveryState, GroupTrace, Trace, creation_time
 from outbox.postgres import connections
 from outbox.settings import RelaySettings
-from outbox.store import Connection, OutboxRow, Store, read_only_transaction
+from outbox.store import Connection, Group, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
 from outbox.transport.types import or_raise
 
@@ -127,7 +127,7 @@ def trace_key(
 ) -> KeyTrace:
     """Trace a page of a key's events. Failed ones are found even if the outbox no longer has them. See `trace`."""
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        newest = _newest(store, connection, None, key, before, search_seconds) if store else Newest(has_outbox=False)
+        newest = _newest(store, connection, None, key, before, search_seconds)
         tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
         limit = len(events) + MAX_LISTED
@@ -199,7 +199,7 @@ class _Tracer:
         """Trace events of one key, given their outbox rows. `searched` says whether the missing rows were sought."""
         store, connection = self.store, self.connection
         with connections.response_timeout(connection, _DATABASE_SECONDS):
-            traces = self._read_outbox(store, events, searched) if store else self._without_outbox(events)
+            traces = self._read_outbox(events, searched)
             groups = store.groups.all(connection) if store else []
             pauses = store.pauses.all(connection) if store else {}
         names = {group.name for group in groups}
@@ -213,15 +213,21 @@ class _Tracer:
             return current_records(stored, leftovers)
 
         records, errors = self._query_databases(read_records)
-        status = self.cached_status() or self._collect_status()
+        status = self.cached_status()
+        if status is None:
+            status, _ = collect_status(
+                store, connection, self.transport, self.consumer_schema, _DATABASE_SECONDS, MONITORING_COUNT_LIMIT
+            )
+        states = consumer_states(status)
+        foreign_topics = {topic_of(each.stream) for each in status.streams if each.is_foreign}
+        readable = {name for each in records for name in each.consumers}
         versions = [version for each in records for version in each.versions]
         results, redis_error = [], None
         for found in traces:
             found = self._add_records(replace(found, database_errors=errors, versions=versions), records)
             pause = pauses.get(found.stream or "")
-            declared = {group.name: group.acked for group in groups if group.stream == found.stream}
             found = replace(found, paused=pause.reason if pause else None)
-            found = replace(found, groups=_groups_from_progress(found, declared), redis_error=redis_error)
+            found = replace(found, groups=_groups_from_progress(found, groups), redis_error=redis_error)
             if not redis_error:  # every further request would wait for its timeout
                 try:
                     found = _add_redis_state(self.transport, found)
@@ -230,9 +236,10 @@ class _Tracer:
                 except TransportError as error:
                     redis_error = str(error)
                     found = replace(found, redis_error=redis_error)
-            results.append(_mark_origin(_mark_skipped(found, status), status))
-        states = consumer_states(status)
-        results = _add_consumer_states(results, states, records)
+            found = _mark_origin(_mark_skipped(found, status), status, foreign_topics)
+            consumers = [state for state in states if state.name in found.consumer_names]
+            unreadable = [group.name for group in found.groups if group.name not in readable | found.recorded_by]
+            results.append(replace(found, consumers=consumers, unreadable=unreadable))
         if not redis_error:
             results = self._add_reported_outcomes(results)
         with_version = [state for state in states if any(each.consumer == state.name for each in versions)]
@@ -241,7 +248,7 @@ class _Tracer:
             database_errors=errors,
             versions=versions,
             consumers=with_version,
-            foreign_topics=_foreign_topics(status),
+            foreign_topics=foreign_topics,
         )
 
     def _add_reported_outcomes(self, traces: list[Trace]) -> list[Trace]:
@@ -255,12 +262,6 @@ class _Tracer:
             return traces
         return [_with_outcomes(found, outcomes) for found in traces]
 
-    def _collect_status(self) -> Status:
-        status, _ = collect_status(
-            self.store, self.connection, self.transport, self.consumer_schema, _DATABASE_SECONDS, MONITORING_COUNT_LIMIT
-        )
-        return status
-
     def _query_databases(self, function: Callable[[Connection, str], T | None]) -> tuple[list[T], list[str]]:
         """Return the results of the databases whose consumer tables are readable, and the errors."""
         if self.databases:
@@ -273,12 +274,12 @@ class _Tracer:
                 results, errors = [function(self.connection, self.consumer_schema)], []
         return [result for result in results if result is not None], errors
 
-    def _without_outbox(self, ids: Iterable[uuid.UUID]) -> list[Trace]:
-        [(now,)] = self.connection.execute("SELECT clock_timestamp()", binary=True)
-        return [Trace(event_id, now, self.settings.schema_name, has_outbox=False) for event_id in ids]
-
-    def _read_outbox(self, store: Store, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
+    def _read_outbox(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
+        store = self.store
         connection = self.connection
+        if store is None:
+            [(now,)] = connection.execute("SELECT clock_timestamp()", binary=True)
+            return [Trace(event_id, now, self.settings.schema_name, has_outbox=False) for event_id in events]
         rows, heads = [event for event in events.values() if event], store.batches.heads(connection)
         streams = [] if len(rows) == len(events) else [head.stream for head in heads]
         kept_since = store.events.retained_since(connection, store.retention.expired_position(connection, streams))
@@ -332,19 +333,6 @@ class _Tracer:
         return found
 
 
-def _add_consumer_states(traces: list[Trace], states: list[ConsumerState], records: list[EventRecords]) -> list[Trace]:
-    """Add the states of each event's consumers, and name those whose databases were not read."""
-    readable = {name for each in records for name in each.consumers}
-    return [
-        replace(
-            found,
-            consumers=[state for state in states if state.name in found.consumer_names],
-            unreadable=[group.name for group in found.groups if group.name not in readable | found.recorded_by],
-        )
-        for found in traces
-    ]
-
-
 def _with_outcomes(found: Trace, outcomes: ReportedOutcomes) -> Trace:
     event, stream = found.event, found.stream
     if event is None or stream is None or is_queue(stream) or not found.sealed:
@@ -356,7 +344,7 @@ def _with_outcomes(found: Trace, outcomes: ReportedOutcomes) -> Trace:
     return replace(found, groups=groups)
 
 
-def _mark_origin(found: Trace, status: Status) -> Trace:
+def _mark_origin(found: Trace, status: Status, foreign: set[str]) -> Trace:
     """Decide whether another outbox recorded an event that only consumers know. A ledger row has no topic."""
     if found.event or found.delayed or not found.recorded_by:
         return found
@@ -367,16 +355,11 @@ def _mark_origin(found: Trace, status: Status) -> Trace:
     else:
         topics = {topic for each in status.consumers if each.name in found.recorded_by for topic in each.topics}
     own = {topic_of(each.stream) for each in status.streams if not each.is_foreign}
-    foreign = _foreign_topics(status)
     if topics & foreign and not topics & own:
         return replace(found, is_foreign=True)
     if topics and topics <= own - foreign and not found.outbox:  # a named outbox may have retired peers
         return replace(found, is_foreign=False)
     return found
-
-
-def _foreign_topics(status: Status) -> set[str]:
-    return {topic_of(each.stream) for each in status.streams if each.is_foreign}
 
 
 def _mark_skipped(found: Trace, status: Status) -> Trace:
@@ -422,14 +405,14 @@ def newest_events(
         psycopg.Error: PostgreSQL is unavailable.
     """
     with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
-        if store is None:
-            return Newest(has_outbox=False)
         return _newest(store, connection, topic, key, None, search_seconds)
 
 
 def _newest(
-    store: Store, connection: Connection, topic: str | None, key: str | None, before: int | None, seconds: float
+    store: Store | None, connection: Connection, topic: str | None, key: str | None, before: int | None, seconds: float
 ) -> Newest:
+    if store is None:
+        return Newest(has_outbox=False)
     events: list[OutboxRow] = []
     deadline = clock.monotonic() + seconds
     unread = _positions_before(store, connection, before)
@@ -457,9 +440,8 @@ def _find(
         with read_only_transaction(connection, max(seconds, 1.0)):
             if created := creation_time(event_id):
                 first = store.events.position_at(connection, created - _BEFORE)
-                if row := store.events.find(
-                    connection, event_id, first - 1, store.events.position_at(connection, created + _AFTER)
-                ):
+                last = store.events.position_at(connection, created + _AFTER)
+                if row := store.events.find(connection, event_id, first - 1, last):
                     return row, True
             for last in _pages_newest_first(unread, deadline):
                 if row := store.events.find(connection, event_id, last - _PAGE, last):
@@ -500,8 +482,8 @@ def _add_redis_state(transport: Router, found: Trace) -> Trace:
     """
     stream = found.stream
     if stream is None:  # a job enqueued directly to Redis bypasses the outbox
-        for state in transport.lists.queues():
-            if job := transport.lists.job(state.queue, found.id):
+        for queue in transport.lists.queues():
+            if job := transport.lists.job(queue.queue, found.id):
                 return replace(found, job=_without_payload(job))
         return found
     marker = or_raise(transport.markers([stream])[stream])
@@ -514,16 +496,10 @@ def _add_redis_state(transport: Router, found: Trace) -> Trace:
     entry, _ = transport.streams.find(stream, found.id, found.batch.seq, found.batch.sealed_at)
     if entry is None:
         return found
-    groups = [
-        GroupTrace(
-            one.group,
-            "pending" if one.by else "acknowledged" if one.delivered else "undelivered",
-            one.by,
-            one.seconds,
-            one.count,
-        )
-        for one in transport.streams.standings(stream, entry)
-    ]
+    groups = []
+    for each in transport.streams.standings(stream, entry):
+        state: DeliveryState = "acknowledged" if each.delivered else "undelivered"
+        groups.append(GroupTrace(each.group, "pending" if each.by else state, each.by, each.seconds, each.count))
     in_redis = {group.name for group in groups}
     groups += [group for group in found.groups if group.name not in in_redis]  # lost while their workers were stopped
     return replace(found, entry=entry, groups=groups)
@@ -533,14 +509,14 @@ def _without_payload(job: JobState) -> JobState:
     return replace(job, fields={}, result=None)
 
 
-def _groups_from_progress(found: Trace, declared: dict[str, int]) -> list[GroupTrace]:
+def _groups_from_progress(found: Trace, stored: Iterable[Group]) -> list[GroupTrace]:
     """Derive group states from stored progress, for an event without a stream entry.
 
     A deleted batch counts as acknowledged, because retention keeps every batch that a group needs.
     """
-    return [
-        GroupTrace(
-            name, "acknowledged" if found.sealed and (not found.batch or acked >= found.batch.seq) else "unknown"
-        )
-        for name, acked in sorted(declared.items())
-    ]
+    groups = []
+    for group in sorted(stored, key=lambda each: each.name):
+        if group.stream == found.stream:
+            is_acknowledged = found.sealed and (not found.batch or group.acked >= found.batch.seq)
+            groups.append(GroupTrace(group.name, "acknowledged" if is_acknowledged else "unknown"))
+    return groups

@@ -24,6 +24,7 @@ from outbox.transport.reports import GapSummary
 _OVERDUE_SECONDS = 5.0
 
 State = Literal["done", "open", "wrong", "unknown", "past"]
+DeliveryState = Literal["undelivered", "pending", "acknowledged", "skipped", "unknown"]
 
 #: Consumer states in which an event makes no progress without intervention.
 _STUCK = ("paused", "absent", "failing")
@@ -70,7 +71,7 @@ class GroupTrace:
     """
 
     name: str
-    state: Literal["undelivered", "pending", "acknowledged", "skipped", "unknown"]
+    state: DeliveryState
     by: str | None = None
     seconds: float | None = None
     count: int = 0
@@ -186,29 +187,24 @@ def creation_time(event_id: uuid.UUID) -> datetime | None:
     return datetime.fromtimestamp(seconds, UTC) if is_plausible else None
 
 
+def _format_time(instant: datetime) -> str:
+    return f"{instant.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
+
+
 def _recorded(found: Trace) -> Iterator[TraceStep]:
-    event = found.event
     if copy := found.delayed:
-        due = f"{copy.due_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
-        yield TraceStep(copy.recorded_at, "outbox", f"recorded, and kept in outbox_delayed until shortly before {due}")
-        return
-    if event is not None:
-        yield TraceStep(
-            event.recorded_at, "outbox", f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
-        )
-        return
-    if found.is_foreign:
+        text = f"recorded, and kept in outbox_delayed until shortly before {_format_time(copy.due_at)}"
+        yield TraceStep(copy.recorded_at, "outbox", text)
+    elif event := found.event:
+        text = f"recorded at position {event.position}, {event.payload_bytes:,} bytes"
+        yield TraceStep(event.recorded_at, "outbox", text)
+    elif found.is_foreign:
         do = "its producer can trace it with that outbox's DATABASE_URL"
         yield TraceStep(None, "outbox", f"recorded in {_other_outbox(found)}", "unknown", do)
-        return
-    if not found.has_outbox:
-        if not found.job:
-            yield _unrecorded_step(found)
-        return
-    if found.job:
+    elif not found.job:
+        yield _absence_step(found)
+    elif found.has_outbox:
         yield TraceStep(found.job.added_at, "queue", "enqueued directly to Redis, bypassing the outbox")
-        return
-    yield _absence_step(found)
 
 
 def _other_outbox(found: Trace) -> str:
@@ -219,23 +215,20 @@ def _other_outbox(found: Trace) -> str:
     return "another database's outbox"
 
 
-def _unrecorded_step(found: Trace) -> TraceStep:
-    """Describe an event of which a database without an outbox has no row."""
-    do = (
-        "it may not have been delivered yet (see `outbox status`), its type may be ignored, its ledger row may have "
-        "expired, or the ID may be wrong; its producer can trace it"
-    )
-    return TraceStep(None, "consumer", "no consumer of this database has a record of it", "unknown", do)
-
-
 def _absence_step(found: Trace) -> TraceStep:
     """Describe an event that was not found in the outbox. Only an event of its own topics can have expired from it."""
+    if not found.has_outbox:
+        do = (
+            "it may not have been delivered yet (see `outbox status`), its type may be ignored, its ledger row may "
+            "have expired, or the ID may be wrong; its producer can trace it"
+        )
+        return TraceStep(None, "consumer", "no consumer of this database has a record of it", "unknown", do)
     where = f"schema {found.schema!r}" + (f" of outbox {found.outbox}" if found.outbox else "")
     if not found.searched:
         do = "see: outbox trace with a larger --seconds"
         return TraceStep(None, "outbox", f"older than the events searched in {where}, or not in it", "unknown", do)
     created = creation_time(found.id)
-    kept = f"{found.kept_since.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z" if found.kept_since else None
+    kept = _format_time(found.kept_since) if found.kept_since else None
     if found.is_foreign is False:
         text = f"no longer in {where}, which retains events since {kept}" if kept else f"not in {where}, which is empty"
         return TraceStep(None, "outbox", text)
@@ -253,49 +246,26 @@ def _absence_step(found: Trace) -> TraceStep:
 
 
 def _published(found: Trace) -> Iterator[TraceStep]:
-    event, batch, place = found.event, found.batch, "queue" if found.stream and is_queue(found.stream) else "stream"
+    place = "queue" if found.stream and is_queue(found.stream) else "stream"
     if found.delayed and not found.job:
+        state: State = "unknown" if found.redis_error else "open"
         do = "the relay republishes it unless it was cancelled; see `outbox status`"
-        yield TraceStep(
-            None, place, found.redis_error or "not in Redis", "unknown" if found.redis_error else "open", do
-        )
-    if event is None or found.delayed:
+        yield TraceStep(None, place, found.redis_error or "not in Redis", state, do)
+    if found.event is None or found.delayed:
         return
     if not found.sealed:
-        age = (found.now - event.recorded_at).total_seconds()
-        if found.relays == 0:
-            do = "no relay is connected: start one with `outbox relay`"
-        elif found.relays is None:
-            do = "check that a relay is running with `outbox status`"
-        else:
-            do = (
-                "a relay is connected and should publish the event shortly"
-                if age < _OVERDUE_SECONDS
-                else "check the relay's log and run `outbox doctor`"
-            )
-        late = age >= _OVERDUE_SECONDS or found.relays == 0
-        yield TraceStep(
-            None,
-            "relay",
-            f"committed, recorded {format_duration(age)} ago, not sealed yet",
-            "wrong" if late else "open",
-            do,
-        )
+        yield _unsealed_step(found, found.event)
         return
+    batch = found.batch
     if batch is None:
         yield TraceStep(None, "relay", "sealed in a batch that retention has since deleted")
         return
     yield TraceStep(batch.sealed_at, "relay", f"sealed in batch {batch.seq} ({format_count(batch.events, 'event')})")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
-        yield TraceStep(
-            None,
-            place,
-            f"{name}: {found.redis_error}",
-            "unknown",
-            "check that Redis is available; the relay republishes missing events",
-        )
-    elif found.published_batch is not None and found.published_batch >= batch.seq:
+        do = "check that Redis is available; the relay republishes missing events"
+        yield TraceStep(None, place, f"{name}: {found.redis_error}", "unknown", do)
+    elif _is_published(found):
         if found.entry:
             at = datetime.fromtimestamp(int(found.entry.partition("-")[0]) / 1000, UTC)
             yield TraceStep(at, place, f"published, entry {found.entry} of {name}")
@@ -305,33 +275,38 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         yield TraceStep(None, place, f"lost from {name} after all groups had acknowledged it")
     else:
         newest = "no batches" if found.published_batch is None else f"batches up to {found.published_batch}"
-        age = (found.now - batch.sealed_at).total_seconds()
-        yield TraceStep(
-            None,
-            place,
-            f"not published yet: {name} has {newest}",
-            "wrong" if found.paused or age >= _OVERDUE_SECONDS else "open",
-            f"the relay has paused the {place} ({found.paused}): see `outbox status`"
-            if found.paused
-            else "the relay should publish the event shortly"
-            if age < _OVERDUE_SECONDS
-            else "check `outbox status` and the relay's log",
-        )
+        text = f"not published yet: {name} has {newest}"
+        if found.paused:
+            do = f"the relay has paused the {place} ({found.paused}): see `outbox status`"
+            yield TraceStep(None, place, text, "wrong", do)
+        elif (found.now - batch.sealed_at).total_seconds() < _OVERDUE_SECONDS:
+            yield TraceStep(None, place, text, "open", "the relay should publish the event shortly")
+        else:
+            yield TraceStep(None, place, text, "wrong", "check `outbox status` and the relay's log")
+
+
+def _unsealed_step(found: Trace, event: OutboxRow) -> TraceStep:
+    age = (found.now - event.recorded_at).total_seconds()
+    text = f"committed, recorded {format_duration(age)} ago, not sealed yet"
+    state: State = "open" if age < _OVERDUE_SECONDS else "wrong"
+    if found.relays == 0:
+        return TraceStep(None, "relay", text, "wrong", "no relay is connected: start one with `outbox relay`")
+    if found.relays is None:
+        return TraceStep(None, "relay", text, state, "check that a relay is running with `outbox status`")
+    if state == "open":
+        return TraceStep(None, "relay", text, state, "a relay is connected and should publish the event shortly")
+    return TraceStep(None, "relay", text, state, "check the relay's log and run `outbox doctor`")
+
+
+def _is_published(found: Trace) -> bool:
+    return found.published_batch is not None and found.batch is not None and found.published_batch >= found.batch.seq
 
 
 def _consumed(found: Trace) -> Iterator[TraceStep]:
     yield from _job(found)
-    published = (
-        found.published_batch is not None and found.batch is not None and found.published_batch >= found.batch.seq
-    )
-    if published and not found.consumer_names:
-        yield TraceStep(
-            None,
-            "consumer",
-            "no consumer has subscribed yet",
-            "open",
-            "start one with `consumer run`; it will receive the events still in Redis",
-        )
+    if _is_published(found) and not found.consumer_names:
+        do = "start one with `consumer run`; it will receive the events still in Redis"
+        yield TraceStep(None, "consumer", "no consumer has subscribed yet", "open", do)
     for past in found.history or ():
         failure = _describe_failure(past.attempts, past.error or past.error_class)
         text = f"dead-lettered by {past.consumer} ({describe_reason(past.reason)}){failure}"
@@ -347,17 +322,13 @@ def _consumed(found: Trace) -> Iterator[TraceStep]:
     for waiting in found.waiting or ():
         yield _waiting_step(found, waiting)
     for dead in found.dead or ():
-        yield TraceStep(
-            dead.last_failed_at,
-            "consumer",
-            f"dead-lettered by {dead.consumer} as number {dead.number} ({describe_reason(dead.reason)})"
-            f"{_describe_failure(dead.attempts, dead.error)}",
-            "wrong",
-            f"see: consumer dead show {dead.consumer} {dead.number}; then: consumer dead requeue "
-            f"{dead.consumer} --id {dead.number}",
-            dead.consumer,
-            dead.number,
+        failure = _describe_failure(dead.attempts, dead.error)
+        text = f"dead-lettered by {dead.consumer} as number {dead.number} ({describe_reason(dead.reason)}){failure}"
+        do = (
+            f"see: consumer dead show {dead.consumer} {dead.number}; "
+            f"then: consumer dead requeue {dead.consumer} --id {dead.number}"
         )
+        yield TraceStep(dead.last_failed_at, "consumer", text, "wrong", do, dead.consumer, dead.number)
 
 
 def _describe_failure(attempts: int, error: str | None) -> str:
@@ -436,7 +407,7 @@ def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
     else:
         text = f"waiting for a retry by {name}{_describe_failure(failure.attempts, failure.error)}"
         if failure.next_attempt_at:
-            text += f"; next attempt at {failure.next_attempt_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
+            text += f"; next attempt at {_format_time(failure.next_attempt_at)}"
     if (consumer := _state_of(found, name)) and consumer.state in ("paused", "absent"):
         text += f"; the consumer is {consumer.state}"
     do = f"see: consumer waiting {name} --id {found.id}"
@@ -462,17 +433,11 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     if group.reported and (step := _reported_step(found, name, group.reported)):
         return step
     if group.state == "pending":
-        what = (
-            f"{'not acknowledged yet' if done else 'pending'} in group {name}: claimed by {group.by} for "
-            f"{format_duration(group.seconds or 0)}, "
-        )
-        return TraceStep(
-            None,
-            "consumer",
-            f"{what}delivered {group.count} times" if group.count > 1 else f"{what}delivered once",
-            "open",
-            "if that process has crashed, another reclaims the event within CONSUMER_CLAIM_SECONDS",
-        )
+        progress = "not acknowledged yet" if done else "pending"
+        claim = f"claimed by {group.by} for {format_duration(group.seconds or 0)}"
+        times = f"{group.count} times" if group.count > 1 else "once"
+        do = "if that process has crashed, another reclaims the event within CONSUMER_CLAIM_SECONDS"
+        return TraceStep(None, "consumer", f"{progress} in group {name}: {claim}, delivered {times}", "open", do)
     if gap := group.gap:
         state: State = "open" if gap.condition == "backfilling" else "wrong"
         return TraceStep(None, "consumer", f"not delivered to {name}: {gap.problem}", state, gap.remedy)
@@ -483,7 +448,9 @@ def _delivery_step(found: Trace, group: GroupTrace, done: bool) -> TraceStep:
     if group.state != "acknowledged":
         return _awaiting_consumer(found, name, f"no acknowledgement is recorded from {name}")
     if name in found.unreadable:
-        return _unknown_outcome_step(found, group)
+        reason = describe_undecided(group.reported) if group.reported else "its database is not available here"
+        text = f"acknowledged by {name}; the outcome is unknown, because {reason}"
+        return TraceStep(None, "consumer", text, "unknown", _ask(found, name, "the outcome"))
     do = "the consumer ignores this type, the row has expired, or the event predates the consumer"
     return TraceStep(None, "consumer", f"acknowledged by {name}, whose ledger has no row for it", "unknown", do)
 
@@ -504,15 +471,6 @@ def _reported_step(found: Trace, name: str, outcome: ReportedOutcome) -> TraceSt
     return TraceStep(None, "consumer", text)
 
 
-def _unknown_outcome_step(found: Trace, group: GroupTrace) -> TraceStep:
-    """Describe an acknowledged event of a consumer whose database was not read."""
-    reason = "its database is not available here"
-    if group.reported:
-        reason = describe_undecided(group.reported)
-    text = f"acknowledged by {group.name}; the outcome is unknown, because {reason}"
-    return TraceStep(None, "consumer", text, "unknown", _ask(found, group.name, "the outcome"))
-
-
 def _ask(found: Trace, name: str, subject: str) -> str:
     return f"the database of {name} has {subject}: its team can run `outbox trace {found.id}`"
 
@@ -528,10 +486,9 @@ def _job(found: Trace) -> Iterator[TraceStep]:
     if job.status == "ready":
         text += ", waiting for a worker"
     if job.status == "delayed" and job.due_at:
-        text += f" until {job.due_at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
-    yield TraceStep(
-        job.since, "queue", text, state, "" if state == "done" else f"see: consumer jobs show {job.queue} {found.id}"
-    )
+        text += f" until {_format_time(job.due_at)}"
+    do = "" if state == "done" else f"see: consumer jobs show {job.queue} {found.id}"
+    yield TraceStep(job.since, "queue", text, state, do)
     for group in found.groups:
         consumer = _state_of(found, group.name)
         if job.status == "ready" and consumer and consumer.state != "running":
