@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from itertools import chain, islice
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 import typer
 
@@ -21,7 +21,7 @@ from consumer.ledger.checkpoints import Checkpoints
 from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.operations.lost_versions import repair_lost_version
-from consumer.operations.outboxes import published_outboxes, stream_owners
+from consumer.operations.publishers import published_outboxes, stream_owners
 from consumer.operations.reconcile import Found, Report, repairable
 from consumer.operations.reconcile import reconcile as compare
 from consumer.processing.joined.startup import default_settings
@@ -65,13 +65,6 @@ _NOT_COMPARED = {
     "other_outbox": "another outbox publishes it; run the command again with that database as OUTBOX_DATABASE_URL",
     "unpublished": "this outbox has no events of it, and no other outbox is known to publish it",
 }
-
-
-class _RedisFacts(NamedTuple):
-    """The arguments of a comparison that come from Redis. They are empty if it is unavailable."""
-
-    published: list[KnownOutbox]
-    owners: dict[str, set[str]]
 
 
 def reconcile(
@@ -140,7 +133,7 @@ def reconcile(
                 if repair:  # a wrong start could deliver old events
                     raise
                 clock_offsets = {}
-            redis = _ask_redis(consumer.topics, settings)
+            known_outboxes, owners = _ask_redis(consumer.topics, settings)
             now = store.events.now(outbox)
             report = compare(
                 consumer,
@@ -152,9 +145,9 @@ def reconcile(
                 outbox_schema=relay_settings.schema_name,
                 ledger_schema=settings.schema_name,
                 others=others,
-                published=redis.published,
+                published=known_outboxes,
                 clock_offsets=clock_offsets,
-                owners=redis.owners,
+                owners=owners,
             )
         sys.stdout.writelines(f"{line}\n" for line in (_json(report) if as_json else _lines(report, consumer)))
         sys.stdout.flush()
@@ -204,13 +197,13 @@ def _clock_offsets(store: Store, outbox: Connection, transport: Router, topics: 
     return offsets
 
 
-def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> _RedisFacts:
-    """Return what Redis knows of the topics' outboxes. A comparison also works while Redis is unavailable."""
+def _ask_redis(topics: Sequence[str], settings: ConsumerSettings) -> tuple[list[KnownOutbox], dict[str, set[str]]]:
+    """Return the topics' outboxes and stream owners. A comparison also works while Redis is unavailable."""
     try:
         with closing(doctor.transport(settings)) as router:
-            return _RedisFacts(list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes))
+            return list(published_outboxes(router, topics)), stream_owners(router, topics, settings.lanes)
     except TransportError:
-        return _RedisFacts([], {})
+        return [], {}
 
 
 def _check_other_outbox(other: Connection, schema: str) -> None:
@@ -306,15 +299,13 @@ def _json(report: Report) -> Iterator[str]:
         "unrestorable": report.unrestorable,
         "reused_ids": report.reused_ids,
     }
-    counts = {"compared": report.compared, "dead": report.dead, "waiting": report.waiting, "older": report.older} | {
-        f"{kind}_count": len(kinds[kind]) for kind in kinds
-    }
     yield "{"
-    yield from (f'  "{name}": {number},' for name, number in counts.items())
-    yield from (
-        f'  "{name}": {json.dumps(getattr(report, name))},'
-        for name in ("before_start", "outbox", "unchecked", "unchecked_outboxes", "uncompared_topics")
-    )
+    for name in ("compared", "dead", "waiting", "older"):
+        yield f'  "{name}": {getattr(report, name)},'
+    for kind, found in kinds.items():
+        yield f'  "{kind}_count": {len(found)},'
+    for name in ("before_start", "outbox", "unchecked", "unchecked_outboxes", "uncompared_topics"):
+        yield f'  "{name}": {json.dumps(getattr(report, name))},'
     keys = [{"topic": topic, "key": key} for topic, key in _lost_keys(report)]
     yield f'  "lost_versions": {json.dumps(keys)},'
     for number, (kind, found) in enumerate(kinds.items(), 1):
