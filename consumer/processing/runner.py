@@ -225,7 +225,9 @@ class UnitRunner:
             following = None  # hooks and log handlers run outside any transaction
         return durable, following
 
-    def _commit_failed(self, outcomes: dict[Item, Outcome], invocation: Invocation | None, error: Exception) -> None:
+    def _commit_failed(
+        self, outcomes: dict[Item, Outcome], invocation: Invocation | None, error: psycopg.Error
+    ) -> None:
         """If COMMIT got no reply, it may have succeeded, so the items are in doubt and get no outcome yet.
 
         `Recovery` runs the unit again on a new connection, where the ledger insert decides. A conflict proves the
