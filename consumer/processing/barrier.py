@@ -11,23 +11,25 @@ acknowledged. Nothing else would show it, because behind a pooler a crash does n
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import psycopg
 
 from consumer.ledger.statements import LOCK_TIMEOUT_SECONDS
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures.reporting import Reporter
-from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import DUPLICATE, LOCKED, Item
 from consumer.processing.transactions import Transactions
+
+#: `Gateway.execute_barrier`, or its substitute in a rehearsal.
+Execute = Callable[[Sequence[uuid.UUID], float, bool], Mapping[uuid.UUID, str]]
 
 
 class Barrier:
     """Runs the barrier, and applies its result to the items. Thread-safe. Its methods raise DatabaseUnavailable."""
 
-    def __init__(self, gateway: Gateway, lock_wait: LockWait, reporter: Reporter) -> None:
-        self._gateway = gateway
+    def __init__(self, execute: Execute, lock_wait: LockWait, reporter: Reporter) -> None:
+        self._execute = execute
         self._lock_wait = lock_wait
         self._reporter = reporter
 
@@ -85,19 +87,6 @@ class Barrier:
         ids = {item: item.event.id for item in items if item.event}
         stored = self._execute(list(ids.values()), lock_seconds, after_cancellations)
         return {item: stored[event_id] for item, event_id in ids.items() if event_id in stored}
-
-    def _execute(self, ids: list[uuid.UUID], lock_seconds: float, after_cancellations: bool) -> Mapping[uuid.UUID, str]:
-        processed = self._gateway.ledger.processed
-        statements = [processed.barrier(ids, lock_seconds)]
-        if after_cancellations:  # the rows of a cancellation in progress are not visible yet
-            statements.insert(0, processed.wait_for_cancellations())
-        result = self._gateway.transact(statements)
-        stored = {}
-        for row in range(result.ntuples):
-            position = int(result.get_value(row, 0) or b"")
-            outcome = result.get_value(row, 1) or b""
-            stored[ids[position]] = outcome.decode()
-        return stored
 
 
 def _check_same_server(transactions: Transactions) -> None:

@@ -183,10 +183,8 @@ class Bookkeeper:
 
 
 def select_handler(unit: Unit, outcomes: Mapping[Item, Outcome]) -> tuple[Registered | None, Unit]:
-    """Return the function that these outcomes call for, if any, and the items that it receives."""
+    """Return the function that these outcomes call for, and the items that it receives. There may be none."""
     if outcomes[unit[0]] is DEAD and (callback := bound_callback(unit[0])):
         return callback, list(outcomes)
     running = [item for item in outcomes if outcomes[item] is APPLIED and item.stage is not CALLED]
-    if not running:
-        return None, running
     return unit[0].handler, running

@@ -80,7 +80,7 @@ class Durability:
                 self.needs_barrier = True
 
     def record_barrier(self, *, checked_all: bool) -> None:
-        """Note that every commit is on disk. A barrier that checked only some items does not replace the last one."""
+        """Note that no commit is unflushed. A barrier that checked only some items does not replace the last one."""
         self._flushed_at = clock.monotonic()
         self.unflushed = []
         self.needs_barrier = not checked_all

@@ -12,7 +12,6 @@ import sqlalchemy
 from psycopg.pq.abc import PGresult
 
 from consumer.ledger import Connection, LeasedRetry, Ledger
-from consumer.ledger.processed import Insert
 from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
 from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Pipeline
 from outbox.errors import DatabaseUnavailable, SettingsError
@@ -47,19 +46,29 @@ class Gateway:
         """Call an idempotent ledger function in autocommit mode."""
         return self._call(lambda connection: work(in_autocommit(connection), *args, **kwargs))
 
-    def transact(self, statements: Sequence[Insert]) -> PGresult:
-        """Execute idempotent statements as one transaction in one round trip, and return the last one's result."""
+    def execute_barrier(
+        self, ids: Sequence[uuid.UUID], lock_seconds: float, after_cancellations: bool
+    ) -> dict[uuid.UUID, str]:
+        """Execute the transaction of `Barrier` in one round trip, and return the outcome of each stored event."""
 
         def execute(connection: sqlalchemy.Connection) -> PGresult:
             pipeline = pipeline_of(connection)
-            encoded = [pipeline.encode(*statement) for statement in statements]
-            results, error = pipeline.execute([BEGIN_READ_COMMITTED, *encoded, COMMIT])
+            statements = [BEGIN_READ_COMMITTED]
+            if after_cancellations:  # the rows of a cancellation in progress are not visible yet
+                statements.append(pipeline.encode(*self.ledger.processed.wait_for_cancellations()))
+            check = pipeline.encode(*self.ledger.processed.barrier(ids, lock_seconds))
+            results, error = pipeline.execute([*statements, check, COMMIT])
             if error:
                 raise error
-            *_, last, _ = results
-            return last
+            return results[len(statements)]
 
-        return self._call(execute)
+        rows = self._call(execute)
+        stored = {}
+        for row in range(rows.ntuples):
+            position = int(rows.get_value(row, 0) or b"")
+            outcome = rows.get_value(row, 1) or b""
+            stored[ids[position]] = outcome.decode()
+        return stored
 
     def lease(
         self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None

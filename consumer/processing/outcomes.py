@@ -10,13 +10,7 @@ from typing import Final, Literal, Protocol
 from consumer.handlers import Registered
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.retry_later import requested_delay
-from consumer.ledger import (
-    DeadLetter,
-    Entity,
-    LeasedRetry,
-    OrderingKey,
-    ScheduledRetry,
-)
+from consumer.ledger import DeadLetter, Entity, LeasedRetry, OrderingKey, ScheduledRetry
 from consumer.ledger.admission import needs_admission
 from consumer.ledger.dead_letters import stored_dead_letter
 from consumer.ledger.origins import Origin

@@ -91,7 +91,7 @@ class Processor:
         self._transactions = self._new_transactions()
         self.direct = DirectCaller(consumer, self._exit_overdue, self._request, self._admit)
         self.reporter = Reporter(consumer, self._limits)
-        self.barrier = Barrier(self.gateway, self._lock_wait, self.reporter)
+        self.barrier = Barrier(self.gateway.execute_barrier, self._lock_wait, self.reporter)
         bookkeeper = Bookkeeper(consumer, self._ledger, self._limits, self._lock_wait)
         recovery = Recovery(consumer, self._lock_wait, self.reporter)
         self._steps = Steps(consumer, bookkeeper, self.barrier, recovery, self.reporter)
@@ -281,7 +281,7 @@ class Processor:
         return UnitRunner(items, self._steps, transactions, durability, callbacks)
 
     def _exit_overdue(self, items: Sequence[Item]) -> None:
-        """Record the failure of a handler that cannot be interrupted, and exit. Runs in the timeout thread."""
+        """Record the failure of a handler that cannot be interrupted, and exit. Runs in a watchdog thread."""
         if self._on_overdue is None:
             exit_after(_EXIT_SECONDS, OVERDUE)  # the handler may hold the logging lock
         try:

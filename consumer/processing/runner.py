@@ -3,8 +3,8 @@
 Invariants:
 
 * An effect and its ledger row commit together, so running an item again is always safe.
-* An item gets its outcome only after COMMIT, and `UnitRunner.run_units` returns only when every outcome is durable.
-  The worker acknowledges only items that have an outcome.
+* An item that needs a transaction gets its outcome only after COMMIT, and `UnitRunner.run_units` returns only when
+  every outcome is durable. The worker acknowledges only items that have an outcome.
 * An `Order.KEY` item starts only after the earlier items of its key have a ledger row.
 * A failure is recorded in a second transaction. If the process dies before that, the event is delivered again.
 """
@@ -138,9 +138,10 @@ class UnitRunner:
             inserted = transactions.begin(unit)  # INSERT … ON CONFLICT DO NOTHING
             outcomes = self._steps.bookkeeper.write(transactions.raw, unit, inserted)
             handler, running = select_handler(unit, outcomes)
-            if handler is None:  # as for a duplicate, whose row was already in the ledger
+            if not running:  # as for a duplicate, whose row was already in the ledger
                 self._commit(outcomes)
                 return
+            assert handler is not None
             invocation = transactions.invocation(handler)
         except (DatabaseUnavailable, SettingsError):
             raise

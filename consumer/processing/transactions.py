@@ -64,11 +64,12 @@ class Transactions(ABC):
     Attributes:
         raw: Executes ledger statements in the open transaction.
         owns_connection: Handlers run on the consumer's connection, where session settings would reach later events.
+            Otherwise, only the barrier proves that a commit has reached the consumer's database.
         is_reused: The connection was used before this transaction, so an error on it does not prove an outage.
     """
 
     raw: Connection
-    owns_connection = True
+    owns_connection: bool
     is_reused = False
     _aborted = False
 

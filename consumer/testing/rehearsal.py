@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import random
-import uuid
 import warnings
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Self, cast
 
@@ -41,16 +40,6 @@ from outbox.transport.naming import qualified, queue_of
 _SEEDS = 2**32
 
 
-class _MemoryBarrier(Barrier):
-    def __init__(self, ledger: MemoryLedger, reporter: ResultReporter) -> None:
-        self._ledger = ledger
-        self._lock_wait = LockWait(0)
-        self._reporter = reporter
-
-    def _execute(self, *_: object) -> Mapping[uuid.UUID, str]:
-        return self._ledger.processed.outcomes
-
-
 class Rehearsal:
     """Runs a consumer with an in-memory ledger that persists across `deliver` calls.
 
@@ -75,7 +64,7 @@ class Rehearsal:
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._reporter.advise_on_parameters()
         bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
-        barrier = _MemoryBarrier(self._ledger, self._reporter)
+        barrier = Barrier(lambda *_: self._ledger.processed.outcomes, LockWait(0), self._reporter)
         recovery = Recovery(consumer, LockWait(0), self._reporter)
         self._steps = Steps(consumer, bookkeeper, barrier, recovery, self._reporter)
         self._receipts = 0

@@ -40,7 +40,7 @@ def _placeholder_engine() -> sqlalchemy.Engine:
 class SessionTransactions(Transactions):
     """Each transaction is a savepoint in the test's Session, plus the ledger in memory."""
 
-    is_connected = is_chained = True
+    is_connected = is_chained = owns_connection = True
 
     def __init__(self, factory: Callable[[], Any], ledger: MemoryLedger) -> None:
         self._factory, self._ledger = factory, ledger

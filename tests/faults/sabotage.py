@@ -23,6 +23,7 @@ from consumer.ledger import Entity, processed
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
 from consumer.processing.barrier import Barrier
+from consumer.processing.gateway import Gateway
 from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import Savepoints, Work
 from consumer.processing.joined.transactions import JoinedTransactions
@@ -98,10 +99,12 @@ def skips_barrier() -> None:
 def skips_row_check() -> None:
     """Flush at the barrier, but ignore commits that PostgreSQL has lost."""
     _disable_checkpoints()
-    confirm, execute = Barrier.confirm, Barrier._execute
+    confirm, execute = Barrier.confirm, Gateway.execute_barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
     _patch(Barrier, "confirm", lambda self, transactions, items, **_: confirm(self, transactions, items))
-    _patch(Barrier, "_execute", lambda self, ids, *rest: dict.fromkeys(ids, "applied") | execute(self, ids, *rest))
+    _patch(
+        Gateway, "execute_barrier", lambda self, ids, *rest: dict.fromkeys(ids, "applied") | execute(self, ids, *rest)
+    )
 
 
 def skips_delayed_barrier() -> None:

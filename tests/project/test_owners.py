@@ -25,7 +25,7 @@ def sources():
         (r"sys\.executable", ["outbox/cli/interpreter.py"]),
         (r"""\.wait = |wait=wait\b|\["wait"\]|del \w+\.wait\b""", ["outbox/postgres/watchdog.py"]),
         (r"addaudithook", []),
-        (r"processed\.barrier\(", ["consumer/processing/barrier.py"]),
+        (r"processed\.barrier\(", ["consumer/processing/gateway.py"]),
         (r"\.reverted = ", ["consumer/processing/barrier.py"]),
         (r"\.in_doubt = ", ["consumer/processing/runner.py"]),
     ],

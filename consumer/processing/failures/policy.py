@@ -6,12 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from consumer.handlers import Registered, Retry
-from consumer.ledger import (
-    MAX_EVENT_BYTES,
-    DeadLetter,
-    ScheduledRetry,
-    size,
-)
+from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, ScheduledRetry, size
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.failures.errors import class_name, is_transient, location
 from consumer.processing.outcomes import DEAD, PARKED, RETRY, Cause, Failure, Item, Outcome

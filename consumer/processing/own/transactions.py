@@ -49,6 +49,8 @@ class OwnTransactions(Transactions):
         application: Returns the current engine of ``session_factory``, whose settings handlers get.
     """
 
+    owns_connection = True
+
     def __init__(
         self,
         engine: sqlalchemy.Engine,

@@ -29,7 +29,7 @@ class Engine:
 
     def __init__(self, bank, driver):
         arguments = bank.engine(), Ledger("bank"), LockWait(2)
-        self.barrier = Barrier(Gateway(*arguments[:2]), LockWait(2), reporter=None)
+        self.barrier = Barrier(Gateway(*arguments[:2]).execute_barrier, LockWait(2), reporter=None)
         self.then, is_async = lambda session: None, driver in ASYNC_DRIVERS
         if driver == "own":
             self.consumer = Consumer("bank", topics=["bank"])

@@ -35,7 +35,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
 ) -> None:
 
     def unavailable(*_: object) -> None:
-        raise DatabaseUnavailable("server closed the connection")
+        raise psycopg.OperationalError("server closed the connection")
 
     consumer, new, known = mailer(), uuid7(), uuid7()
     consumer.job("send")(lambda job, session: "sent")
@@ -44,7 +44,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
     jobs = [Delivery(QUEUE, str(n), {b"id": str(n).encode(), b"type": b"send", b"data": b"0"}) for n in (new, known)]
     processor = Processor(consumer, engine)
     with monkeypatch.context() as patched:
-        patched.setattr("consumer.processing.gateway.Gateway.transact", unavailable)
+        patched.setattr("consumer.ledger.processed.ProcessedMessages.barrier", unavailable)
         with pytest.raises(DatabaseUnavailable):
             processor.run(jobs)
     results = [(item.outcome, item.result.json) for item in processor.run(jobs)]

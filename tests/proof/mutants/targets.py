@@ -31,7 +31,7 @@ _SOURCES = {
     "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
     "consumer/processing/{}.py": (
-        "runner barrier durability bookkeeping planning unit_queue outcomes decoding processor"
+        "runner barrier gateway durability bookkeeping planning unit_queue outcomes decoding processor"
     ),
     "consumer/processing/failures/{}.py": "recovery policy",
     "consumer/processing/ordering/{}.py": "version_rules",
