@@ -131,5 +131,4 @@ class LostEvents(ConsumerQueries):
         self._run(connection, statement, {"consumer": self.consumer, "ids": uuid_array(ids), "reason": VERSION_REUSED})
 
     def _parameters(self, entity: Entity, version: int | None) -> dict[str, str | int | None]:
-        names = {"consumer": self.consumer, "topic": entity.topic, "type": entity.type, "key": entity.key}
-        return {**names, "version": version}
+        return {"consumer": self.consumer, **entity._asdict(), "version": version}

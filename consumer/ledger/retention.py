@@ -17,7 +17,6 @@ import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import NamedTuple
 
 import psycopg
 from psycopg import sql
@@ -52,6 +51,7 @@ class RetentionHolder:
         seconds: The effective retention.
         retention_seconds: The configured retention. It is shorter if the outbox still has older events.
         unseen_seconds: Time since the consumer was last active.
+        since: The time since which it needs ledger rows.
     """
 
     consumer: str
@@ -59,12 +59,6 @@ class RetentionHolder:
     seconds: float
     retention_seconds: int
     unseen_seconds: float
-
-
-class _Requirement(NamedTuple):
-    """A holder, and the time since which it needs ledger rows."""
-
-    holder: RetentionHolder
     since: datetime
 
 
@@ -184,18 +178,12 @@ class Retention(ConsumerQueries):
         had, plus the margin for clock skew. An inactive consumer's last requirement still applies. Reads one row per
         consumer and topic; this consumer's rows must exist.
         """
-        longest = self._longest(connection, margin_seconds)
-        assert longest is not None
-        return longest.since
+        holder = self.holder(connection, margin_seconds)
+        assert holder is not None
+        return holder.since
 
     def holder(self, connection: Connection, margin_seconds: int) -> RetentionHolder | None:
         """Return the consumer that determines `needed_since`, or None if none is registered."""
-        longest = self._longest(connection, margin_seconds)
-        if longest is None:
-            return None
-        return longest.holder
-
-    def _longest(self, connection: Connection, margin_seconds: int) -> _Requirement | None:
         statement = """
             SELECT consumer, topic, extract(epoch FROM clock_timestamp() - since)::float8, retention_seconds,
                    extract(epoch FROM clock_timestamp() - seen_at)::float8, since
@@ -207,8 +195,7 @@ class Retention(ConsumerQueries):
         row = self._run(connection, statement, {"margin": margin_seconds}, binary=True).fetchone()
         if row is None:
             return None
-        *holder_columns, since = row
-        return _Requirement(RetentionHolder(*holder_columns), since)
+        return RetentionHolder(*row)
 
 
 class LedgerPartitions:

@@ -9,9 +9,7 @@ import uuid
 from collections.abc import Callable, Iterable, Sequence
 from typing import LiteralString, TypeVar
 
-from psycopg import sql
-
-from consumer.ledger.operator.inspection import consumer_names
+from consumer.ledger.operator.inspection import consumer_names, records_reuse
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, execute, qualify
 from consumer.ledger.versions import SEQUENCE, SHARED
@@ -97,7 +95,7 @@ def event_records(
         if is_readable(connection, schema, "failure_history"):
             history = by_event(_HISTORY, PastFailure)
         versions = []
-        if key:
+        if key and records_reuse(connection, schema):
             versions = _key_versions(connection, schema, key)
     return EventRecords(
         consumers=sorted(names), ledger=ledger, dead=dead, waiting=waiting, history=history, versions=versions
@@ -106,10 +104,6 @@ def event_records(
 
 def _key_versions(connection: Connection, schema: str, key: str) -> list[KeyVersion]:
     """Return a key's applied versions. Probes the primary key twice per consumer, topic and event type."""
-    index = sql.Identifier(schema, "entity_versions_reused").as_string(connection)
-    [(is_migrated,)] = execute(connection, "SELECT to_regclass(%s) IS NOT NULL", (index,))
-    if not is_migrated:
-        return []
     parameters = {"key": key, "spanning": [SEQUENCE, SHARED]}
     versions = []
     for *row, skipped in execute(connection, qualify(schema, _VERSIONS), parameters, binary=True):

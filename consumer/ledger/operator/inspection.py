@@ -17,6 +17,7 @@ from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.pauses import list_pauses
 from consumer.ledger.retries import POSTPONED
 from consumer.ledger.schedules import list_schedules
+from consumer.ledger.statements import execute, qualify
 from outbox.envelope import QUEUE_PREFIX
 from outbox.postgres.partitioned_table import relation_sizes
 from outbox.postgres.schema import is_readable
@@ -129,14 +130,17 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
 
 def reuse_summaries(connection: Connection[Any], schema: str) -> dict[str, list[ReuseSummary]] | None:
     """Return `summarize_reuse` for every consumer that has versions."""
-    if not is_readable(connection, schema, "entity_versions"):
-        return None
-    index = sql.Identifier(schema, "entity_versions_reused").as_string(connection)
-    [(is_migrated,)] = connection.execute("SELECT to_regclass(%s) IS NOT NULL", (index,))
-    if not is_migrated:
+    if not is_readable(connection, schema, "entity_versions") or not records_reuse(connection, schema):
         return None
     names = _consumers(connection, schema, "entity_versions")
     return {name: summarize_reuse(connection, schema, name) for name in names}
+
+
+def records_reuse(connection: Connection[Any], schema: str) -> bool:
+    """Return whether entity_versions has been migrated to record reused versions."""
+    index = sql.Identifier(schema, "entity_versions_reused").as_string(connection)
+    [(is_migrated,)] = execute(connection, "SELECT to_regclass(%s) IS NOT NULL", (index,))
+    return bool(is_migrated)
 
 
 def summarize_reuse(connection: Connection[Any], schema: str, consumer: str) -> list[ReuseSummary]:
@@ -154,11 +158,10 @@ def summarize_reuse(connection: Connection[Any], schema: str, consumer: str) -> 
 
 def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
     """Return (consumer, topic, ledger retention in seconds) for every subscription."""
-    table = sql.Identifier(schema, "consumer_retention")
     if not is_readable(connection, schema, "consumer_retention"):
         return None
-    query = sql.SQL("SELECT consumer, topic, retention_seconds FROM {} ORDER BY consumer, topic").format(table)
-    return connection.execute(query).fetchall()
+    statement = "SELECT consumer, topic, retention_seconds FROM {consumer_retention} ORDER BY consumer, topic"
+    return connection.execute(qualify(schema, statement)).fetchall()
 
 
 def consumer_names(connection: Connection[Any], schema: str) -> set[str]:

@@ -13,8 +13,6 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any, Literal, LiteralString, NamedTuple, cast
 
-from psycopg import sql
-
 from consumer.ledger.operator.actions import TOPIC, OperatorActions
 from consumer.ledger.operator.selection import (
     ERROR,
@@ -29,7 +27,7 @@ from consumer.ledger.operator.selection import (
 )
 from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.ledger.session import read_only_snapshot
-from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
+from consumer.ledger.statements import Connection, ConsumerQueries, qualify, uuid_array
 from outbox.envelope import QUEUE_PREFIX
 from outbox.text.counts import LowerBound
 
@@ -310,6 +308,5 @@ def _blocked_key(
 
 def registered_queues(connection: Connection, schema: str) -> list[tuple[str, str]]:
     """Return (consumer, topic) for each registered queue, least recently active first. Reads a small table."""
-    table = sql.Identifier(schema, "consumer_retention")
-    query = sql.SQL("SELECT consumer, topic FROM {} WHERE starts_with(topic, %s) ORDER BY seen_at, 1, 2").format(table)
-    return connection.execute(query, (QUEUE_PREFIX,)).fetchall()
+    statement = "SELECT consumer, topic FROM {consumer_retention} WHERE starts_with(topic, %s) ORDER BY seen_at, 1, 2"
+    return connection.execute(qualify(schema, statement), (QUEUE_PREFIX,)).fetchall()
