@@ -23,7 +23,6 @@ from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.loggers import Logger
 from outbox.postgres import poolers
 from outbox.text.formatting import one_line
-from outbox.transport import topic_of
 
 _log = Logger("consumer.worker")
 
@@ -54,7 +53,6 @@ class Maintenance:
         self._consumer = context.consumer
         self._settings = context.settings
         self._transport = context.transport
-        self._engine = context.gateway.engine
         self._ledger = context.gateway.ledger
         self._subscription = subscription
         self._outboxes = outboxes
@@ -90,7 +88,7 @@ class Maintenance:
     def _new_connection(self) -> Iterator[Connection]:
         """Yield a connection, after checking the pooler and the tables."""
         try:
-            with poolers.refusing_statement_pooling(), self._engine.connect() as connection:
+            with poolers.refusing_statement_pooling(), self._context.gateway.engine.connect() as connection:
                 driver_connection(connection)
                 connection.invalidate()  # reconnect to discard handlers' session settings
                 connection = connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -164,7 +162,7 @@ class Maintenance:
         """Log the starting point for new topics, since events that all other groups finished may have been trimmed."""
         for topic in topics:
             with contextlib.suppress(TransportError):
-                streams = [stream for stream in self._subscription.published if topic_of(stream) == topic]
+                streams = self._subscription.published_of(topic)
                 events = sum(self._transport.inspect(stream).length for stream in streams)
                 _log.info(
                     "consumer %s reads topic %s for the first time (events in its stream: %d). "

@@ -49,9 +49,10 @@ class Renewal:
         self._is_stalled = is_stalled
         self._was_suspended = False  # at the last renewal of the claims
         self._lost: set[tuple[str, str]] = set()  # stream and receipt of the lost claims that were already logged
-        self._redis = _Tasks("renew-claims", deliveries)
-        self._postgres = _Tasks("renew-leases", deliveries)
-        self._checkpoints = _Tasks("renew-checkpoints", deliveries)
+        self._closed = threading.Event()
+        self._redis = _Tasks("renew-claims", deliveries, self._closed)
+        self._postgres = _Tasks("renew-leases", deliveries, self._closed)
+        self._checkpoints = _Tasks("renew-checkpoints", deliveries, self._closed)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
         self._checkpoints.every(
@@ -80,9 +81,7 @@ class Renewal:
 
     def close(self) -> None:
         """Stop permanently. A task in progress is not awaited."""
-        self._redis.closed.set()
-        self._postgres.closed.set()
-        self._checkpoints.closed.set()
+        self._closed.set()
 
     def _touch_checkpoints(self) -> None:
         if self._deliveries.has(RUNNING):
@@ -119,13 +118,13 @@ class Renewal:
 class _Tasks:
     """Periodic tasks in a thread that exists only while deliveries are owned."""
 
-    def __init__(self, name: str, deliveries: Deliveries) -> None:
+    def __init__(self, name: str, deliveries: Deliveries, closed: threading.Event) -> None:
         self._name = name
         self._deliveries = deliveries
         self._scheduler = Scheduler()
         self._thread: threading.Thread | None = None
         self._lock = threading.Lock()
-        self.closed = threading.Event()
+        self._closed = closed
 
     def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
         def attempt() -> float | None:
@@ -133,7 +132,7 @@ class _Tasks:
                 task()
             except Exception as error:
                 text = "cannot %s; will retry: %s"
-                if self.closed.is_set() or isinstance(error, _OUTAGES):
+                if self._closed.is_set() or isinstance(error, _OUTAGES):
                     _log.debug(text, purpose, error, extra={"action": "not_renewed"})
                 else:
                     _log.error(text, purpose, error, extra={"action": "not_renewed"}, exc_info=error)
@@ -151,7 +150,7 @@ class _Tasks:
                 self._thread = thread
 
     def _run(self) -> None:
-        while not self.closed.wait(self._scheduler.due_at - clock.monotonic()):
+        while not self._closed.wait(self._scheduler.due_at - clock.monotonic()):
             with self._lock:
                 if not self._deliveries.has(RUNNING, *UNSTARTED):
                     self._thread = None

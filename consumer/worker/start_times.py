@@ -66,7 +66,7 @@ class StartTimes:
         proposed = dict(self._by_topic)
         for topic in self._ledger.gaps.new_topics(connection, self._topics):
             if topic not in proposed:
-                proposed[topic] = self._recover_or_choose(connection, self._streams_of(topic))
+                proposed[topic] = self._recover_or_choose(connection, self._subscription.published_of(topic))
         return proposed
 
     def _recover_or_choose(self, connection: Connection, streams: Sequence[str]) -> int | None:
@@ -99,7 +99,7 @@ class StartTimes:
         self._by_topic |= {topic: stored[topic] for topic in self._topics if topic in stored}
         for topic, start_ms in self._by_topic.items():
             if self._store and start_ms is not None:
-                self._store.save_start(self._ledger.consumer, self._streams_of(topic), start_ms)
+                self._store.save_start(self._ledger.consumer, self._subscription.published_of(topic), start_ms)
 
     def mark(self, deliveries: Sequence[Delivery]) -> set[str]:
         """Set `Delivery.precedes_start`. Return the streams whose deliveries must not run, because that is unknown.
@@ -135,6 +135,3 @@ class StartTimes:
         except UndecodableEntry:
             return False
         return origin.microseconds // 1000 < start_ms + _SURELY_NEW_MS
-
-    def _streams_of(self, topic: str) -> list[str]:
-        return [stream for stream in self._subscription.published if topic_of(stream) == topic]

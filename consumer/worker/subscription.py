@@ -13,7 +13,7 @@ from outbox.errors import GroupLost, SettingsError, StreamUnusable, TransportErr
 from outbox.loggers import Logger
 from outbox.telemetry import Claimed
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of
+from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of, topic_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.replies import is_refusal
 
@@ -90,6 +90,10 @@ class Subscription:
             return "Redis refuses to reclaim deliveries"
         return None
 
+    def published_of(self, topic: str) -> list[str]:
+        """Return a topic's lanes in every outbox."""
+        return [stream for stream in self.published if topic_of(stream) == topic]
+
     def set_outboxes(self, named: Sequence[KnownOutbox]) -> bool:
         """Read these outboxes and the unnamed one from the next `refresh` on. Return whether that is a change."""
         unnamed = [KnownOutbox(topic, "", self._settings.lanes.get(topic, 1)) for topic in self._consumer.topics]
@@ -100,10 +104,9 @@ class Subscription:
         replay_streams = {}
         if not self._consumer.has_queues:
             replay_streams = {streams[0]: replay_stream_of(streams[0], self._consumer.name) for streams in lanes}
-        all_streams = [*published, *replay_streams.values()]
         self.replay_streams = replay_streams
         self.published = published
-        self.streams = all_streams
+        self.streams = [*published, *replay_streams.values()]
         self.joined = {stream for outbox in named if outbox.joined for stream in outbox.streams}
         self.invalidate()
         return True

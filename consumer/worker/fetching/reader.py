@@ -109,13 +109,11 @@ class DeliveryReader:
         if not streams:  # other workers own all lanes
             self._stopping.wait(wait)
             return []
-        read = self._transport.read
-        name = self._consumer.name
         if self._consumer.has_queues and self._sizer.count < len(streams):
             for _ in streams:
                 queue = streams[self._next_queue % len(streams)]
                 self._next_queue += 1
-                found = read(name, self._name, [queue], self._sizer.count, 0)
+                found = self._transport.read(self._consumer.name, self._name, [queue], self._sizer.count, 0)
                 if found:
                     return found
         return self._read_pages(streams, self._sizer.count, wait)

@@ -80,12 +80,9 @@ class RetryPoller:
         has_swept = self._sweep()
         suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
         found, seconds = self._gateway.lease(self._lease_seconds, self._sizer.count, suspects, self._token)
-        if suspects and not (found and found[0].starts > 1):
+        has_suspect = bool(found) and found[0].starts > 1
+        if suspects and not has_suspect:
             self._suspect_lock.release()
-        if found:
-            self._state.leased(found[0].lease)
-            if found[0].starts > 1:
-                self._suspects_timer.reset(_SUSPECTS_SECONDS)
         if not found:
             now = clock.monotonic()
             interval = self._settings.check_seconds
@@ -100,6 +97,9 @@ class RetryPoller:
             if self._has_key_order and not has_swept:
                 self._timer.due_at = min(self._timer.due_at, self._sweep_timer.due_at)
             return []
+        self._state.leased(found[0].lease)
+        if has_suspect:
+            self._suspects_timer.reset(_SUSPECTS_SECONDS)
         successors = self._read_ahead(found)
         if successors:  # the timer stays due, so that the backlog drains
             return [*found, *successors]

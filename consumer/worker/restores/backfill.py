@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Literal
 
-from consumer.ledger import Connection, DeadLetter, Ledger
+from consumer.ledger import Connection, DeadLetter
 from consumer.ledger.dead_letters import RESTORED, pending_retry
 from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
@@ -48,10 +48,10 @@ def mode_of(gap: Gap) -> Literal["publish", "list", "count"]:
 class Backfiller:
     """Builds the request for a page, checks that the page has been processed, and stores the result."""
 
-    def __init__(self, context: WorkerContext, ledger: Ledger, start_time_of: Callable[[str], int | None]) -> None:
+    def __init__(self, context: WorkerContext, start_time_of: Callable[[str], int | None]) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
-        self._ledger = ledger
+        self._ledger = context.gateway.ledger
         self._start_time_of = start_time_of
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:

@@ -99,7 +99,7 @@ class GapTracker:
         self._subscription = subscription
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
-        self._backfiller = Backfiller(context, self._ledger, start_time_of)
+        self._backfiller = Backfiller(context, start_time_of)
         self._pending_gaps = PendingGapReporter(context)
         self._timer = Timer()
         self._denial_log = Throttle()
