@@ -46,12 +46,7 @@ from consumer.operations.dead_letters import Progress, choose
 from consumer.operations.dead_letters import discard as discard_chosen
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.filters import parse_selection
-from consumer.operations.views import (
-    dead_letter_lines,
-    failure_record,
-    field_pairs,
-    field_records,
-)
+from consumer.operations.views import dead_letter_lines, dead_letter_record
 from outbox.cli.commands import (
     Json,
     confirmed,
@@ -105,10 +100,7 @@ def show(
         with connection.transaction():
             letters = operations.dead_letters_with_fields(connection, selection)
             if as_json:
-                found = print_list(
-                    failure_record(letter, traceback=True) | {"fields": field_records(field_pairs(parts), payload)}
-                    for letter, parts in letters
-                )
+                found = print_list(dead_letter_record(letter, parts, payload=payload) for letter, parts in letters)
             else:
                 for letter, parts in letters:
                     typer.echo(("\n" if found else "") + "\n".join(dead_letter_lines(name, letter, parts, payload)))
@@ -221,8 +213,7 @@ def export(
         written = 0
         with _open_output(output) as file, connection.transaction(), report_elapsed("exporting"):
             for letter, parts in operations.dead_letters_with_fields(connection, selection):
-                fields = field_records(field_pairs(parts), True)
-                file.write(json.dumps(failure_record(letter, traceback=True) | {"fields": fields}) + "\n")
+                file.write(json.dumps(dead_letter_record(letter, parts, payload=True)) + "\n")
                 written += 1
         explain_empty(connection, operations, written, selection)
     typer.echo(f"{written:,} dead letters exported", err=True)

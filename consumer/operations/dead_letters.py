@@ -179,11 +179,11 @@ def requeue(
             if outcome != "dead":
                 results[wanted[event_id]] = _REASONS.get(outcome, SkipReason.DONE)
         if restart_sequence:
-            results |= _restart_sequences(connection, operations, _not_skipped(results), dry_run=dry_run)
+            results |= _restart_sequences(connection, operations, not_skipped(results), dry_run=dry_run)
             refused = [event_id for event_id in restored if results[wanted[event_id]]]
             if refused:
                 operations.actions.delete_ledger_rows(connection, refused, "waiting")
-        ready = _not_skipped(results)
+        ready = not_skipped(results)
         if not dry_run:
             moved = operations.actions.requeue(connection, ready, first if past_gap else ())
             results |= dict.fromkeys(set(ready) - moved, SkipReason.WAITING)
@@ -192,7 +192,7 @@ def requeue(
     return run_pages(connection, operations, chosen, step, stopping)
 
 
-def _not_skipped(results: Results) -> list[int]:
+def not_skipped(results: Results) -> list[int]:
     return [number for number, result in results.items() if result is None]
 
 
@@ -253,7 +253,7 @@ def discard(
             busy -= set(operations.actions.outcomes(connection, ids, lock=True))
             results |= {number: SkipReason.BUSY for number, event_id, *_ in letters if event_id in busy}
             operations.actions.delete_ledger_rows(connection, ids - busy)
-        operations.actions.discard(connection, _not_skipped(results))
+        operations.actions.discard(connection, not_skipped(results))
         return results
 
     return run_pages(connection, operations, chosen, step, stopping)

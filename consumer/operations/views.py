@@ -163,6 +163,11 @@ def field_records(pairs: Iterable[tuple[bytes, bytes]], payload: bool) -> list[d
     return fields
 
 
+def dead_letter_record(letter: FailedMessage, parts: Sequence[bytes], *, payload: bool) -> dict[str, Any]:
+    """Return a dead letter's details for JSON."""
+    return failure_record(letter, traceback=True) | {"fields": field_records(field_pairs(parts), payload)}
+
+
 def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], payload: bool) -> Iterator[str]:
     """Yield the lines of a dead letter's detail view."""
     yield f"dead letter {letter.number} of consumer {name}"

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.waiting_actions import WaitingRow
-from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, run_pages
+from consumer.operations.dead_letters import Progress, Results, SelectedDeadLetters, SkipReason, not_skipped, run_pages
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.loggers import Logger
@@ -48,7 +48,7 @@ def retry(
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
         results = _examine(connection, operations, numbers, skip_reason, dry_run)
         if not dry_run:
-            operations.waiting_actions.make_due(connection, _ready(results))
+            operations.waiting_actions.make_due(connection, not_skipped(results))
         return results
 
     return run_pages(connection, operations, chosen, step, stopping)
@@ -59,7 +59,7 @@ def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDea
 
     def step(numbers: Sequence[int], _first: Sequence[int]) -> Results:
         results = _examine(connection, operations, numbers, _skip_reason, dry_run=False)
-        ready = _ready(results)
+        ready = not_skipped(results)
         released = operations.waiting_actions.skip_gap(connection, ready)
         return results | dict.fromkeys(set(ready) - released, SkipReason.BLOCKED)
 
@@ -88,9 +88,9 @@ def give_up(
         if dry_run:
             return results
         if actions.may_have_callback(connection):
-            actions.hand_to_callback(connection, _ready(results))
+            actions.hand_to_callback(connection, not_skipped(results))
             return results
-        for stream, event_id, error in actions.dead_letter(connection, _ready(results)):
+        for stream, event_id, error in actions.dead_letter(connection, not_skipped(results)):
             if event_id and is_queue(stream):
                 failed[stream][event_id] = Settled("failed", error=error)
         return results
@@ -119,7 +119,7 @@ def _examine(
     if dry_run:  # the command would wait for a running attempt
         return results | {row.number: skip_reason(row._replace(is_leased=False)) for row in rows}
     results |= {row.number: skip_reason(row) for row in rows}
-    candidates = _ready(results)
+    candidates = not_skipped(results)
     results |= dict.fromkeys(candidates, SkipReason.RUNNING)  # unless they can be locked
     locked = operations.waiting_actions.find(connection, candidates, lock=True)
     return results | {row.number: skip_reason(row) for row in locked}
@@ -131,7 +131,3 @@ def _skip_reason(row: WaitingRow) -> SkipReason | None:
     if row.is_done:
         return SkipReason.FINISHED
     return SkipReason.RUNNING if row.is_leased else None
-
-
-def _ready(results: Results) -> list[int]:
-    return [number for number, reason in results.items() if reason is None]

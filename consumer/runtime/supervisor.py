@@ -110,7 +110,7 @@ class Supervisor:
                 self._log_start()
             else:
                 self._stop_requests += 1
-            while self._is_running():
+            while not self._stop_requests or self._application_pids():
                 self._wait()
                 self._reap()
                 for slot in self._slots:
@@ -196,10 +196,10 @@ class Supervisor:
 
     # --- waiting ---
 
-    def _is_running(self) -> bool:
-        return not self._stop_requests or any(
-            pid is not None for pid in (self._preflight_pid, *(slot.pid for slot in self._slots))
-        )
+    def _application_pids(self) -> list[int]:
+        """Return the children that import the application, which are all but the monitor."""
+        pids = [slot.pid for slot in self._slots] + [self._preflight_pid]
+        return [pid for pid in pids if pid is not None]
 
     def _wait(self, *descriptors: int) -> None:
         """Wait for a signal, a child's exit, a readable descriptor or the next deadline."""
@@ -216,8 +216,7 @@ class Supervisor:
         """Send the children SIGTERM on the first call, and SIGKILL on later calls."""
         self._stop_requests += 1
         self._kill_at = clock.monotonic() + self._drain_seconds + _GRACE_SECONDS
-        pids = [slot.pid for slot in self._slots] + [self._preflight_pid]
-        for pid in filter(None, pids):
+        for pid in self._application_pids():
             os.kill(pid, signal.SIGTERM if self._stop_requests == 1 else signal.SIGKILL)
 
     def _reap(self) -> None:
@@ -242,8 +241,7 @@ class Supervisor:
         self._ensure_monitor()
 
     def _exited(self) -> Iterator[tuple[int, int]]:
-        pids = (*(slot.pid for slot in self._slots), self._preflight_pid, self._monitor)
-        ours = [pid for pid in pids if pid is not None]
+        ours = [pid for pid in (*self._application_pids(), self._monitor) if pid is not None]
         if os.getpid() == 1:  # a container's init process must reap orphans
             ours = [-1] * (len(ours) + 1)
         for pid in ours:
