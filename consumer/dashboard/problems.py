@@ -15,7 +15,7 @@ from outbox.text.counts import format_count
 from outbox.transport import queue_of
 from outbox.transport.reports import LOST, LOST_APPLIED
 
-#: The doctor's codes for conditions that a snapshot also shows. Its findings are older, and could contradict it.
+#: The doctor's codes for conditions that a snapshot also shows. Its findings are up to a minute older.
 _IN_SNAPSHOT: Final = frozenset({*BY_HARM, "database-unavailable", "group-silent"})
 #: The doctor's codes for the relay's privileges, which a read-only login is meant to lack.
 _RELAY_PRIVILEGES: Final = frozenset({"database-rights", "redis-rights"})

@@ -43,6 +43,7 @@ from outbox.doctor import (
     transport,
     warning,
 )
+from outbox.doctor.verdicts import group_missing
 from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
 from outbox.postgres import poolers
@@ -280,11 +281,8 @@ def _streams(router: Router, consumer: Consumer, streams: Sequence[str]) -> Iter
         if found:
             present += 1
         else:
-            yield warning(
-                "group-missing",
-                f"group {consumer.name} of stream {stream} is not in Redis",
-                "Start the consumer, which creates the group. The relay republishes any lost events.",
-            )
+            do = "Start the consumer, which creates the group. The relay republishes any lost events."
+            yield group_missing(consumer.name, stream, do)
     if present == len(streams):
         yield ok("groups", "the group exists in every stream")
 

@@ -4,6 +4,7 @@
 documented in docs/reference/doctor.md. The server checks are shared with the consumer.
 
 - `findings`: findings, their severity and the warning thresholds.
+- `verdicts`: the problems that `outbox status` also reports.
 - `examination`: connections for the checks, and the collector of their findings.
 - `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
 - `function_checks`: checks of the built-in PostgreSQL functions that hosted services may refuse.

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
 from outbox.doctor.postgres_checks import check_partition_privileges, check_purge_privileges, partitions
 from outbox.doctor.redis_checks import stream_unusable
-from outbox.errors import OtherOutbox, SettingsError, StreamUnusable
+from outbox.doctor.verdicts import group_missing, relay_problem, unread_topics
+from outbox.errors import OtherOutbox, SettingsError, StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
 from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
@@ -195,21 +196,18 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
         except StreamUnusable as failure:
             yield stream_unusable(group.stream, failure)
             continue
+        backlog = format_count(group.events, "unacknowledged event")
         if not found:
-            yield warning(
-                "group-missing",
-                f"group {group.name} of stream {group.stream} is missing from Redis and has "
-                f"{format_count(group.events, 'unacknowledged event')}; the stream cannot be trimmed",
-                _upgrade_advice(router, group.stream)
-                + "Start the consumer to recreate the group. If it no longer reads the topic, run "
-                f"`outbox drop-group {group.name} --topic {topic_of(group.stream)}`.",
+            do = (
+                f"Start the consumer to recreate the group. It has {backlog}, and the stream cannot be trimmed. If it "
+                f"no longer reads the topic, run `outbox drop-group {group.name} --topic {topic_of(group.stream)}`."
             )
+            yield group_missing(group.name, group.stream, _upgrade_advice(router, group.stream) + do)
         elif group.events and group.silent_seconds >= limits.silent_seconds:
             yield warning(
                 "group-silent",
                 f"group {group.name} has made no progress on stream {group.stream} for "
-                f"{format_duration(group.silent_seconds)}; {format_count(group.events, 'unacknowledged event')} "
-                "cannot be trimmed",
+                f"{format_duration(group.silent_seconds)}; {backlog} cannot be trimmed",
                 "To see whether the consumer is paused, failing or absent, and what to do, run `outbox status`.",
             )
         else:
@@ -227,43 +225,36 @@ def check_publishing(
     router: Router, known: PublishingState, groups: Sequence[GroupProgress], settings: RelaySettings
 ) -> Iterator[Finding]:
     """Check that recorded events are published and that their topics have consumers."""
-    newest = {head.stream: head.seq for head in known.heads}
-    upcoming = {stream for topic in known.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
-    markers = check_marker_owners(router, known.outbox, router.markers(sorted({*newest, *upcoming})))
+    streams = {stream for topic in known.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
+    streams.update(head.stream for head in known.heads)
+    markers = check_marker_owners(router, known.outbox, router.markers(sorted(streams)))
     for stream, found in markers.items():
         if isinstance(found, OtherOutbox):
             yield stream_unusable(stream, found)
-    unpublished = known.unsealed or any(
-        found is None or (isinstance(found, Marker) and found.seq < newest[stream])
-        for stream, found in markers.items()
-        if stream in newest
-    )
-    if reason := (known.candidate and known.candidate.refusal(router)) or stale_reason(markers, known.epoch):
-        yield error("stale-relay", *split_remedy(reason))
-    elif known.moved:
-        yield warning("relay-missing", *split_remedy(moves.NOT_ADOPTED))
-    elif known.relays == 0 and unpublished:
-        yield warning(
-            "relay-missing",
-            "there are unpublished events and no relay is connected",
-            "Start one: outbox relay, or consumer run --relay",
-        )
+    has_backlog = known.unsealed or any(_is_unpublished(head, markers[head.stream], groups) for head in known.heads)
+    refusal = known.candidate.refusal(router) if known.candidate else None
+    if problem := relay_problem(
+        stale=refusal or stale_reason(markers, known.epoch),
+        is_moved=known.moved,
+        relays=known.relays,
+        backlog="there are unpublished events" if has_backlog else "",
+        is_relay_expected=False,
+    ):
+        yield problem
     elif known.relays is not None:
-        yield ok(
-            "relay-missing",
-            f"{format_count(known.relays, 'relay')} connected{'' if unpublished else ', no unpublished events'}",
-        )
-    unread = _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)])
-    unread = unread - {topic_of(group.stream) for group in groups}  # group-missing covers these
-    for topic in sorted(unread):
-        yield warning(
-            "topic-unread",
-            f"topic {topic} has events but no consumer group",
-            _upgrade_advice(router, topic)
-            + "Start a consumer. If one is running, check that it spells the topic exactly as the producer does.",
-        )
-    if not unread:
-        yield ok("topic-unread", "every topic with events has a consumer")
+        connected = f"{format_count(known.relays, 'relay')} connected"
+        yield ok("relay-missing", connected if has_backlog else f"{connected}, no unpublished events")
+    yield from _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)], groups)
+
+
+def _is_unpublished(head: StreamHead, marker: Marker | TransportError | None, groups: Sequence[GroupProgress]) -> bool:
+    """Return whether Redis lacks sealed events. Lost batches that all groups acknowledged are not republished."""
+    if isinstance(marker, Marker):
+        return marker.seq < head.seq
+    if marker is not None and not isinstance(marker, StreamUnusable):  # Redis did not respond
+        return False
+    backlogs = [group.events for group in groups if group.stream == head.stream]
+    return not backlogs or any(backlogs)
 
 
 def _upgrade_advice(router: Router, stream: str) -> str:
@@ -271,7 +262,10 @@ def _upgrade_advice(router: Router, stream: str) -> str:
     return "If `outbox status` reports consumer-outdated, upgrade that consumer. " if is_named else ""
 
 
-def _unread(router: Router, streams: Sequence[str]) -> set[str]:
-    """Return the topics that have entries but no consumer group on any of these streams."""
+def _unread(router: Router, streams: Sequence[str], groups: Sequence[GroupProgress]) -> list[Finding]:
     states = [(topic_of(name), state) for name, state in router.look(streams).items() if isinstance(state, StreamState)]
-    return {topic for topic, state in states if state.length} - {topic for topic, state in states if state.groups}
+    published = {topic for topic, state in states if state.length}
+    subscribed = {topic for topic, state in states if state.groups} | {topic_of(group.stream) for group in groups}
+    unread = unread_topics(published, subscribed)
+    findings = [replace(each, do=_upgrade_advice(router, each.topics[0]) + each.do) for each in unread]
+    return findings or [ok("topic-unread", "every topic with events has a consumer")]

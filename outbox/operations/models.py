@@ -47,7 +47,7 @@ class GroupStatus:
             stream.
         still_seconds: Time since `acked_batch` advanced.
         idle_seconds: Time since a member last polled. None if the group has no members.
-        there: Whether the group exists in Redis. None if Redis was not queried.
+        there: Whether the group exists in Redis. None if Redis is unavailable or the stream is unusable.
         dead: Dead letters. None if the consumer tables are elsewhere and the consumer has not reported.
         waiting: Events waiting for a retry, a handler or an earlier version. None as for `dead`.
         orphaned: A queue's pending jobs with an expired or lost claim; see `QueueStatus`. None if the group is not in

@@ -3,6 +3,7 @@
 A check is a function of an `Overview` that queries no server. Level ``error`` means that events are delayed or may be
 lost, and fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in
 `Status`, add a check to `_CHECKS`, rank its code in `BY_HARM`, and list it in docs/operations/monitoring.md.
+A problem that the doctor also reports is decided in `outbox.doctor.verdicts`.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from outbox.doctor import TRANSACTION_SECONDS, Finding, error, split_remedy, warning
+from outbox.doctor import TRANSACTION_SECONDS, Finding, error, warning
 from outbox.doctor.table_checks import table_unrecorded
+from outbox.doctor.verdicts import group_missing, relay_problem, suggest_topic, unread_topics
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import failures
 from outbox.operations.failures import causes, describe, in_state, total
@@ -24,10 +26,8 @@ from outbox.operations.models import Thresholds as Thresholds
 from outbox.operations.schedules import schedule_problems
 from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.operations.stream_problems import stream_problems
-from outbox.store.moves import NOT_ADOPTED
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
-from outbox.text.spelling import closest_name
 from outbox.transport import queue_of, topic_of
 from outbox.transport.reports import (
     LOST,
@@ -213,7 +213,7 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], *, has_out
     return warning(
         "topic-unknown",
         f"consumer {consumer} reads {_source(topic)}, {fact}",
-        f"{_suggestion(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
+        f"{suggest_topic(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
         "another database needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
         "If the producer has not published since Redis was started or emptied, no action is needed.",
     ).about(consumer, [topic])
@@ -249,13 +249,6 @@ class _GroupRemedies:
     def _known_topics(self, consumer: ConsumerStatus) -> set[str]:
         streams = [each.stream for each in self._streams for group in each.groups if group.name == consumer.name]
         return {*consumer.topics, *map(topic_of, streams)}
-
-
-def _suggestion(topic: str, candidates: Iterable[str]) -> str:
-    """Return a sentence that names the most similar topic or queue, or an empty string."""
-    names = (queue_of(each) for each in candidates if is_queue(each) == is_queue(topic) and each != topic)
-    similar = closest_name(queue_of(topic), names)
-    return f"Did you mean {similar}? " if similar else ""
 
 
 def _subscribed_topics(found: Overview) -> set[str]:
@@ -323,18 +316,17 @@ def is_producer(status: Status) -> bool:
 def _relay(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     if not is_producer(found.status):
         return
-    status, age = found.status, unpublished_seconds(found.status)
+    status = found.status
+    age = unpublished_seconds(status)
     backlog = f"{format_count(status.unpublished, 'unpublished event')}, oldest {format_duration(age)}"
-    if status.stale:
-        yield error("stale-relay", *split_remedy(status.stale))
-    elif status.moved:
-        yield error("relay-missing", *split_remedy(NOT_ADOPTED))
-    elif status.relays == 0 and status.unpublished:
-        yield error(
-            "relay-missing", f"no relay is connected: {backlog}", "Start one: outbox relay, or consumer run --relay"
-        )
-    elif status.relays == 0:
-        yield warning("relay-missing", "no relay is connected", "Start one: outbox relay, or consumer run --relay")
+    if problem := relay_problem(
+        stale=status.stale,
+        is_moved=status.moved,
+        relays=status.relays,
+        backlog=backlog if status.unpublished else "",
+        is_relay_expected=True,
+    ):
+        yield problem
     elif age > thresholds.max_age_seconds and not status.redis_error:
         yield error(
             "backlog-old", f"publishing is behind: {backlog}", "Check that a relay is running, and read its log."
@@ -360,7 +352,7 @@ def _delay_problem(found: Overview, delay: Delay, remedies: _GroupRemedies) -> F
         f"{_source(stream) if queue else f'stream {stream}'}, oldest {format_duration(backlog.seconds)}"
     )
     if not name:
-        do = _suggestion(stream, _subscribed_topics(found)) + _unowned_remedy(stream)
+        do = suggest_topic(stream, _subscribed_topics(found)) + _unowned_remedy(stream)
         return error("consumer-absent", f"no consumer is running: {what}", do)
     if delay.cause == "behind":
         do = "Check the consumer's log, and add processes if needed."
@@ -380,11 +372,8 @@ def _groups(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for stream in found.status.streams:
         for group in stream.groups:
             if group.there is False and not _is_outdated(found, stream.stream, group.name):
-                yield warning(
-                    "group-missing",
-                    f"group {group.name} of stream {stream.stream} is missing from Redis",
-                    remedies.remedy(group.name, stream.stream, "A running worker recreates the group."),
-                ).about(group.name, [topic_of(stream.stream)])
+                do = remedies.remedy(group.name, stream.stream, "A running worker recreates the group.")
+                yield group_missing(group.name, stream.stream, do)
     for queue in found.status.queues or ():
         if queue.orphaned:
             yield warning(
@@ -451,16 +440,10 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    subscribed = _subscribed_topics(found)
     # A queue without a consumer is reported as consumer-absent.
     streams = [each for each in found.status.streams if not each.error and not is_queue(each.stream)]
     published = {topic_of(each.stream) for each in streams if each.entries}
-    for topic in sorted(published - subscribed):
-        yield warning(
-            "topic-unread",
-            f"topic {topic} has events but no consumer",
-            f"{_suggestion(topic, subscribed)}Check the topic name in the producer, or start a consumer.",
-        ).about(topics=[topic])
+    return unread_topics(published, _subscribed_topics(found))
 
 
 def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -453,7 +453,7 @@ def _stream_status(
                 observed.declared.get(name, 0),
                 stored.ages.get((stream, name)),
                 group.idle_seconds if group else None,
-                group is not None if observed.responded else None,
+                None if isinstance(observed.found, TransportError) else group is not None,
                 *stored.failure_counts(stream, name),
                 group.orphaned if group else None,
                 stored.backfill_ages.get((stream, name)),

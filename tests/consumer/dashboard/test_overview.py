@@ -19,7 +19,7 @@ from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.problems import links
 from consumer.dashboard.sources import Sources
 from outbox import operations
-from outbox.doctor import Finding, error, warning
+from outbox.doctor import Finding, error, verdicts, warning
 from outbox.operations import FailureCounts, Overview, Status, StreamStatus
 from outbox.operations.models import QueueBacklog
 from outbox.operations.problems import BY_HARM, problems
@@ -100,6 +100,7 @@ def test_data_loss_and_stopped_consumers_precede_their_symptoms() -> None:
 
 def test_every_problem_code_has_a_rank() -> None:
     source = "".join(path.read_text() for path in Path(operations.__file__).parent.glob("*.py"))
+    source += Path(verdicts.__file__).read_text()
     codes = set(re.findall(r'(?<![\w.])(?:error|warning|Finding)\(\s*"([a-z-]+)"', source))
     assert {"relay-missing", "events-parked"} <= codes, "the search finds the codes"
     assert codes <= set(BY_HARM)

@@ -137,3 +137,50 @@ def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarne
     found = finding_for(harness, "stale-relay")
     assert f"{found.what}. {found.do}" == str(refused.value)
     assert [each for each in problems(overview(harness.settings())) if each.level == "error"] == [found]
+
+
+def acknowledge_everything(harness: RelayHarness) -> None:
+    """Publish events, register a group that has acknowledged them, and stop the relay."""
+    harness.write(3)
+    relay = harness.relay(trim_seconds=0.001)
+    drain(relay)
+    harness.transport().open(GROUP, [TOPIC])
+    eventually(lambda: drain(relay) and harness.one("SELECT count(*) FROM public.outbox_group"))
+    relay.close()
+    harness.db.execute("UPDATE public.outbox_group SET acked = (SELECT max(seq) FROM public.outbox_stream)")
+    eventually(lambda: overview(harness.settings()).status.relays == 0)  # its session ends asynchronously
+
+
+@pytest.mark.long
+def test_lost_stream_needs_a_relay_only_for_unacknowledged_events(harness: RelayHarness) -> None:
+    acknowledge_everything(harness)
+    harness.redis.delete(harness.key())
+    assert overview(harness.settings()).status.unpublished == 0
+    assert finding_for(harness, "relay-missing").level == "ok"
+    harness.db.execute("UPDATE public.outbox_group SET acked = 0")
+    assert overview(harness.settings()).status.unpublished == 3
+    assert finding_for(harness, "relay-missing").level == "warning"
+
+
+@pytest.mark.long
+def test_groups_of_an_unusable_stream_are_not_reported_as_missing(harness: RelayHarness) -> None:
+    acknowledge_everything(harness)
+    harness.db.execute("UPDATE public.outbox_group SET acked = 0")
+    harness.redis.set(harness.key(), "x")
+    snapshot = overview(harness.settings())
+    for findings in (problems(snapshot), examine(harness.settings())):
+        codes = {each.code for each in findings if each.level != "ok"}
+        assert codes >= {"stream-unusable", "relay-missing"}
+        assert "group-missing" not in codes
+    assert snapshot.status.streams[0].groups[0].there is None
+
+
+@pytest.mark.long
+def test_doctor_and_status_report_an_unread_topic_alike(harness: RelayHarness) -> None:
+    harness.write(1, topic="ordres")
+    harness.write(1, topic="orders")
+    drain(harness.relay())
+    harness.transport().open(GROUP, ["orders"])
+    found = finding_for(harness, "topic-unread")
+    assert "Did you mean orders?" in found.do
+    assert found in problems(overview(harness.settings()))
