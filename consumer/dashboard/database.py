@@ -11,11 +11,12 @@ from flask import abort
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from pydantic import SecretStr
 
-from consumer.dashboard.cache import CachedQuery, CachedResult
+from consumer.dashboard.cache import CachedQuery
 from consumer.ledger import Connection, Operations, registered_queues
 from consumer.ledger.operator.inspection import consumer_names
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, OutboxError
+from outbox.operations.cache import CachedResult
 from outbox.operations.leftovers import read_leftover_consumers
 from outbox.operations.rates import StatusSnapshot
 from outbox.postgres import connections

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import importlib.metadata
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -51,8 +52,6 @@ MAX_LABEL_VALUES: Final = 200
 OTHER: Final = "other"
 #: Grace period in which a recently used stream may be missing from the stream list.
 _STREAM_GRACE_SECONDS: Final = 60.0
-
-
 #: Outcomes whose counters start at zero, so that alerts detect the first occurrence.
 _OUTCOMES: Final = ("applied", "duplicate", "retry", "dead")
 
@@ -82,8 +81,8 @@ class Metrics(Collector):
         registry: CollectorRegistry | None = None,
     ) -> None:
         is_relay = isinstance(settings, RelaySettings)
-        schema = consumer_schema or ("public" if is_relay else str(getattr(settings, "schema_name", "public")))
-        self._gauges = Gauges(settings, schema) if settings else None
+        default_schema = "public" if is_relay else getattr(settings, "schema_name", "public")
+        self._gauges = Gauges(settings, consumer_schema or default_schema) if settings else None
         self.health: Health | None = None
         self._lock = threading.Lock()
         self._series: Series = {"outbox_build_info": {(_version(),): 1.0}}
@@ -120,7 +119,7 @@ class Metrics(Collector):
                     self._add("outbox_consumer_deliveries_total", (consumer, outcome), counts.get(outcome, 0))
                 self._observe("outbox_consumer_batch_seconds", (consumer,), Durations.of([seconds]))
                 for handler, histogram in calls.items():
-                    labels = consumer, handler
+                    labels = (consumer, handler)
                     self._observe("outbox_consumer_handler_seconds", labels, histogram)
                     self._add("outbox_consumer_handler_failures_total", labels, failed_calls.get(handler, 0))
             case Applied(consumer, histogram):
@@ -153,20 +152,20 @@ class Metrics(Collector):
                 self._add("outbox_relay_trimmed_entries_total", (stream,), entries)
             case EventsLost(stream, events):
                 self._add("outbox_relay_lost_events_total", (stream,), events or 1)
-            case _:
-                pass
 
     def _add(self, name: str, labels: tuple[str, ...], amount: float) -> None:
-        if labels and _BY_NAME[name].labels[0] == "stream" and labels[0]:
+        if name in _PER_STREAM and labels[0]:
             self._last_active[labels[0]] = clock.monotonic()
-        series, labels = self._series.setdefault(name, {}), self._limit_labels(name, labels)
+        labels = self._limit_labels(name, labels)
+        series = self._series.setdefault(name, {})
         series[labels] = series.get(labels, 0.0) + amount
 
     def _set(self, name: str, labels: tuple[str, ...], value: float) -> None:
         self._series.setdefault(name, {})[self._limit_labels(name, labels)] = float(value)
 
     def _observe(self, name: str, labels: tuple[str, ...], histogram: Durations) -> None:
-        series, labels = self._durations.setdefault(name, {}), self._limit_labels(name, labels)
+        labels = self._limit_labels(name, labels)
+        series = self._durations.setdefault(name, {})
         series[labels] = series.get(labels, _EMPTY_HISTOGRAM) + histogram
 
     def _limit_labels(self, name: str, labels: tuple[str, ...]) -> tuple[str, ...]:
@@ -188,15 +187,11 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Family]:
         """Yield every metric that has samples."""
         gauges = self._gauges.latest() if self._gauges else GaugeValues()
-        loops = self.health.loops() if self.health else ()
-        operations = self.health.operation_seconds() if self.health else {}
-        progress: Series = {
-            "outbox_loop_operation_seconds": {(name,): seconds for name, seconds in operations.items()},
-            "outbox_loop_progress_seconds": {(loop.name,): loop.seconds for loop in loops},
-            "outbox_loop_stands_still": {(loop.name,): float(loop.status == "stands still") for loop in loops},
-        }
+        progress = _progress(self.health) if self.health else {}
         with self._lock:
-            self._prune(gauges)
+            if gauges.streams is not None:
+                self._drop_deleted_streams(gauges.streams)
+            self._release_label_values(gauges.series)
             series = {name: dict(values) for name, values in self._series.items()}
             for name, values in (gauges.series | progress).items():
                 series[name] = self._aggregate(name, values)
@@ -206,29 +201,29 @@ class Metrics(Collector):
             for labels, value in series.get(metric.name, {}).items():
                 family.add_metric(labels, value)
             for labels, histogram in durations.get(metric.name, {}).items():
-                family.add_metric(
-                    labels, list(zip(_BUCKET_LABELS, accumulate(histogram.within), strict=True)), histogram.seconds
-                )
+                buckets = zip(_BUCKET_LABELS, accumulate(histogram.within), strict=True)
+                family.add_metric(labels, list(buckets), histogram.seconds)
             if family.samples:
                 yield family
 
-    def _prune(self, gauges: GaugeValues) -> None:
-        """Drop the series of deleted streams and release unused label values."""
-        if gauges.streams is not None:
-            cutoff = clock.monotonic() - _STREAM_GRACE_SECONDS
-            deleted = {stream for stream, active_at in self._last_active.items() if active_at < cutoff} - gauges.streams
-            self._last_active = {
-                stream: active_at for stream, active_at in self._last_active.items() if stream not in deleted
-            }
-            for name, series in self._series.items():
-                if _BY_NAME[name].labels[:1] == ("stream",):
-                    self._series[name] = {labels: value for labels, value in series.items() if labels[0] not in deleted}
-        in_use: dict[str, set[str]] = {}
-        exported: list[tuple[str, Iterable[tuple[str, ...]]]] = [*self._series.items(), *self._durations.items()]
-        for name, label_sets in (*exported, *gauges.series.items()):
-            for label, values in zip(_BY_NAME[name].labels, zip(*label_sets, strict=True), strict=False):
-                in_use.setdefault(label, set()).update(values)
-        self._label_values = {label: known & in_use.get(label, set()) for label, known in self._label_values.items()}
+    def _drop_deleted_streams(self, existing: frozenset[str]) -> None:
+        cutoff = clock.monotonic() - _STREAM_GRACE_SECONDS
+        deleted = {stream for stream, active_at in self._last_active.items() if active_at < cutoff} - existing
+        for stream in deleted:
+            del self._last_active[stream]
+        for name in _PER_STREAM & self._series.keys():
+            series = self._series[name]
+            self._series[name] = {labels: value for labels, value in series.items() if labels[0] not in deleted}
+
+    def _release_label_values(self, gauges: Series) -> None:
+        """Stop counting the values that no series uses towards the cardinality limit."""
+        in_use: defaultdict[str, set[str]] = defaultdict(set)
+        for name, series in (*self._series.items(), *self._durations.items(), *gauges.items()):
+            for labels in series:
+                for label, value in zip(_BY_NAME[name].labels, labels, strict=True):
+                    in_use[label].add(value)
+        for label, known in self._label_values.items():
+            known &= in_use[label]
 
     def _aggregate(self, name: str, values: Mapping[tuple[str, ...], float]) -> dict[tuple[str, ...], float]:
         """Aggregate the series beyond the cardinality limit under `OTHER`."""
@@ -242,9 +237,19 @@ class Metrics(Collector):
 
 
 _BY_NAME: Final = {metric.name: metric for metric in METRICS}
+_PER_STREAM: Final = {metric.name for metric in METRICS if metric.labels[:1] == ("stream",)}
 _FAMILIES: Final = {"counter": CounterMetricFamily, "gauge": GaugeMetricFamily, "histogram": HistogramMetricFamily}
 _BUCKET_LABELS: Final = (*map(str, LIMITS_SECONDS), "+Inf")
 _EMPTY_HISTOGRAM: Final = Durations()
+
+
+def _progress(health: Health) -> Series:
+    loops = health.loops()
+    return {
+        "outbox_loop_operation_seconds": {(name,): seconds for name, seconds in health.operation_seconds().items()},
+        "outbox_loop_progress_seconds": {(loop.name,): loop.seconds for loop in loops},
+        "outbox_loop_stands_still": {(loop.name,): float(loop.status == "stands still") for loop in loops},
+    }
 
 
 def _family(metric: Metric) -> Any:

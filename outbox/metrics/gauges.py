@@ -7,8 +7,6 @@ with very many streams, the previous result is served.
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -18,6 +16,7 @@ from outbox import clock, operations
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.loggers import Logger
+from outbox.operations.cache import BackgroundCache
 from outbox.operations.failures import describe_pause
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
@@ -48,14 +47,16 @@ class GaugeValues:
     series: Series = field(default_factory=dict)
     streams: frozenset[str] | None = None
 
+    def add(self, name: str, labels: tuple[str, ...], value: float | None) -> None:
+        """Add a value, if it is known. A topic's series is the sum of its streams."""
+        if value is not None:
+            samples = self.series.setdefault(name, {})
+            samples[labels] = samples.get(labels, 0.0) + value
 
-@dataclass(slots=True)
-class _Collection:
-    started_at: float
-    duration: float = 0.0
-    up: dict[str, bool] = field(default_factory=lambda: {"postgresql": False, "redis": False})
-    values: GaugeValues = field(default_factory=GaugeValues)
-    done: threading.Event = field(default_factory=threading.Event)
+    def set_max(self, name: str, labels: tuple[str, ...], seconds: float | None) -> None:
+        """Keep the greatest age among a topic's streams."""
+        samples = self.series.setdefault(name, {})
+        samples[labels] = max(samples.get(labels, 0.0), seconds or 0.0)
 
 
 class Gauges:
@@ -68,53 +69,47 @@ class Gauges:
     """
 
     def __init__(self, settings: Settings, consumer_schema: str) -> None:
-        self._settings, self._consumer_schema = settings, consumer_schema
-        self._lock = threading.Lock()
-        self._current: _Collection | None = None
-        self._previous: _Collection | None = None
+        self._settings = settings
+        self._consumer_schema = consumer_schema
+        self._cache = BackgroundCache(self._collect, CACHE_SECONDS)
+        self._partial = _server_gauges()  # what the latest collection has learned from Redis
+        self._is_slow = False  # whether the last collection took longer than a scrape waits
         self._logged_problem = ""
 
     def latest(self) -> GaugeValues:
         """Return the cached result, refreshing it if it is older than five seconds."""
-        with self._lock:
-            collection, now = self._current, clock.monotonic()
-            if collection is None or (collection.done.is_set() and now >= collection.started_at + CACHE_SECONDS):
-                self._previous, collection = collection, _Collection(now)
-                self._current = collection
-                threading.Thread(target=self._collect, args=(collection,), name="gauges", daemon=True).start()
-            previous = self._previous
-        done = collection.done.wait(max(0.0, collection.started_at + SCRAPE_WAIT_SECONDS - clock.monotonic()))
-        if (
-            not done
-            and previous
-            and previous.duration > SCRAPE_WAIT_SECONDS
-            and now < previous.started_at + previous.duration + _MAX_STALE_SECONDS
-        ):
-            collection = previous
-        up: Series = {"outbox_server_up": {(server,): float(is_up) for server, is_up in collection.up.items()}}
-        return GaugeValues(collection.values.series | up, collection.values.streams)
+        result = self._cache.get(SCRAPE_WAIT_SECONDS)
+        is_late = result.is_refreshing or result.error is not None
+        may_be_late = self._is_slow and result.age_seconds < _MAX_STALE_SECONDS
+        if result.value is None or (is_late and not may_be_late):
+            return self._partial
+        return result.value
 
-    def _collect(self, collection: _Collection) -> None:
-        problem = ""
+    def _collect(self) -> GaugeValues:
+        started_at = clock.monotonic()
+        self._partial = _server_gauges()
         try:
-            # Query Redis first, so that its result is available even if PostgreSQL hangs.
-            collection.up["redis"], share = operations.redis_memory(self._settings)
-            if share is not None:
-                collection.values = GaugeValues({"outbox_redis_memory_ratio": {(): share}})
-            if isinstance(self._settings, RelaySettings):
-                overview = operations.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
-                collection.up["redis"] = overview.status.redis_error is None
-                collection.values = _relay_gauges(overview)
-            else:
-                failures = operations.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
-                collection.values = GaugeValues(collection.values.series | _failure_series(failures))
-            collection.up["postgresql"] = True
+            values = self._query_servers()
+            self._logged_problem = ""
         except (OutboxError, psycopg.Error) as error:
-            problem = one_line(error)
-        finally:
-            collection.duration = clock.monotonic() - collection.started_at
-            collection.done.set()
-        if problem and problem != self._logged_problem:
+            values = self._partial
+            self._log_once(one_line(error))
+        self._is_slow = clock.monotonic() - started_at > SCRAPE_WAIT_SECONDS
+        return values
+
+    def _query_servers(self) -> GaugeValues:
+        # Query Redis first, so that its result is available even if PostgreSQL hangs.
+        is_redis_up, share = operations.redis_memory(self._settings)
+        self._partial = _server_gauges(is_redis_up, share)
+        if isinstance(self._settings, RelaySettings):
+            return _relay_gauges(operations.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS))
+        failures = operations.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
+        values = _server_gauges(is_redis_up, share, is_database_up=True)
+        _add_failures(values, failures)
+        return values
+
+    def _log_once(self, problem: str) -> None:
+        if problem != self._logged_problem:
             _log.warning(
                 "cannot collect server gauges, so some metrics are omitted: %s",
                 problem,
@@ -123,76 +118,71 @@ class Gauges:
         self._logged_problem = problem
 
 
+def _server_gauges(
+    is_redis_up: bool = False, memory_share: float | None = None, *, is_database_up: bool = False
+) -> GaugeValues:
+    values = GaugeValues()
+    values.add("outbox_server_up", ("postgresql",), is_database_up)
+    values.add("outbox_server_up", ("redis",), is_redis_up)
+    values.add("outbox_redis_memory_ratio", (), memory_share)
+    return values
+
+
 def _relay_gauges(overview: operations.Overview) -> GaugeValues:
-    status, series = overview.status, _failure_series(overview.failures)
-
-    def add(name: str, labels: tuple[str, ...], value: float | None) -> None:
-        """Add to a series, summing across a topic's streams."""
-        if value is not None:
-            samples = series.setdefault(name, {})
-            samples[labels] = samples.get(labels, 0.0) + value
-
-    def set_max(name: str, labels: tuple[str, ...], seconds: float | None) -> None:
-        samples = series.setdefault(name, {})
-        samples[labels] = max(samples.get(labels, 0.0), seconds or 0.0)
-
+    status = overview.status
+    values = _server_gauges(status.redis_error is None, status.memory_share, is_database_up=True)
+    values.streams = frozenset(stream.stream for stream in status.streams)
+    _add_failures(values, overview.failures)
     for topic, (events, seconds) in status.unsealed.items():
-        add("outbox_backlog_events", (topic,), events)
-        set_max("outbox_backlog_seconds", (topic,), seconds)
+        values.add("outbox_backlog_events", (topic,), events)
+        values.set_max("outbox_backlog_seconds", (topic,), seconds)
     for stream in status.streams:
-        topic = topic_of(stream.stream)
-        if stream.unpublished is not None:
-            add("outbox_backlog_events", (topic,), stream.unpublished)
-            set_max("outbox_backlog_seconds", (topic,), stream.unpublished_seconds)
-        if stream.error is None:
-            add("outbox_stream_entries", (stream.stream,), stream.entries)
-        if stream.paused:
-            add("outbox_stream_paused", (stream.stream, stream.paused), 1)
-        for group in stream.groups:
-            labels = topic, group.name
-            add("outbox_group_unacknowledged_events", labels, group.unacknowledged)
-            set_max("outbox_group_unacknowledged_seconds", labels, group.unacknowledged_seconds)
-            if group.there:
-                add("outbox_group_pending_events", labels, group.pending)
-                if not is_queue(topic):  # queues record when claims expire, not when they began
-                    set_max("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
-    for queue in overview.status.queues or ():
-        counts = dict(queue.counts) | {"orphaned": queue.orphaned}
+        _add_stream(values, stream)
+    for queue in status.queues or ():
+        counts = queue.counts | {"orphaned": queue.orphaned}
         counts["running"] = max(0, counts.get("running", 0) - queue.orphaned)
         for job_status in ("ready", "delayed", "running", "orphaned"):
-            add("outbox_queue_jobs", (queue.queue, job_status), counts.get(job_status, 0))
-        set_max("outbox_queue_ready_seconds", (queue.queue,), queue.oldest_ready_seconds)
+            values.add("outbox_queue_jobs", (queue.queue, job_status), counts.get(job_status, 0))
+        values.set_max("outbox_queue_ready_seconds", (queue.queue,), queue.oldest_ready_seconds)
     for consumer in status.consumers:
         for schedule in consumer.schedules:
             overdue_seconds = 0.0 if describe_pause(consumer) else schedule.overdue_seconds
-            add("outbox_schedule_overdue_seconds", (consumer.name, schedule.type), overdue_seconds)
+            values.add("outbox_schedule_overdue_seconds", (consumer.name, schedule.type), overdue_seconds)
     for loss in status.redis_losses:
         if loss.is_own:
-            add("outbox_redis_loss_seconds", (loss.recovery,), loss.seconds)
+            values.add("outbox_redis_loss_seconds", (loss.recovery,), loss.seconds)
     for table, size in overview.table_bytes.items():
-        add("outbox_table_bytes", (table,), size)
-    add("outbox_oldest_transaction_seconds", (), overview.oldest_transaction_seconds)
-    add("outbox_redis_memory_ratio", (), status.memory_share)
-    add("outbox_relays", (), status.relays)
+        values.add("outbox_table_bytes", (table,), size)
+    values.add("outbox_oldest_transaction_seconds", (), overview.oldest_transaction_seconds)
+    values.add("outbox_relays", (), status.relays)
     if status.outbox:
-        add("outbox_name_info", (status.outbox,), 1)
-    return GaugeValues(series, frozenset(stream.stream for stream in status.streams))
+        values.add("outbox_name_info", (status.outbox,), 1)
+    return values
 
 
-def _failure_series(failures: operations.FailureCounts) -> Series:
+def _add_stream(values: GaugeValues, stream: operations.StreamStatus) -> None:
+    topic = topic_of(stream.stream)
+    if stream.unpublished is not None:
+        values.add("outbox_backlog_events", (topic,), stream.unpublished)
+        values.set_max("outbox_backlog_seconds", (topic,), stream.unpublished_seconds)
+    if stream.error is None:
+        values.add("outbox_stream_entries", (stream.stream,), stream.entries)
+    if stream.paused:
+        values.add("outbox_stream_paused", (stream.stream, stream.paused), 1)
+    for group in stream.groups:
+        labels = (topic, group.name)
+        values.add("outbox_group_unacknowledged_events", labels, group.unacknowledged)
+        values.set_max("outbox_group_unacknowledged_seconds", labels, group.unacknowledged_seconds)
+        if group.there:
+            values.add("outbox_group_pending_events", labels, group.pending)
+            if not is_queue(topic):  # queues record when claims expire, not when they began
+                values.set_max("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
+
+
+def _add_failures(values: GaugeValues, failures: operations.FailureCounts) -> None:
     """Count dead letters and waiting events by consumer and topic, summing lanes and replay streams."""
-    series: Series = {}
     for name, counts in (("outbox_dead_letters", failures.dead), ("outbox_waiting_events", failures.waiting)):
         if counts is not None:
-            series[name] = _by_topic(failures.readers, counts)
-    return series
-
-
-def _by_topic(
-    subscriptions: Iterable[tuple[str, str]], counts: Mapping[tuple[str, str], int]
-) -> dict[tuple[str, ...], float]:
-    totals: dict[tuple[str, ...], float] = dict.fromkeys(subscriptions, 0.0)
-    for (stream, consumer), count in counts.items():
-        labels = consumer, topic_of(stream)
-        totals[labels] = totals.get(labels, 0.0) + count
-    return totals
+            values.series[name] = dict.fromkeys(failures.readers, 0.0)
+            for (stream, consumer), count in counts.items():
+                values.add(name, (consumer, topic_of(stream)), count)

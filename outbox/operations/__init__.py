@@ -8,6 +8,7 @@
 - `leftovers`: whether a consumer's rows are current, or it now runs with another database.
 - `queue_status`: the status of job queues.
 - `monitoring`: snapshots that are cheap enough to poll, for metrics and live views.
+- `cache`: queries that are refreshed in the background, for metrics and the dashboard.
 - `admin`: dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database.
 - `retirement`: retiring an outbox.
 - `rates`: event rates.

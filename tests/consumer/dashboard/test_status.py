@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from consumer.dashboard.cache import WAIT_SECONDS, CachedQuery
+from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.sources import Sources
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
+from outbox.operations.cache import WAIT_SECONDS
 from outbox.operations.rates import StatusSnapshot
 from outbox.transport.reports import ConsumerStatus
 from tests.support.dashboard import (

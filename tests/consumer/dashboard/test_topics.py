@@ -11,7 +11,7 @@ import pytest
 from consumer import Consumer, Reject, Retry
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox.metrics.gauges import _failure_series
+from outbox.metrics.gauges import GaugeValues, _add_failures
 from outbox.operations import Status, StreamStatus, failure_counts, status
 from outbox.operations.consumer_status import reported_counts
 from outbox.operations.states import consumer_states
@@ -217,8 +217,12 @@ def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, sto
     assert [each["groups"][0]["dead"] for each in found["streams"]] == [1]
     top = command(harness, "top", COLUMNS="200").stdout
     assert re.search(rf"^{TOPIC}:@store +store +\w+( +-){{4}} +2 +3 ", top, re.MULTILINE)
-    metrics = _failure_series(failure_counts(harness.settings(database_url=database_url), "public"))
-    assert metrics == {"outbox_dead_letters": {("store", TOPIC): 4}, "outbox_waiting_events": {("store", TOPIC): 2}}
+    gauges = GaugeValues()
+    _add_failures(gauges, failure_counts(harness.settings(database_url=database_url), "public"))
+    assert gauges.series == {
+        "outbox_dead_letters": {("store", TOPIC): 4},
+        "outbox_waiting_events": {("store", TOPIC): 2},
+    }
 
     worker.close()
     assert command(harness, "drop-group", "store", "--yes", "--force").exit_code == 0

@@ -10,6 +10,7 @@ import pytest
 from outbox import operations
 from outbox.metrics import gauges
 from outbox.metrics.gauges import Gauges
+from outbox.operations import cache
 from outbox.settings import Settings
 from tests.support.probing import refusing_port
 
@@ -24,21 +25,33 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
     is_slow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
+    requests: queue.SimpleQueue[None] = queue.SimpleQueue()
     responses: queue.SimpleQueue[tuple[bool, None]] = queue.SimpleQueue()
-    monkeypatch.setattr(gauges, "clock", SimpleNamespace(monotonic=lambda: now))
+
+    def redis_memory(_: Settings) -> tuple[bool, None]:
+        requests.put(None)
+        return responses.get()
+
+    for module in (gauges, cache):
+        monkeypatch.setattr(module, "clock", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 0.01)
-    monkeypatch.setattr(operations, "redis_memory", lambda _: responses.get())
+    monkeypatch.setattr(operations, "redis_memory", redis_memory)
     monkeypatch.setattr(operations, "failure_counts", lambda *_: operations.FailureCounts([], None, None))
     collector = Gauges(Settings(**UNREACHABLE), "public")
 
     def redis_is_up() -> bool:
         return collector.latest().series["outbox_server_up"]["redis",] == 1
 
+    def start_collection() -> None:
+        collector.latest()
+        requests.get(timeout=60)
+
     def finish_collection() -> None:
         responses.put((True, None))
-        assert collector._current is not None
-        assert collector._current.done.wait(60)
+        with collector._cache._changed:
+            collector._cache._wait(120)
 
+    start_collection()
     assert not redis_is_up()
     if is_slow:
         now += 1
@@ -46,6 +59,7 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
     assert redis_is_up()
 
     now += gauges.CACHE_SECONDS
+    start_collection()
     assert redis_is_up() == is_slow, "Redis has not answered the second collection"
     now += gauges._MAX_STALE_SECONDS
     assert not redis_is_up(), "the previous result has expired"
