@@ -18,31 +18,18 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import pauses_at_limits
 from consumer.worker.subscription import published_lanes, retention_days_needed
-from outbox.doctor import (
-    Examination,
-    Finding,
-    Limits,
-    check_acl,
-    check_functions,
+from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
+from outbox.doctor.postgres_checks import (
     check_grants,
     check_partition_privileges,
     check_publications,
     check_purge_privileges,
-    check_redis_servers,
-    check_scripts,
-    clocks,
-    connect,
     database,
-    error,
-    ok,
     partitions,
-    query_servers,
-    stream_unusable,
     tables,
     transactions,
-    transport,
-    warning,
 )
+from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, query_servers, stream_unusable
 from outbox.doctor.verdicts import group_missing
 from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic

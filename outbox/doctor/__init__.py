@@ -19,36 +19,10 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
-from outbox.doctor.findings import (
-    TRANSACTION_SECONDS,
-    Finding,
-    Limits,
-    dangerous,
-    error,
-    is_outage,
-    ok,
-    split_remedy,
-    warning,
-)
+from outbox.doctor.findings import TRANSACTION_SECONDS, Finding, Limits, dangerous, error, ok, warning
 from outbox.doctor.function_checks import check_functions
-from outbox.doctor.postgres_checks import (
-    check_grants,
-    check_partition_privileges,
-    check_publications,
-    check_purge_privileges,
-    database,
-    partitions,
-    tables,
-    transactions,
-)
-from outbox.doctor.redis_checks import (
-    check_acl,
-    check_redis_servers,
-    check_scripts,
-    query_servers,
-    redis,
-    stream_unusable,
-)
+from outbox.doctor.postgres_checks import check_grants, database
+from outbox.doctor.redis_checks import check_acl, check_scripts, redis
 from outbox.doctor.relay import examine
 
 __all__ = [
@@ -59,10 +33,6 @@ __all__ = [
     "check_acl",
     "check_functions",
     "check_grants",
-    "check_partition_privileges",
-    "check_publications",
-    "check_purge_privileges",
-    "check_redis_servers",
     "check_scripts",
     "clocks",
     "connect",
@@ -70,15 +40,8 @@ __all__ = [
     "database",
     "error",
     "examine",
-    "is_outage",
     "ok",
-    "partitions",
-    "query_servers",
     "redis",
-    "split_remedy",
-    "stream_unusable",
-    "tables",
-    "transactions",
     "transport",
     "warning",
 ]

@@ -14,12 +14,7 @@ from outbox.doctor.findings import Finding, error
 from outbox.errors import TransportError
 from outbox.postgres import connections
 from outbox.settings import Settings
-from outbox.store import (
-    Connection,
-    DatabaseFacts,
-    database_facts,
-    is_session_pooled,
-)
+from outbox.store import Connection, DatabaseFacts, database_facts, is_session_pooled
 from outbox.text.formatting import one_line
 from outbox.transport.router import Router
 

@@ -20,15 +20,7 @@ from outbox.relay.recovery.lease import Candidate
 from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
-from outbox.store import (
-    Connection,
-    DatabaseFacts,
-    GroupProgress,
-    Store,
-    StreamHead,
-    moves,
-    read_only_transaction,
-)
+from outbox.store import Connection, DatabaseFacts, GroupProgress, Store, StreamHead, moves, read_only_transaction
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import Marker, StreamInfo, StreamState, streams_of, topic_of

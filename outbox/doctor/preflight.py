@@ -10,8 +10,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from outbox.doctor import Finding, dangerous, is_outage
-from outbox.doctor.findings import is_advisory
+from outbox.doctor.findings import Finding, dangerous, is_advisory, is_outage
 from outbox.errors import NotStarted
 from outbox.loggers import Logger
 from outbox.retry import Stop

@@ -21,10 +21,7 @@ from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scr
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres.roles import PUBLISHING, ROLES
 from outbox.settings import RelaySettings
-from outbox.store import (
-    Connection,
-    Store,
-)
+from outbox.store import Connection, Store
 from outbox.transport import topic_of
 
 

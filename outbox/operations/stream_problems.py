@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from outbox.doctor import Finding, error, split_remedy, warning
+from outbox.doctor.findings import Finding, error, split_remedy, warning
 from outbox.operations.models import Overview, Status, StreamStatus, Thresholds
 from outbox.operations.states import consumer_states
 from outbox.text.formatting import format_duration

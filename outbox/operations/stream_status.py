@@ -292,26 +292,27 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
     candidate = None if redis_error else with_timeout(lambda: Candidate.read(store, connection))
     refused = candidate.refusal(transport) if candidate else None
     tables = with_timeout(lambda: recorded_tables(connection, store.schema))
-    return Status(
-        relays,
-        epoch,
-        newest.seq if newest else 0,
-        share,
-        str(redis_error) if redis_error else None,
-        unsealed,
-        [_stream_status(each, shares, stored) for each in observed],
-        [],
-        refused or stale_reason(markers, epoch),
-        location.moved,
-        merged,
-        sorted(unknown),
-        retention,
-        namespace.outbox,
-        outdated,
-        None if redis_error else _queues(transport, heads, listed),
+    result = Status(
+        relays=relays,
+        epoch=epoch,
+        batch=newest.seq if newest else 0,
+        memory_share=share,
+        redis_error=str(redis_error) if redis_error else None,
+        unsealed=unsealed,
+        streams=[_stream_status(each, shares, stored) for each in observed],
+        side_streams=[],
+        stale=refused or stale_reason(markers, epoch),
+        moved=location.moved,
+        consumers=merged,
+        unknown_topics=sorted(unknown),
+        retention_seconds=retention,
+        outbox=namespace.outbox,
+        outdated_consumers=outdated,
+        queues=None if redis_error else _queues(transport, heads, listed),
         unrecorded_tables={table.name: table.fault for table in tables if table.fault},
         redis_losses=losses,
-    ), stored
+    )
+    return result, stored
 
 
 def _queues(
@@ -360,9 +361,11 @@ class _StoredState:
 
     def failure_counts(self, stream: str, consumer: str) -> tuple[int | None, int | None]:
         """Return the consumer's number of dead letters and of waiting events in a stream."""
-        if consumer not in self.reported:
-            return _count(self.dead, stream, consumer), _count(self.waiting, stream, consumer)
-        return reported_counts(self.reported[consumer], stream)
+        if consumer in self.reported:
+            return reported_counts(self.reported[consumer], stream)
+        dead = None if self.dead is None else self.dead.get((stream, consumer), 0)
+        waiting = None if self.waiting is None else self.waiting.get((stream, consumer), 0)
+        return dead, waiting
 
 
 @dataclass(frozen=True, slots=True)
@@ -442,37 +445,38 @@ def _stream_status(
                 _, current_seconds = shares[observed.unacknowledged_now(group)]
                 if current_seconds is not None:
                     backlog_seconds = current_seconds
-        groups.append(
-            GroupStatus(
-                name,
-                backlog,
-                backlog_seconds if backlog else None,
-                undelivered,
-                group.pending if group else 0,
-                None if is_queue(stream) else _age(group),
-                observed.declared.get(name, 0),
-                stored.ages.get((stream, name)),
-                group.idle_seconds if group else None,
-                None if isinstance(observed.found, TransportError) else group is not None,
-                *stored.failure_counts(stream, name),
-                group.orphaned if group else None,
-                stored.backfill_ages.get((stream, name)),
-            )
+        dead, waiting = stored.failure_counts(stream, name)
+        group_status = GroupStatus(
+            name=name,
+            unacknowledged=backlog,
+            unacknowledged_seconds=backlog_seconds if backlog else None,
+            undelivered=undelivered,
+            pending=group.pending if group else 0,
+            oldest_pending_seconds=None if is_queue(stream) else _age(group),
+            acked_batch=observed.declared.get(name, 0),
+            still_seconds=stored.ages.get((stream, name)),
+            idle_seconds=group.idle_seconds if group else None,
+            there=None if isinstance(observed.found, TransportError) else group is not None,
+            dead=dead,
+            waiting=waiting,
+            orphaned=group.orphaned if group else None,
+            backfill_seconds=stored.backfill_ages.get((stream, name)),
         )
+        groups.append(group_status)
     pause = stored.pauses.get(stream)
     return StreamStatus(
-        stream,
-        observed.head.seq,
-        observed.published,
-        unpublished if observed.responded else None,
-        unpublished_seconds if observed.responded else None,
-        state.length,
-        state.missing,
-        pause.reason if pause else None,
-        pause.seconds if pause else None,
-        str(observed.found) if isinstance(observed.found, TransportError) else None,
-        groups,
-        shares[observed.unowned][1] if observed.unowned else None,
+        stream=stream,
+        batch=observed.head.seq,
+        published_batch=observed.published,
+        unpublished=unpublished if observed.responded else None,
+        unpublished_seconds=unpublished_seconds if observed.responded else None,
+        entries=state.length,
+        missing=state.missing,
+        paused=pause.reason if pause else None,
+        paused_seconds=pause.seconds if pause else None,
+        error=str(observed.found) if isinstance(observed.found, TransportError) else None,
+        groups=groups,
+        oldest_seconds=shares[observed.unowned][1] if observed.unowned else None,
     )
 
 
@@ -489,12 +493,9 @@ def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredS
             owners[stream] = consumer
     states: Mapping[str, StreamState | TransportError] = {}
     try:
-        in_redis = transport.markers(sorted(owners)) if transport else {}
-        states = (
-            transport.look([name for name, marker in in_redis.items() if isinstance(marker, Marker)])
-            if transport
-            else {}
-        )
+        if transport:
+            markers = transport.markers(sorted(owners))
+            states = transport.look([name for name, marker in markers.items() if isinstance(marker, Marker)])
     except TransportError:
         transport = None
     found = []
@@ -522,10 +523,6 @@ def _replay_streams(transport: Router | None, topics: set[str], stored: _StoredS
                 )
             )
     return found
-
-
-def _count(numbers: Mapping[tuple[str, str], int] | None, stream: str, group: str) -> int | None:
-    return None if numbers is None else numbers.get((stream, group), 0)
 
 
 def _age(group: GroupState | None) -> float | None:
