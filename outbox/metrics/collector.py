@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib.metadata
 import threading
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -218,7 +218,8 @@ class Metrics(Collector):
     def _release_label_values(self, gauges: Series) -> None:
         """Stop counting the values that no series uses towards the cardinality limit."""
         in_use: defaultdict[str, set[str]] = defaultdict(set)
-        for name, series in (*self._series.items(), *self._durations.items(), *gauges.items()):
+        exported: dict[str, Iterable[tuple[str, ...]]] = {**self._series, **self._durations, **gauges}
+        for name, series in exported.items():
             for labels in series:
                 for label, value in zip(_BY_NAME[name].labels, labels, strict=True):
                     in_use[label].add(value)
