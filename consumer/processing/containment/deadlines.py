@@ -106,4 +106,4 @@ def call_logging_errors(work: Callable[[], object]) -> None:
 
 def _log_failure(error: Exception) -> None:
     with suppress(Exception):  # a broken log handler must not end the deadline thread
-        _log.error("a step in interrupting a timed-out handler failed; the handler may keep running", exc_info=error)
+        _log.error("a step in checking or interrupting a handler failed; the handler may keep running", exc_info=error)
