@@ -74,11 +74,6 @@ class _Group:
         owned = [number for number in sorted(self.pending) if self.pending[number].consumer == consumer][:count]
         return [self._delivery(number) for number in owned if number in self.entries]
 
-    def claim_of(self, consumer: str, delivery: Delivery) -> _Pending | None:
-        """Return the delivery's claim if `consumer` holds it."""
-        pending = self.pending.get(int(delivery.receipt))
-        return pending if pending and pending.consumer == consumer else None
-
     def _delivery(self, number: int) -> Delivery:
         return Delivery(self.stream, str(number), self.entries[number], self.pending[number].count)
 
@@ -134,8 +129,7 @@ class MemoryTransport:
     def entries(self, stream: str) -> list[dict[bytes, bytes]]:
         """Return the stream's entries, oldest first."""
         with self._changed:
-            found = self._streams.get(stream)
-            return list(found.entries.values()) if found else []
+            return list(self._stream_or_empty(stream).entries.values())
 
     def add(self, stream: str, fields: dict[bytes, bytes]) -> str:
         """Add an entry as an external client would, bypassing the relay. Return its receipt."""
@@ -158,14 +152,13 @@ class MemoryTransport:
     def pending(self, group: str, stream: str) -> int:
         """Return the number of the group's unacknowledged deliveries."""
         with self._changed:
-            found = self._streams.get(stream)
-            return len(found.groups[group].pending) if found and group in found.groups else 0
+            return len(self._pending_of(group, stream))
 
     # --- relay operations ---
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
         with self._changed:
-            return {stream: found.marker if (found := self._streams.get(stream)) else None for stream in streams}
+            return {stream: self._stream_or_empty(stream).marker for stream in streams}
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
         return runs
@@ -175,8 +168,7 @@ class MemoryTransport:
 
     def _publish(self, part: Part) -> Marker | None:
         with self._changed:
-            stream = self._streams.get(part.stream)
-            current = stream.marker if stream else None
+            current = self._stream_or_empty(part.stream).marker
             if current != part.expected or (current == part.marker and not (part.restart or part.append)):
                 return current
             stream = self._streams.setdefault(part.stream, _Stream())
@@ -200,7 +192,7 @@ class MemoryTransport:
 
     def owners(self, streams: Sequence[str]) -> dict[str, str | TransportError | None]:
         with self._changed:
-            return {stream: found.outbox if (found := self._streams.get(stream)) else None for stream in streams}
+            return {stream: self._stream_or_empty(stream).outbox for stream in streams}
 
     def own(self, streams: Sequence[str], outbox: str) -> None:
         with self._changed:
@@ -214,9 +206,7 @@ class MemoryTransport:
         self, stream: str, *, groups: Sequence[str] = (), keep_seconds: float | None = None, needed: int | None = None
     ) -> StreamState:
         with self._changed:
-            found = self._streams.get(stream)
-            if found is None:
-                return StreamState(0, 0, 0, [])
+            found = self._stream_or_empty(stream)
             states, trimmed = [found.group_state(name) for name in found.groups], 0
             starts = {name: group.first_unacknowledged for name, group in found.groups.items()}
             if keep_seconds is not None and starts and starts.keys() >= set(groups):  # entries have no timestamps
@@ -236,7 +226,7 @@ class MemoryTransport:
     def ids_after(self, stream: str, batch: int, limit: int) -> list[uuid.UUID]:
         with self._changed:
             ids: list[uuid.UUID] = []
-            entries = self._streams[stream].entries if stream in self._streams else {}
+            entries = self._stream_or_empty(stream).entries
             for receipt in sorted(entries, reverse=True):
                 label = entries[receipt].get(b"batch", b"").decode()
                 if len(ids) == limit or (batch_number(label) or batch + 1) <= batch:
@@ -252,7 +242,7 @@ class MemoryTransport:
 
     def drop_group(self, group: str, stream: str) -> bool:
         with self._changed:
-            return stream in self._streams and self._streams[stream].groups.pop(group, None) is not None
+            return self._stream_or_empty(stream).groups.pop(group, None) is not None
 
     def leave(self, streams: Sequence[str], keep_seconds: int, oldest: int | None, stays_seconds: int = 0) -> None:
         with self._changed:
@@ -267,8 +257,7 @@ class MemoryTransport:
 
     def info(self, stream: str) -> StreamInfo:
         with self._changed:
-            found = self._streams.get(stream)
-            return found.info if found else StreamInfo(None)
+            return self._stream_or_empty(stream).info
 
     # --- consumer operations ---
 
@@ -297,9 +286,7 @@ class MemoryTransport:
     def ack(self, group: str, deliveries: Sequence[Delivery], settled: Sequence[Settled] | None = None) -> None:
         with self._changed:
             for delivery in deliveries:
-                stream = self._streams.get(delivery.stream)
-                if stream and group in stream.groups:
-                    stream.groups[group].pending.pop(int(delivery.receipt), None)
+                self._pending_of(group, delivery.stream).pop(int(delivery.receipt), None)
 
     def claim(
         self, group: str, consumer: str, stream: str, idle_seconds: float, count: int, cursor: str | None = None
@@ -315,7 +302,7 @@ class MemoryTransport:
         found: dict[str, list[PendingEntry]] = {}
         with self._changed:
             for stream, count in counts.items():
-                pending = self._streams.get(stream, _Stream()).groups.get(group, _Group(stream, {})).pending
+                pending = self._pending_of(group, stream)
                 found[stream] = [PendingEntry(str(n), pending[n].consumer, pending[n].count) for n in sorted(pending)]
                 del found[stream][count:]
         return found
@@ -353,17 +340,24 @@ class MemoryTransport:
         """Return the deliveries pending at `consumer`."""
         found = []
         for delivery in deliveries:
-            stream = self._streams.get(delivery.stream)
-            state = stream.groups.get(group) if stream else None
-            if state and (pending := state.claim_of(consumer, delivery)):
+            pending = self._pending_of(group, delivery.stream).get(int(delivery.receipt))
+            if pending and pending.consumer == consumer:
                 found.append((pending, delivery))
         return found
 
     def close(self) -> None:
         """Nothing to close."""
 
+    def _stream_or_empty(self, stream: str) -> _Stream:
+        """Return a stream, or an empty one that is not stored."""
+        return self._streams.get(stream) or _Stream()
+
+    def _pending_of(self, group: str, stream: str) -> dict[int, _Pending]:
+        found = self._stream_or_empty(stream).groups.get(group)
+        return found.pending if found else {}
+
     def _group(self, group: str, stream: str) -> _Group:
-        found = self._streams.get(stream)
-        if found is None or group not in found.groups:
+        found = self._stream_or_empty(stream)
+        if group not in found.groups:
             raise GroupLost(f"stream {stream} has no consumer group {group}", "NOGROUP")
         return found.groups[group]
