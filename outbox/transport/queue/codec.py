@@ -43,11 +43,6 @@ def parse_deliveries(stream: str, jobs: Iterable[Any]) -> list[Delivery]:
     ]
 
 
-def _wire_fields(fields: Sequence[bytes]) -> dict[bytes, bytes]:
-    """Return the fields without the queue's internal ones."""
-    return {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if not name.startswith(b":")}
-
-
 def decode_text(value: bytes) -> str:
     return value.decode(errors="backslashreplace")
 
@@ -61,8 +56,9 @@ def _parse_timestamp(value: bytes | None) -> datetime | None:
 
 
 def parse_job_state(stream: str, job_id: bytes, deadline: bytes, fields: Sequence[bytes]) -> JobState:
-    internal = {name: value for name, value in zip(fields[::2], fields[1::2], strict=True) if name.startswith(b":")}
-    wire_fields = _wire_fields(fields)
+    stored = dict(zip(fields[::2], fields[1::2], strict=True))
+    internal = {name: value for name, value in stored.items() if name.startswith(b":")}
+    wire_fields = {name: value for name, value in stored.items() if name not in internal}
     priority = wire_fields.get(b"priority", b"normal").decode(errors="replace")
     error = internal.get(b":error")
     return JobState(
@@ -105,7 +101,7 @@ def parse_stream_state(
         0,
         [
             GroupState(
-                group.decode(errors="backslashreplace"),
+                decode_text(group),
                 running,
                 oldest.decode() or None,
                 acked if not missing else None,

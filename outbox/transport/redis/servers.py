@@ -255,29 +255,29 @@ def translated(error: RedisError) -> TransportError:
 
     The message is redacted because it can quote credentials (``unknown command 'AUTH', with args beginning with: …``).
     """
-    text = redact(str(error))
+    found = _classify(error, redact(str(error)))
+    found.__cause__ = error
+    return found
+
+
+def _classify(error: RedisError, text: str) -> TransportError:
     if isinstance(error, RedisConnectionError | RedisTimeoutError):
-        return _with_cause(TransportUnavailable(f"Redis: {text}", type(error).__name__), error)
+        return TransportUnavailable(f"Redis: {text}", type(error).__name__)
     code = getattr(error, "status_code", None) or _CODES.get(type(error).__name__) or text.partition(" ")[0]
     if text.removeprefix("ERR ").startswith("CROSSSLOT"):  # a proxy may prefix the code with ERR
         code = "CROSSSLOT"
     elif not code.isupper():  # old versions of the client drop ERR from the text
         code = "ERR"
     if code in ("NOGROUP", "UNBLOCKED"):
-        return _with_cause(GroupLost(f"Redis: {text}", code), error)
+        return GroupLost(f"Redis: {text}", code)
     if code in ("MOVED", "ASK"):
         message = "this server is a cluster node; set REDIS_URL to redis+cluster://host:port"
-        return _with_cause(StreamUnusable(f"Redis: {message}", code), error)
+        return StreamUnusable(f"Redis: {message}", code)
     if code in _STREAM_CODES and isinstance(error, ResponseError):
         if code == "NOPERM" or REFUSAL.search(text):
-            return _with_cause(AccessDenied(f"Redis: {text}", code), error)
+            return AccessDenied(f"Redis: {text}", code)
         kind = WrongKeyType if code == "WRONGTYPE" else StreamUnusable
-        return _with_cause(kind(f"Redis: {text}", code), error)
+        return kind(f"Redis: {text}", code)
     if code in _OTHER_CODES:
-        return _with_cause(TransportError(f"Redis: {text}", code), error)
-    return _with_cause(TransportUnavailable(f"Redis: {text}", code), error)
-
-
-def _with_cause(error: TransportError, cause: BaseException) -> TransportError:
-    error.__cause__ = cause
-    return error
+        return TransportError(f"Redis: {text}", code)
+    return TransportUnavailable(f"Redis: {text}", code)
