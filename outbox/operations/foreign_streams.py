@@ -15,7 +15,7 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.consumer_status import Counts, first_streams, unnamed_streams
 from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, StreamStatus
 from outbox.relay.streams import is_other_outbox
-from outbox.transport import Router, StreamState, streams_of, topic_of
+from outbox.transport import Marker, Router, StreamState, streams_of, topic_of
 from outbox.transport.naming import Namespace, outbox_of, qualified, replay_stream_of
 from outbox.transport.reports import ConsumerStatus
 from outbox.transport.stream.backlogs import GroupBacklog, StreamBacklog
@@ -211,14 +211,9 @@ class _Inspection:
         if not groups or not (backlog.marker or backlog.length):
             return None
         name = self.outbox.status_name(stream)
-        return replace(
-            _empty_stream(name),
-            batch=backlog.marker.seq if backlog.marker else 0,
-            published_batch=backlog.marker.seq if backlog.marker else None,
-            entries=backlog.length,
-            groups=[self._group(name, each, backlog.length) for each in groups],
-            added_entries=backlog.added,
-        )
+        statuses = [self._group(name, each, backlog.length) for each in groups]
+        status = _stream_status(name, backlog.marker, backlog.length, statuses)
+        return replace(status, added_entries=backlog.added)
 
     def _group(self, name: str, group: GroupBacklog, length: int) -> GroupStatus:
         dead, waiting = self.count_failures(name, group.name)
@@ -277,31 +272,26 @@ class _Inspection:
                 idle_seconds=each.idle_seconds,
             )
             groups.append(replace(self._group(name, backlog, state.length), orphaned=each.orphaned))
-        return replace(
-            _empty_stream(name),
-            batch=state.marker.seq if state.marker else 0,
-            published_batch=state.marker.seq if state.marker else None,
-            entries=state.length,
-            groups=groups,
-        )
+        return _stream_status(name, state.marker, state.length, groups)
 
     def _unusable(self, stream: str, error: TransportError) -> StreamStatus:
         _raise_unless_unusable(error)
-        return replace(_empty_stream(self.outbox.status_name(stream)), error=str(error))
+        status = _stream_status(self.outbox.status_name(stream), marker=None, entries=0, groups=[])
+        return replace(status, error=str(error))
 
 
-def _empty_stream(name: str) -> StreamStatus:
+def _stream_status(name: str, marker: Marker | None, entries: int, groups: list[GroupStatus]) -> StreamStatus:
     return StreamStatus(
         stream=name,
-        batch=0,
-        published_batch=None,
+        batch=marker.seq if marker else 0,
+        published_batch=marker.seq if marker else None,
         unpublished=None,
         unpublished_seconds=None,
-        entries=0,
+        entries=entries,
         missing=0,
         paused=None,
         paused_seconds=None,
         error=None,
-        groups=[],
+        groups=groups,
         is_foreign=True,
     )
