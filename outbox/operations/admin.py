@@ -163,7 +163,7 @@ def _survey(
 def _take_streams(store: Store, connection: Connection, transport: Router, streams: list[str]) -> int:
     """Open an epoch that is later than those of the streams, become their owner, and return the epoch."""
     epochs = [store.epochs.current(connection)]
-    for reply in transport.markers(streams).values() if streams else ():
+    for reply in transport.markers(streams).values():
         found = or_raise(reply)
         epochs.append(found.epoch if found else 0)
     store.epochs.open(connection, max(epochs) + 1)

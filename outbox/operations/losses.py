@@ -71,8 +71,6 @@ def _assess(transport: Router, record: LossRecord, is_own: bool) -> RedisLoss:
 
 def _still_behind(transport: Router, pending: Mapping[str, int]) -> list[str]:
     """Return the pending streams that lack their batch. A relay of 0.5.0 republishes without updating the record."""
-    if not pending:
-        return []
     with unnamed_streams(transport):  # the names are qualified
         markers = transport.markers(list(pending))
     return [name for name, marker in markers.items() if not isinstance(marker, Marker) or marker.seq < pending[name]]

@@ -37,7 +37,7 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
             leftovers = leftover_consumers(connection, consumer_schema, transport, stored)
         local = stored.keys() - leftovers
         dead, waiting = (_by_queue(current_counts(each, leftovers)) for each in counts)
-        markers = transport.markers(recorded) if recorded else {}
+        markers = transport.markers(recorded)
         reports = transport.reports.read() if transport.reports else {}
         statuses = []
         for state in transport.lists.queues(map(queue_of, recorded)):

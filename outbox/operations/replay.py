@@ -166,7 +166,7 @@ def _filter(
     store: Store, connection: Connection, selection: Selection, positions: list[int] | None = None
 ) -> dict[str, object]:
     """The parameters of `Store.events.select`."""
-    found = asdict(selection) | {"after": selection.after_position, "positions": positions, "prev": None}
+    found = asdict(selection) | {"after": selection.after_position, "positions": positions}
     found |= {"ids": None if selection.ids is None else list(selection.ids)}
     names = ("prev", "snap", "batch_after", "last_prev", "last_snap", "last")
     if selection.batches is None:

@@ -14,7 +14,7 @@ from typing import Any, LiteralString, cast
 
 from outbox.store.batches import BatchQueries
 from outbox.store.statements import Connection, Row, Statements, fetch_rows
-from outbox.store.windows import BEGINNING, Window
+from outbox.store.windows import BEGINNING, INITIAL_WINDOW, Window
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +194,7 @@ class EventQueries:
         """Return a window that starts at or before the stream's first unacknowledged event."""
         newest = self._batches.newest_valid(connection)  # read first, so that no batch is sealed in between unseen
         if newest is None:
-            return Window(BEGINNING, BEGINNING, 0, False)
+            return INITIAL_WINDOW
         query = self._sql("SELECT coalesce(min(acked), 0) FROM {outbox_group} WHERE stream = %s")
         [(acked,)] = connection.execute(query, (stream,))
         for batch, _ in self._batches.of_stream(connection, stream, acked, 1):
@@ -232,12 +232,11 @@ class EventQueries:
         Positions and timestamps are assigned together and are almost in the same order, which allows a binary search
         (about 20 primary key probes).
         """
-        query = self._sql("SELECT created_at >= %s FROM {outbox} WHERE position >= %s ORDER BY position LIMIT 1")
         first, last = self.positions(connection)
 
         def is_later(position: int) -> bool:
-            row = connection.execute(query, (instant, position)).fetchone()
-            return row is None or bool(row[0])
+            recorded_at = self.time_at(connection, position)
+            return recorded_at is None or recorded_at >= instant
 
         return first + bisect_left(range(first, last + 1), True, key=is_later)
 

@@ -25,7 +25,7 @@ from outbox.envelope import rfc3339
 from outbox.loggers import Logger
 from outbox.posix import fcntl
 from outbox.text.exceptions import SafeError, shorten, trim_traceback
-from outbox.text.formatting import plain
+from outbox.text.formatting import one_line, plain
 from outbox.text.redaction import redact
 
 _log = Logger("outbox")
@@ -257,7 +257,7 @@ def print_error(text: str) -> None:
     if _is_json():
         _log.critical("%s", text, extra={"action": "ended"})
     else:
-        sys.stderr.write(f"error: {redact(' '.join(text.split()))}\n")
+        sys.stderr.write(f"error: {redact(one_line(text))}\n")
 
 
 def print_exception(error: BaseException, heading: str = "") -> None:

@@ -17,11 +17,11 @@ from typing import Any, Literal, Protocol
 
 import sqlalchemy
 from sqlalchemy.engine import ExceptionContext
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session
 
 from outbox.envelope import Event
 from outbox.postgres import connections
-from outbox.postgres.drivers import sqlstate
+from outbox.postgres.drivers import sqlstate, unscoped
 from outbox.store.inserts import count_rows
 
 State = Literal["open", "committed", "rolled back"]
@@ -80,7 +80,7 @@ class SQLAlchemyTracker:
         self._writes.append(write)
         self._session_writes.append(write)
         if session is not self._connection:
-            self._sessions.add(session() if isinstance(session, scoped_session) else session)
+            self._sessions.add(unscoped(session))
 
     def refresh(self) -> None:
         pass

@@ -187,8 +187,8 @@ class BackfillRange:
             started += 1
         return group.acked, started
 
-    def _is_known_position(self, position: str | None) -> bool:
-        match = _POSITION.fullmatch(position or "")
+    def _is_known_position(self, position: str) -> bool:
+        match = _POSITION.fullmatch(position)
         return match is not None and self._is_known(match[1])
 
     def _is_known(self, label: str) -> bool:

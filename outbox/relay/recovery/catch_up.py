@@ -79,7 +79,6 @@ class CatchUp:
             if stream.paused or not behind or (marker == failed_marker and clock.monotonic() < retry_at):
                 continue
             if clock.monotonic() >= until or self._context.stopping.is_set():
-                stream.current = False
                 self._context.marker_check.trigger()
                 continue
             self._streams[name] = self._streams.pop(name)  # move to the end, for round-robin order
@@ -91,9 +90,7 @@ class CatchUp:
         transport = self._context.transport
         connection = self._context.connect()
         idle = [name for name in self._streams.declared if name not in self._streams and not is_queue(name)]
-        markers = {}
-        if idle:
-            markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle))
+        markers = check_marker_owners(transport, self._epochs.identity, transport.markers(idle))
         for name, marker in markers.items():
             if not isinstance(marker, Marker) or marker.epoch >= self._epochs.current:
                 continue

@@ -63,7 +63,7 @@ class PublisherLease:
         self._held = ""  # the instance for which this relay last renewed
         self._watch: _Watch | None = None
         self._refusal_log = Throttle(_REMIND_SECONDS)
-        self._warned = False
+        self._denial_log = Throttle()
 
     def hold(self, connection: Connection, *, reloading: bool) -> None:
         """Renew or acquire the lease if that is due. Must precede every other write of an iteration.
@@ -203,8 +203,7 @@ class PublisherLease:
 
     def _denied(self, error: Exception, remedy: str) -> None:
         self._timer.reset(_DENIED_RETRY_SECONDS)
-        if not self._warned:
-            self._warned = True
+        if self._denial_log.allows():
             _log.warning(
                 "cannot hold the publisher lease, so a relay on a copy of this database would not be refused; %s: %s",
                 remedy,

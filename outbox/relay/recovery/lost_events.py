@@ -70,12 +70,11 @@ class LostEventFinder:
         lost: list[str] | None = None
         try:
             tail = self._read_tail(connection, name)
-            published = tail.ids
             known = None
-            if published:
+            if tail.ids:
                 known = self._existing(connection, name, tail)
             if known is not None:
-                lost = [str(event_id) for event_id in dict.fromkeys(published) if event_id not in known]
+                lost = [str(event_id) for event_id in dict.fromkeys(tail.ids) if event_id not in known]
                 self._list(connection, name, tail, known)
         except TransportUnavailable:
             raise
@@ -93,7 +92,7 @@ class LostEventFinder:
             number = len(lost)
             shown = lost[:_MAX_LOGGED]
             amount = str(number)
-            if len(published) >= _MAX_COMPARED:
+            if len(tail.ids) >= _MAX_COMPARED:
                 amount = f"at least {number}"
         _log.error(
             "stream %s %s events that PostgreSQL lost in a failover or restore (count: %s). Run "

@@ -205,7 +205,7 @@ class StreamTransport(RelayedTransport):
         )
         deliveries = [Delivery(d.stream, d.receipt, d.fields, counts[d.receipt] + 1) for d in deliveries]
         absent = set(receipts[:tried]) - {delivery.receipt for delivery in deliveries}
-        missing = self._deleted(stream, sorted(absent)) if absent else []
+        missing = self._deleted(stream, sorted(absent))
         return Claim(
             deliveries, missing, receipts[tried - 1] if len(pending) == count or tried < len(pending) else None
         )
