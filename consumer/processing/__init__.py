@@ -3,12 +3,12 @@
 A handler cannot tell how many events were read with its own: each call has its own transaction and Session. The modules
 at the top level are the main path, which `runner` holds from top to bottom::
 
-    decode each delivery into an item                        processor, decoding, outcomes
-    for each item, in stream order:                          planning, unit_queue
-        BEGIN; insert the ledger row; advance the version    transactions, bookkeeping
-        call the handler with a new Session                  transactions
-        COMMIT, usually without waiting for the disk         transactions, durability
-    wait for the disk and check the ledger rows              barrier, gateway
+    decode each delivery into an item                        `processor`, `decoding`, `outcomes`
+    for each item, in stream order:                          `planning`, `unit_queue`
+        BEGIN; insert the ledger row; advance the version    `transactions`, `bookkeeping`
+        call the handler with a new Session                  `transactions`
+        COMMIT, usually without waiting for the disk         `transactions`, `durability`
+    wait for the disk and check the ledger rows              `barrier`, `gateway`
 
 `processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
 
