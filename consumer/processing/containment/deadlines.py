@@ -1,7 +1,8 @@
 """The process's deadline thread, which calls each scheduled function at its time.
 
-All handler calls depend on this thread, so a scheduled function must not block. It passes any work that waits for a
-server, logs or runs the application's code to `in_thread`.
+All handler calls depend on this thread, so a scheduled function must return quickly. It passes any work that waits for
+a server, logs or runs the application's code to another thread, usually with `in_thread`. `AsyncCall.expire` does kill
+child processes in this thread, which requires reading the process table, but does not wait for them to exit.
 
 The thread starts on first use, and again after a fork. While nothing is scheduled, it never wakes.
 `schedule` and `cancel` never wait for a lock, which an interrupted handler could leave held.
