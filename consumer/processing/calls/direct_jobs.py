@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 from consumer.handlers import Consumer
-from consumer.processing.aio.event_loop import handler_loop
+from consumer.processing.aio.event_loop import run_on_loop
 from consumer.processing.calls.without_transaction import call_without_transaction, call_without_transaction_async
 from consumer.processing.failures import errors
 from consumer.processing.failures.policy import cause_of
@@ -50,7 +50,7 @@ class DirectCaller:
         assert item.handler is not None
         assert item.event is not None
         if item.handler.asynchronous:
-            asyncio.run_coroutine_threadsafe(self.call_async(item, listener), handler_loop()).result()
+            run_on_loop(self.call_async(item, listener))
             return
         if item.needs_admission and not self._admit(item):
             item.advance(CALLED)

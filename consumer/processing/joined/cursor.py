@@ -67,9 +67,7 @@ class LentCursor(Proxy):
         statement = self._parse(query, *arguments[:1])
         if statement.parts and self._accepts_scripts:
             return self._execute_script(statement, query, *arguments, **options)
-        if self.connection.intercept(statement):
-            return self
-        return self._repeatable(statement, partial(self._execute_checked, statement, query, *arguments, **options))
+        return self._run(statement, self._execute_checked, statement, query, *arguments, **options)
 
     def executemany(self, query: Any, *arguments: Any, **options: Any) -> Any:
         statement = self._parse(query)
@@ -141,7 +139,7 @@ class LentCursor(Proxy):
         for tag in loan.replies.tags(loan.driver, self._real, query):
             if tag in _CONTROL_TAGS:
                 raise loan.fail_unrecognized(statement.summary, str(tag))
-        return self if self._real == result else result  # a proxy returns the cursor inside it, which it equals
+        return result
 
     def _run(self, statement: ParsedSql, method: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
         if self.connection.intercept(statement):

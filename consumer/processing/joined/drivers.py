@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, closing, suppress
 from functools import cached_property
@@ -67,6 +69,13 @@ class Driver:
         """Call a function that executes the consumer's statements. With an async driver, use it inside `call`."""
         with self.watch:
             return work(*arguments)
+
+    def sleep(self, seconds: float) -> None:
+        """Wait without blocking an async driver's event loop, which the other tasks and the commit need."""
+        if self.is_async:
+            sqlalchemy.util.await_only(asyncio.sleep(seconds))
+        else:
+            time.sleep(seconds)
 
     def begin(self) -> None:
         """Begin a transaction, unless the driver does so at the first statement."""

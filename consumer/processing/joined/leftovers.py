@@ -10,15 +10,11 @@ thread cannot be cancelled. If a task or thread carries the attempt's context, t
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 from weakref import WeakSet
-
-import sqlalchemy
 
 from consumer.processing.joined.database import Scope
 from consumer.processing.joined.loan import is_separate
@@ -91,10 +87,7 @@ class Attempt:
         """Poll, because leftovers are rare, whereas every event would pay for a condition variable."""
         deadline = clock.monotonic() + _OUTCOME_SECONDS
         while self._is_committed is None and clock.monotonic() < deadline:
-            if self.scope.loan.driver.is_async:  # the commit needs the event loop
-                sqlalchemy.util.await_only(asyncio.sleep(_POLL_SECONDS))
-            else:
-                time.sleep(_POLL_SECONDS)
+            self.scope.loan.driver.sleep(_POLL_SECONDS)
 
 
 def ended_attempt() -> Attempt | None:

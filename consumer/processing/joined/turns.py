@@ -9,13 +9,9 @@ A query can write without showing it. It gets its turn afterwards if nobody else
 
 from __future__ import annotations
 
-import asyncio
 import threading
-import time
 from collections.abc import Callable
 from contextvars import ContextVar
-
-import sqlalchemy
 
 from consumer.processing.joined.drivers import Driver
 from outbox import clock
@@ -57,10 +53,7 @@ class Turns:
                 deadline = clock.monotonic() + _WAIT_SECONDS
             elif clock.monotonic() > deadline:
                 return False
-            if self._driver.is_async:
-                sqlalchemy.util.await_only(asyncio.sleep(_POLL_SECONDS))
-            else:
-                time.sleep(_POLL_SECONDS)
+            self._driver.sleep(_POLL_SECONDS)
         return True
 
     def reserve(self, view: object) -> bool:

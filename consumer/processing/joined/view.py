@@ -286,8 +286,7 @@ class View(Proxy):
     def _end(self, finish: Callable[[Work], None]) -> None:
         if (work := self.work) is None:
             return
-        if work.parent:
-            self._release_down_to(work.root)
+        self._release_down_to(work.root)
         try:
             finish(work.root)
         finally:

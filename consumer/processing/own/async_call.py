@@ -50,10 +50,7 @@ class _HandlerSteps(SuspendableSteps):
     """
 
     _call: TransactionCall
-
-    def __init__(self, call: TransactionCall, coroutine: Coroutine[Any, Any, Any]) -> None:
-        super().__init__(call, coroutine)
-        self.cancels_statements = False
+    cancels_statements = False
 
     def _advance(self, resume: Callable[[Any], Any], value: Any) -> Any:
         call = self._call

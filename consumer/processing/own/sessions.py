@@ -40,8 +40,7 @@ class HandlerSession(Session):
     def commit(self) -> None:
         """Do everything that precedes a COMMIT, and expire objects, but leave the transaction open."""
         _prepare_commit(self)
-        self._commit_called = True
-        self._may_have_written = False
+        mark_committed(self)
         if self.expire_on_commit:
             self.expire_all()
 
@@ -179,7 +178,7 @@ def before_commit(session: HandlerSession) -> None:
 
 
 def mark_committed(session: HandlerSession) -> None:
-    """Record that `before_commit` has flushed all work, so that closing the Session now discards nothing."""
+    """Record that all work has been flushed for the commit, so that closing the Session now discards nothing."""
     session._commit_called = True
     session._may_have_written = False
 
