@@ -6,13 +6,13 @@ shell metacharacters are omitted.
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from threading import Thread
 from typing import TYPE_CHECKING
 
+from outbox.cli.options import consumer_schema_name, outbox_schema_name
 from outbox.envelope import TOPIC_PATTERN, is_queue
 from outbox.settings import check_schema
 
@@ -33,7 +33,7 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
 
         def query() -> None:
             with suppress(Exception):
-                schema = check_schema(os.environ.get("OUTBOX_SCHEMA") or "public")
+                schema = check_schema(outbox_schema_name(None))
                 with connections.connect(
                     database_url_from_environment(), "outbox completion", autocommit=True
                 ) as connection:
@@ -50,7 +50,7 @@ def _completing(names: Callable[[Store, Connection], Iterable[str]]) -> Callable
 def _consumers(_store: Store, connection: Connection) -> Iterable[str]:
     from outbox.extension import consumer_extension
 
-    schema = check_schema(os.environ.get("CONSUMER_SCHEMA") or "public")
+    schema = consumer_schema_name()
     return [consumer for consumer, _, _ in consumer_extension().subscriptions(connection, schema) or ()]
 
 

@@ -25,6 +25,11 @@ RelayLogFormat = Annotated[
 ]
 
 
+def outbox_schema_name(option: str | None) -> str:
+    """Return the value of ``--schema`` or its default, without validating it."""
+    return option or os.environ.get("OUTBOX_SCHEMA") or "public"
+
+
 def consumer_schema_name() -> str:
     """Return the schema of the consumer tables, used if they share this database."""
     return check_schema(os.environ.get("CONSUMER_SCHEMA") or "public")

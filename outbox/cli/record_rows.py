@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -11,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from outbox.cli.commands import Rate, WrongCommandLine, confirmed, report_elapsed, stop_on_signals, with_progress
-from outbox.cli.options import Schema
+from outbox.cli.options import Schema, outbox_schema_name
 from outbox.defaults import EVENTS_PER_SECOND
 from outbox.text.counts import format_count
 
@@ -45,7 +44,7 @@ def record_rows(
     from outbox.settings import check_schema, database_url_from_environment
     from outbox.store import Store
 
-    store = Store(check_schema(schema or os.environ.get("OUTBOX_SCHEMA") or "public"))
+    store = Store(check_schema(outbox_schema_name(schema)))
     with connections.connect(database_url_from_environment(), "outbox record-rows", autocommit=True) as connection:
         rows = open_table(connection, store.schema, table)
         total = _count(rows, after or None)

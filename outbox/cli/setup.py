@@ -17,7 +17,7 @@ from outbox.cli.commands import (
     run_migrate,
     warn_of_unknown_variables,
 )
-from outbox.cli.options import Schema
+from outbox.cli.options import Schema, outbox_schema_name
 from outbox.envelope import check_topic
 
 
@@ -36,7 +36,7 @@ def migrate(
     from outbox.settings import RelaySettings
 
     warn_of_unknown_variables(RelaySettings)
-    run_migrate("outbox", ROLES, schema or os.environ.get("OUTBOX_SCHEMA") or "public", sql, as_json)
+    run_migrate("outbox", ROLES, outbox_schema_name(schema), sql, as_json)
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:
@@ -48,16 +48,8 @@ def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = No
     """
     from outbox.postgres.roles import ROLES, script
 
-    sys.stdout.write(
-        script(
-            "outbox",
-            ROLES,
-            schema or os.environ.get("OUTBOX_SCHEMA") or "public",
-            prefix,
-            keep=keep or (),
-            revoke=revoke or (),
-        )
-    )
+    statements = script("outbox", ROLES, outbox_schema_name(schema), prefix, keep=keep or (), revoke=revoke or ())
+    sys.stdout.write(statements)
 
 
 def acl(
