@@ -32,7 +32,7 @@ from outbox.operations.rates import StatusSnapshot
 from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
 from outbox.transport import queue_of
-from outbox.transport.reports import Pause, ScheduleSummary
+from outbox.transport.reports import ConsumerStatus, Pause, ScheduleSummary
 from outbox.transport.workers import RECENT_MINUTES, WorkerReport, sum_by_type
 
 #: The most rows of each list on a consumer's page. One more is read, to detect a next page.
@@ -90,6 +90,7 @@ def create_blueprint(
         else:
             query = CachedQuery(partial(_count_events, databases, name, by_minute), _CHART_MAX_AGE_SECONDS)
             counts = activity.setdefault((name, by_minute), query).get(_CHART_WAIT_SECONDS)
+        known = _consumer_status(status.value, name)
         workers = worker_reports.get()
         reported = [worker.handlers for worker in workers.value or () if worker.consumer == name]
         return render_template(
@@ -97,8 +98,8 @@ def create_blueprint(
             name=name,
             status=status,
             state=state,
-            queues=_queues(status.value, name),
-            reuses=_reuses(status.value, name),
+            queues=[queue_of(topic) for topic in known.topics if is_queue(topic)],
+            reuses=_reuses(known),
             rate=_rate(status.value, name),
             workers=workers,
             handlers=sum_by_type(totals for handlers in reported for totals in handlers or ()),
@@ -144,20 +145,15 @@ def create_blueprint(
     return blueprint
 
 
-def _queues(snapshot: StatusSnapshot | None, name: str) -> list[str]:
+def _consumer_status(snapshot: StatusSnapshot | None, name: str) -> ConsumerStatus:
     consumers = snapshot.found.status.consumers if snapshot else ()
-    return [queue_of(topic) for each in consumers if each.name == name for topic in each.topics if is_queue(topic)]
+    return next((each for each in consumers if each.name == name), ConsumerStatus(name, []))
 
 
-def _reuses(snapshot: StatusSnapshot | None, name: str) -> list[tuple[Finding, list[str]]]:
+def _reuses(consumer: ConsumerStatus) -> list[tuple[Finding, list[str]]]:
     """Return the warnings about reused versions, with their keys. These leave no waiting event or dead letter."""
-    consumers = snapshot.found.status.consumers if snapshot else ()
-    return [
-        (problem, reuse.keys)
-        for each in consumers
-        if each.name == name
-        for problem, reuse in zip(reuse_problems(each), each.reused_versions, strict=True)
-    ]
+    keys = [reuse.keys for reuse in consumer.reused_versions]
+    return list(zip(reuse_problems(consumer), keys, strict=True))
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:

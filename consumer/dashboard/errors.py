@@ -32,8 +32,6 @@ def register_error_pages(app: Flask) -> None:
     def http_error(error: HTTPException) -> ResponseReturnValue:
         code = error.code or 500
         title, message = _ERRORS.get(code, (error.name, error.description or ""))
-        if code == 403 and error.description:
-            message = error.description
         return render_template("message.html", title=title, message=message), code
 
     @app.errorhandler(CSRFError)

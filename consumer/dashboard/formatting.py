@@ -14,6 +14,7 @@ from markupsafe import Markup, escape
 from consumer.operations.views import describe_attempts
 from outbox import clock
 from outbox.operations.failures import describe_reason
+from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, plain
 
 
@@ -24,7 +25,7 @@ def configure_templates(app: Flask) -> None:
     app.jinja_env.filters.update(
         attempts=describe_attempts,
         commands=_commands,
-        count=_count,
+        count=format_number,
         duration=_duration,
         lines=_lines,
         page=_page,
@@ -63,10 +64,6 @@ def _precise_time(instant: datetime) -> str:
     utc = instant.astimezone(UTC)
     text = f"{utc:%Y-%m-%d %H:%M:%S}.{utc.microsecond // 1000:03} UTC"
     return Markup('<time datetime="{}">{}</time>').format(utc.isoformat(), text)
-
-
-def _count(number: int | None) -> str:
-    return "?" if number is None else f"{number:,}"
 
 
 def _short_count(number: int) -> str:

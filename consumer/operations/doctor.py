@@ -163,12 +163,15 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     yield _paused(ledger, settings, recent.total() if pauses_at_limits(consumer) else 0)
 
 
+def _arguments(consumer: str, schema: str) -> str:
+    return consumer if schema == "public" else f"{consumer} --schema {schema}"
+
+
 def _failing(ledger: Ledger, status: ConsumerStatus) -> Finding:
     """Apply the rule of `outbox status`. Only a warning, because an error would block the deployment of a fix."""
-    schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
     for problem in consumer_problems(status):
         if problem.code == "consumer-failing":
-            do = f"Inspect the errors: consumer waiting {ledger.consumer}{schema}."
+            do = f"Inspect the errors: consumer waiting {_arguments(ledger.consumer, ledger.schema)}."
             return warning("consumer-failing", plain(problem.what), do)
     return ok("consumer-failing", "handler failures are below the thresholds of `outbox status`")
 
@@ -177,7 +180,6 @@ def _failures(
     ledger: Ledger, totals: Sequence[tuple[str, str, int, float, float | None]], *, is_paused: bool
 ) -> Iterator[Finding]:
     """Check for waiting events and dead letters."""
-    schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
     counts = {what: sum(number for kind, _, number, *_ in totals if kind == what) for what in ("waiting", "dead")}
     by_reason = {
         what: ", ".join(f"{number:,} {reason}" for kind, reason, number, *_ in totals if kind == what)
@@ -200,7 +202,7 @@ def _failures(
         yield warning(
             "waiting-events",
             f"{what}; the oldest first failed {format_duration(oldest)} ago",
-            f"Inspect their errors: consumer waiting {ledger.consumer}{schema}.",
+            f"Inspect their errors: consumer waiting {_arguments(ledger.consumer, ledger.schema)}.",
         )
     else:
         yield ok("waiting-events", what)
@@ -208,7 +210,8 @@ def _failures(
         yield warning(
             "dead-letters",
             f"{counts['dead']:,} deliveries are dead-lettered (by reason: {by_reason['dead']})",
-            f"These events were not applied. Inspect them: consumer dead list {ledger.consumer}{schema}.",
+            "These events were not applied. "
+            f"Inspect them: consumer dead list {_arguments(ledger.consumer, ledger.schema)}.",
         )
     else:
         yield ok("dead-letters", "no dead letters")
@@ -218,13 +221,12 @@ def _paused(ledger: Ledger, settings: ConsumerSettings, recent: int) -> Finding:
     """Check whether the consumer is paused, using the same condition as the worker."""
     limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
     if 0 < limit <= recent:
-        schema = "" if ledger.schema == "public" else f" --schema {ledger.schema}"
         return warning(
             "paused",
             f"the consumer is paused: {limit:,} dead letters within {seconds:g} s "
             "(CONSUMER_DEAD_LETTER_LIMIT), so no events are processed",
-            f"Find their common cause: consumer dead list {ledger.consumer}{schema}. Fix it, then requeue or "
-            "discard them. Otherwise the consumer resumes when they are older than the window.",
+            f"Find their common cause: consumer dead list {_arguments(ledger.consumer, ledger.schema)}. "
+            "Fix it, then requeue or discard them. Otherwise the consumer resumes when they are older than the window.",
         )
     return ok("paused", "the dead letter limit has not paused the consumer")
 
@@ -242,8 +244,7 @@ def _retention_holder(holder: RetentionHolder, schema: str) -> Finding:
             "ledger-keeps",
             f"{what}, as of the consumer's last activity {format_duration(holder.unseen_seconds)} ago",
             f"Start the consumer. If it is decommissioned, run outbox drop-group {holder.consumer}, "
-            f"then consumer forget {holder.consumer}"
-            f"{'' if schema == 'public' else f' --schema {schema}'}. "
+            f"then consumer forget {_arguments(holder.consumer, schema)}. "
             "If it only unsubscribed from the topic, the requirement expires automatically.",
         )
     return ok("ledger-keeps", f"{what} (a group is lagging or a partition is not full yet; see outbox doctor)")

@@ -12,7 +12,7 @@ from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failu
 from outbox.operations.losses import repaired_losses
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
-from outbox.text.counts import format_count
+from outbox.text.counts import format_count, format_number
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import queue_of
 from outbox.transport.reports import ConsumerStatus
@@ -118,26 +118,26 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     if found.side_streams or ungrouped:
         yield ""
     for side in found.side_streams:
-        entries, waiting = ("?" if n is None else f"{n:,}" for n in (side.entries, side.undelivered))
         pending = "?" if side.entries is None else f"{side.pending:,}"
         yield (
-            f"stream {side.stream}  replay for group {side.group}: {entries} entries, {waiting} undelivered, "
-            f"{pending} pending{_oldest(side.oldest_pending_seconds)}{_failure_counts(side)}"
+            f"stream {side.stream}  replay for group {side.group}: {format_number(side.entries)} entries, "
+            f"{format_number(side.undelivered)} undelivered, {pending} pending"
+            f"{_oldest(side.oldest_pending_seconds)}{_failure_counts(side)}"
         )
     for each in ungrouped:
         yield plain(f"stream {each.stream}  consumer {each.consumer}: no group{_failure_counts(each)}")
 
 
 def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:
+    entries = "1 entry" if stream.entries == 1 else f"{stream.entries:,} entries"
     if stream.is_foreign:
-        yield _foreign_stream_line(stream)
+        yield f"stream {plain(stream.stream)}  {'? entries' if stream.error else entries}  not from this database"
         return
     state = f"  PAUSED ({stream.paused}) for {_seconds(stream.paused_seconds)}" if stream.paused else ""
     if redis_error and stream.error == redis_error:
         yield f"stream {stream.stream}  ? entries{state}"
     else:
         state += "  UNUSABLE" if stream.error else ""
-        entries = "1 entry" if stream.entries == 1 else f"{stream.entries:,} entries"
         yield f"stream {stream.stream}  {entries}{state}"
     if stream.unpublished:
         yield f"  {format_count(stream.unpublished, 'event')} not published{_oldest(stream.unpublished_seconds)}"
@@ -145,12 +145,6 @@ def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> I
         yield f"  entries removed outside the relay: {stream.missing:,}"
     if not stream.groups and not stream.error:
         yield "  no consumer has read this stream"
-
-
-def _foreign_stream_line(stream: operations.StreamStatus) -> str:
-    entries = "?" if stream.error else f"{stream.entries:,}"
-    noun = "entry" if entries == "1" else "entries"
-    return f"stream {plain(stream.stream)}  {entries} {noun}  not from this database"
 
 
 def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) -> Iterator[str]:
@@ -175,7 +169,7 @@ def _presence(group: operations.GroupStatus) -> str:
 
 def _group_line(group: operations.GroupStatus) -> str:
     name = group.name if group.name.isprintable() else repr(group.name)
-    undelivered = "?" if group.undelivered is None else f"{group.undelivered:,}"
+    undelivered = format_number(group.undelivered)
     pending = "?" if group.there is None else f"{group.pending:,}"
     since = _oldest(group.unacknowledged_seconds) if group.unacknowledged else ""
     return (
@@ -216,7 +210,7 @@ def queue_cells(found: operations.QueueStatus) -> tuple[str, ...]:
         _seconds(found.oldest_ready_seconds),
         f"{found.delayed:,}",
         found.next_due.isoformat(timespec="seconds").replace("+00:00", "Z") if found.next_due else "-",
-        *("?" if number is None else f"{number:,}" for number in counts),
+        *map(format_number, counts),
     )
 
 
@@ -228,14 +222,12 @@ def table_lines(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 def _failure_counts(group: operations.GroupStatus | operations.ReplayStreamStatus | UngroupedFailures) -> str:
     """Format the consumer's counts of waiting events and dead letters."""
-    dead = (
-        ", ? dead letters"
-        if group.dead is None
-        else f", {format_count(group.dead, 'dead letter')}"
-        if group.dead
-        else ""
-    )
-    return (f", {group.waiting:,} retrying or parked" if group.waiting else "") + dead
+    waiting = f", {group.waiting:,} retrying or parked" if group.waiting else ""
+    if group.dead is None:
+        return f"{waiting}, ? dead letters"
+    if group.dead:
+        return f"{waiting}, {format_count(group.dead, 'dead letter')}"
+    return waiting
 
 
 def _seconds(value: float | None) -> str:

@@ -38,6 +38,7 @@ from outbox.operations.rates import (
 )
 from outbox.operations.states import consumer_states
 from outbox.settings import RelaySettings
+from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, one_line, plain
 
 #: Number of snapshots in the rate charts.
@@ -72,20 +73,18 @@ class Screen:
         """Render as much as fits, in order of importance."""
         last = self.snapshots[-1] if self.snapshots else None
         age = clock.monotonic() - (last.at if last else self._started_at)
-        alerts = (
-            [f"refresh failed; showing data from {format_duration(age)} ago: {self.error}" if last else self.error]
-            if self.error
-            else []
-        )
+        error = self.error
         if last is None:
-            alerts = alerts or [f"waiting for the servers for {format_duration(age)}"]
-            return Group(*_alert_lines([("error", alert) for alert in alerts], height, width))
-        if not alerts and age > 2 * RESPONSE_TIMEOUT_SECONDS:
-            alerts = [f"the servers have not responded for {format_duration(age)}"]
-        labeled: list[tuple[Level, str]] = [("error", alert) for alert in alerts]
-        labeled += [(each.level, f"{each.what}. {each.do}") for each in problems(last.found)]
+            alert = error or f"waiting for the servers for {format_duration(age)}"
+            return Group(*_alert_lines([("error", alert)], height, width))
+        alerts: list[tuple[Level, str]] = []
+        if error:
+            alerts.append(("error", f"refresh failed; showing data from {format_duration(age)} ago: {error}"))
+        elif age > 2 * RESPONSE_TIMEOUT_SECONDS:
+            alerts.append(("error", f"the servers have not responded for {format_duration(age)}"))
+        alerts += [(each.level, f"{each.what}. {each.do}") for each in problems(last.found)]
         head = [self._title(last), *self._rates(width)]
-        warnings = _alert_lines(labeled, max(1, (height - len(head)) // 2), width)
+        warnings = _alert_lines(alerts, max(1, (height - len(head)) // 2), width)
         rest = height - len(head) - len(warnings)
         states = {each.name: each.state for each in consumer_states(last.found.status)}
         queues = _queues(last, states, width, max(0, rest // 3 if last.found.status.streams else rest))
@@ -181,7 +180,7 @@ def _streams(last: StatusSnapshot, states: Mapping[str, str], width: int, height
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
     cells = [_cells(last, states, *row) for row in rows]
     for each in ungrouped_failures(last.found):
-        failures = [_number(each.waiting), _number(each.dead)]
+        failures = [format_number(each.waiting), format_number(each.dead)]
         cells.append([each.stream, each.consumer, states.get(each.consumer, "-"), *["-"] * 4, *failures, "-", "-"])
     return _table(_STREAM_COLUMNS, cells, width, height)
 
@@ -193,7 +192,8 @@ def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
 def _cells(
     last: StatusSnapshot, states: Mapping[str, str], stream: StreamStatus, group: GroupStatus | None
 ) -> list[str]:
-    shared = [_number(stream.unpublished), _number(None if last.found.status.redis_error else stream.entries)]
+    entries = None if last.found.status.redis_error else stream.entries
+    shared = [format_number(stream.unpublished), format_number(entries)]
     if group is None:
         return [stream.stream, "no consumer", *["-"] * 7, *shared]
     rate = last.rates.applied.get((stream.stream, group.name)) if last.rates else None
@@ -202,11 +202,11 @@ def _cells(
         group.name,
         states[group.name],
         "?" if rate is None else f"{rate:,.0f}",
-        _number(group.unacknowledged),
+        format_number(group.unacknowledged),
         format_duration(group.unacknowledged_seconds or 0) if group.unacknowledged else "-",
-        _number(group.pending),
-        _number(group.waiting),
-        _number(group.dead),
+        format_number(group.pending),
+        format_number(group.waiting),
+        format_number(group.dead),
         *shared,
     ]
 
@@ -223,26 +223,22 @@ def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height:
         rates = last.rates.applied if last.rates else {}
         rate = rates.get((stream, queue.group or ""))
         group = groups.get((stream, queue.group))
-        failures = [_number(group.waiting), _number(group.dead)] if group else ["-", "-"]
+        failures = [format_number(group.waiting), format_number(group.dead)] if group else ["-", "-"]
         rows.append(
             [
                 stream.removeprefix(QUEUE_PREFIX),
                 queue.group or "no consumer",
                 states.get(queue.group or "", "-"),
                 "-" if rate is None else f"{rate:,.0f}",
-                _number(queue.counts["ready"]),
+                format_number(queue.counts["ready"]),
                 "-" if queue.oldest_ready_seconds is None else format_duration(queue.oldest_ready_seconds),
-                _number(queue.counts["running"]),
-                _number(queue.counts["delayed"]),
-                _number(queue.orphaned),
+                format_number(queue.counts["running"]),
+                format_number(queue.counts["delayed"]),
+                format_number(queue.orphaned),
                 *failures,
             ]
         )
     return _table(_QUEUE_COLUMNS, rows, width, height)
-
-
-def _number(value: int | None) -> str:
-    return "?" if value is None else f"{value:,}"
 
 
 def _table(columns: Mapping[str, int], rows: Sequence[Sequence[str]], width: int, height: int) -> Table | None:

@@ -35,6 +35,6 @@ def examine_consumer_database(settings: RelaySettings, consumer_schema: str) -> 
             examination.add(tables(connection, "consumer", consumer_schema, {"consumer_schema_version": "SELECT"}))
     with closing(transport(settings)) as router:
         servers = query_servers(examination, router)
-    examination.add(check_redis_servers(servers, limits, settings.max_memory_share) if servers else ())
+    examination.add(check_redis_servers(servers, limits, settings.max_memory_share))
     examination.add(clocks(facts, servers, limits))
     return examination.findings

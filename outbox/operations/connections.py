@@ -39,10 +39,7 @@ def opened(
 
 @contextmanager
 def opened_site(
-    settings: RelaySettings,
-    consumer_schema: str,
-    redis_seconds: float | None = None,
-    database_seconds: float | None = None,
+    settings: RelaySettings, consumer_schema: str, redis_seconds: float, database_seconds: float
 ) -> Iterator[tuple[Store | None, Connection, Router]]:
     """Like `opened`, but yield no store if the database has only consumer tables (see `has_only_consumers`).
 

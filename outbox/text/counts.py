@@ -18,3 +18,8 @@ class LowerBound(int):
 def format_count(count: int, noun: str) -> str:
     """Return the count with a noun that has a regular plural: ``1 event``, ``2,000 events``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def format_number(count: int | None) -> str:
+    """Return the count with thousands separators, or ``?`` if it is unknown."""
+    return "?" if count is None else f"{count:,}"
