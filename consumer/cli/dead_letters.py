@@ -47,12 +47,7 @@ from consumer.operations.dead_letters import discard as discard_chosen
 from consumer.operations.dead_letters import requeue as requeue_chosen
 from consumer.operations.filters import parse_selection
 from consumer.operations.views import dead_letter_lines, dead_letter_record
-from outbox.cli.commands import (
-    Json,
-    confirmed,
-    reject_json_prompt,
-    report_elapsed,
-)
+from outbox.cli.commands import Json, confirmed, reject_json_prompt, report_elapsed
 from outbox.errors import SettingsError
 from outbox.retry import Stop
 

@@ -11,27 +11,14 @@ import psycopg
 import typer
 
 from consumer.cli.loading import load_or_report
-from consumer.cli.options import (
-    OptionalName,
-    Schema,
-    Target,
-    load_settings,
-    open_operations,
-)
+from consumer.cli.options import OptionalName, Schema, Target, load_settings, open_operations
 from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.schedules import SCHEDULED
 from consumer.operations.doctor import examine
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
-from outbox.cli.commands import (
-    AsJson,
-    Everything,
-    Json,
-    Strict,
-    TransactionSeconds,
-    report,
-)
+from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
 from outbox.cli.status_text import problem_lines, schedule_lines, state_line
 from outbox.doctor import TRANSACTION_SECONDS, Limits
 from outbox.envelope import is_queue

@@ -12,10 +12,7 @@ from consumer.ledger import Connection, Operations
 from consumer.operations.filters import InvalidFilter
 from consumer.settings import ConsumerSettings
 from outbox.cli import completion
-from outbox.cli.commands import (
-    WrongCommandLine,
-    warn_of_unknown_variables,
-)
+from outbox.cli.commands import WrongCommandLine, warn_of_unknown_variables
 from outbox.cli.options import consumer_schema_name
 from outbox.errors import SettingsError
 from outbox.postgres import connections

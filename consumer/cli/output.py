@@ -14,17 +14,8 @@ import typer
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
-from consumer.operations.views import (
-    SKIP_EXPLANATIONS,
-    describe_reason,
-    failure_line,
-    failure_record,
-    format_time,
-)
-from outbox.cli.commands import (
-    stop_on_signals,
-    with_progress,
-)
+from consumer.operations.views import SKIP_EXPLANATIONS, describe_reason, failure_line, failure_record, format_time
+from outbox.cli.commands import stop_on_signals, with_progress
 from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.text.formatting import plain

@@ -10,14 +10,7 @@ import typer
 from consumer.cli.options import Schema
 from consumer.ledger.roles import ROLES
 from consumer.settings import ConsumerSettings
-from outbox.cli.commands import (
-    Json,
-    KeepRoles,
-    Prefix,
-    RevokeRoles,
-    run_migrate,
-    warn_of_unknown_variables,
-)
+from outbox.cli.commands import Json, KeepRoles, Prefix, RevokeRoles, run_migrate, warn_of_unknown_variables
 from outbox.cli.options import consumer_schema_name
 from outbox.postgres.roles import script
 from outbox.settings import RelaySettings

@@ -21,13 +21,7 @@ from datetime import datetime
 import psycopg
 from psycopg import sql
 
-from consumer.ledger.statements import (
-    Connection,
-    ConsumerQueries,
-    execute,
-    milliseconds,
-    qualify,
-)
+from consumer.ledger.statements import Connection, ConsumerQueries, execute, milliseconds, qualify
 from outbox.postgres import isolation
 from outbox.postgres.partitioned_table import Partition
 from outbox.postgres.partitions import Partitions, covered_until

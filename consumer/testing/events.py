@@ -7,12 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from consumer.handlers.payloads import Payload
-from outbox.envelope import (
-    Envelope,
-    Event,
-    decode,
-    wire,
-)
+from outbox.envelope import Envelope, Event, decode, wire
 
 
 def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1, outbox: str | None = None) -> Envelope:

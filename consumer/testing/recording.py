@@ -9,16 +9,7 @@ from typing import Any
 
 import sqlalchemy
 
-from outbox.envelope import (
-    LIFO,
-    PRIORITY,
-    QUEUE_PREFIX,
-    RUN_AT,
-    Event,
-    Job,
-    decode_json,
-    is_queue,
-)
+from outbox.envelope import LIFO, PRIORITY, QUEUE_PREFIX, RUN_AT, Event, Job, decode_json, is_queue
 from outbox.postgres.schema import COLUMNS
 
 

@@ -29,10 +29,7 @@ from consumer.testing.joined import DatabaseTransactions
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.results import Result, ResultReporter, Unfinished, raise_failures
 from consumer.testing.transactions import SessionTransactions
-from outbox.envelope import (
-    Event,
-    is_queue,
-)
+from outbox.envelope import Event, is_queue
 from outbox.text.spelling import closest_name
 from outbox.transport import Delivery
 from outbox.transport.naming import qualified, queue_of

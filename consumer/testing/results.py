@@ -11,11 +11,7 @@ from typing import Any
 
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.outcomes import Item, Outcome
-from outbox.envelope import (
-    Envelope,
-    Event,
-    decode_json,
-)
+from outbox.envelope import Envelope, Event, decode_json
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,9 +24,7 @@ from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import Recorder
-from outbox.envelope import (
-    Event,
-)
+from outbox.envelope import Event
 from outbox.errors import HandlerMisuse, SettingsError
 from outbox.postgres.drivers import interceptors
 

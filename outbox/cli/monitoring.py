@@ -9,13 +9,7 @@ from typing import Annotated
 
 import typer
 
-from outbox.cli.commands import (
-    AsJson,
-    Everything,
-    Strict,
-    TransactionSeconds,
-    report,
-)
+from outbox.cli.commands import AsJson, Everything, Strict, TransactionSeconds, report
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING, SUMMARY_ROWS, TRANSACTION_SECONDS
 

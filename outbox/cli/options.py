@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from outbox.cli.commands import (
-    warn_of_unknown_variables,
-)
+from outbox.cli.commands import warn_of_unknown_variables
 from outbox.settings import check_schema
 from outbox.telemetry.logs import LogFormat
 

@@ -9,14 +9,7 @@ from typing import Annotated
 import typer
 
 from outbox.cli import completion
-from outbox.cli.commands import (
-    Json,
-    KeepRoles,
-    Prefix,
-    RevokeRoles,
-    run_migrate,
-    warn_of_unknown_variables,
-)
+from outbox.cli.commands import Json, KeepRoles, Prefix, RevokeRoles, run_migrate, warn_of_unknown_variables
 from outbox.cli.options import Schema, outbox_schema_name
 from outbox.envelope import check_topic
 

@@ -29,13 +29,7 @@ from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
 from outbox.operations.consumer_status import ungrouped_failures, with_unknown_failures
 from outbox.operations.problems import problems
-from outbox.operations.rates import (
-    RESPONSE_TIMEOUT_SECONDS,
-    StatusSnapshot,
-    sample_rates,
-    take_snapshot,
-    unsealed,
-)
+from outbox.operations.rates import RESPONSE_TIMEOUT_SECONDS, StatusSnapshot, sample_rates, take_snapshot, unsealed
 from outbox.operations.states import consumer_states
 from outbox.settings import RelaySettings
 from outbox.text.counts import format_number

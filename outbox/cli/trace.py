@@ -14,11 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from outbox.cli import completion
-from outbox.cli.commands import (
-    Json,
-    WrongCommandLine,
-    report_elapsed,
-)
+from outbox.cli.commands import Json, WrongCommandLine, report_elapsed
 from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.text.formatting import plain
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from outbox.doctor.findings import Finding, Limits, ok, warning
-from outbox.store import (
-    DatabaseFacts,
-)
+from outbox.store import DatabaseFacts
 from outbox.text.formatting import format_duration
 from outbox.transport import ServerFacts
 

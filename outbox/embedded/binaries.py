@@ -15,11 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outbox.embedded.errors import EmbeddedServerError
-from outbox.embedded.system import (
-    Account,
-    postgres_account,
-    succeeds,
-)
+from outbox.embedded.system import Account, postgres_account, succeeds
 
 
 def redis_servers() -> dict[str, Path]:

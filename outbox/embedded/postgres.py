@@ -14,11 +14,7 @@ from typing import IO
 from outbox.embedded.binaries import POSTGRES_WHEEL
 from outbox.embedded.errors import EmbeddedServerError
 from outbox.embedded.server import EmbeddedServer
-from outbox.embedded.system import (
-    HOST,
-    as_account,
-    postgres_account,
-)
+from outbox.embedded.system import HOST, as_account, postgres_account
 
 
 class PostgresServer(EmbeddedServer):

@@ -11,9 +11,7 @@ from typing import IO
 
 from outbox.embedded.binaries import VALKEY_WHEEL
 from outbox.embedded.server import EmbeddedServer
-from outbox.embedded.system import (
-    HOST,
-)
+from outbox.embedded.system import HOST
 
 
 class ValkeyServer(EmbeddedServer):

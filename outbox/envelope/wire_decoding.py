@@ -14,15 +14,7 @@ import msgspec
 
 from outbox.envelope.events import Envelope
 from outbox.envelope.payload import FAST_DECODER, decode_json
-from outbox.envelope.validation import (
-    JOB_HEADERS,
-    JSON,
-    MAX_NAME,
-    MAX_VERSION,
-    RUN_AT,
-    is_json,
-    is_queue,
-)
+from outbox.envelope.validation import JOB_HEADERS, JSON, MAX_NAME, MAX_VERSION, RUN_AT, is_json, is_queue
 from outbox.envelope.wire_encoding import WIRE_FIELDS
 from outbox.errors import UndecodableEntry
 

@@ -20,15 +20,7 @@ from typing import NamedTuple, Protocol
 
 from outbox.envelope import Run
 from outbox.errors import TransportError
-from outbox.transport.types import (
-    Claim,
-    Delivery,
-    Marker,
-    Part,
-    Settled,
-    StreamInfo,
-    StreamState,
-)
+from outbox.transport.types import Claim, Delivery, Marker, Part, Settled, StreamInfo, StreamState
 
 
 class Transport(Protocol):

@@ -18,13 +18,7 @@ from collections.abc import Iterable, Sequence
 from typing import LiteralString, NamedTuple
 
 from consumer.ledger.processed import cancellation_lock
-from consumer.ledger.statements import (
-    IS_RUNNING,
-    Connection,
-    ConsumerQueries,
-    milliseconds,
-    uuid_array,
-)
+from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, milliseconds, uuid_array
 from outbox.transport.reports import LOST
 
 #: A dead letter's topic. In rows that predate the column, it is derived from the stream name.

@@ -7,9 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final, Literal, LiteralString
 
-from consumer.ledger.statements import (
-    uuid_array,
-)
+from consumer.ledger.statements import uuid_array
 from outbox.errors import SettingsError
 from outbox.text.exceptions import storable
 

@@ -9,11 +9,7 @@ from typing import Any
 
 from outbox.errors import TransportError
 from outbox.loggers import Logger
-from outbox.transport.queue.codec import (
-    decode_text,
-    parse_deliveries,
-    split_receipt,
-)
+from outbox.transport.queue.codec import decode_text, parse_deliveries, split_receipt
 from outbox.transport.queue.scripts import CLAIM, HOLD, QueueScripts, log_lost
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.types import Claim, Delivery

@@ -20,12 +20,7 @@ from typing import Any, ClassVar, Self
 import redis
 
 from outbox.envelope import Run
-from outbox.errors import (
-    NotYetSafe,
-    SettingsError,
-    TransportError,
-    TransportUnavailable,
-)
+from outbox.errors import NotYetSafe, SettingsError, TransportError, TransportUnavailable
 from outbox.transport.capabilities import Capabilities
 from outbox.transport.naming import Namespace
 from outbox.transport.redis.backfill import BackfillChannel

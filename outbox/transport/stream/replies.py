@@ -5,13 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from outbox.transport.types import (
-    Delivery,
-    GroupState,
-    Marker,
-    StreamState,
-    batch_number,
-)
+from outbox.transport.types import Delivery, GroupState, Marker, StreamState, batch_number
 
 
 def parse_stream_state(length: int, missing: int, trimmed: int, text: bytes, groups: Iterable[Any]) -> StreamState:

@@ -36,16 +36,7 @@ from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
 from outbox.transport.stream.lost import LostEntries, list_key
 from outbox.transport.stream.replies import decode_name, parse_deliveries, parse_stream_state
 from outbox.transport.stream.times import PublicationTimes
-from outbox.transport.types import (
-    Claim,
-    Delivery,
-    DeliveryState,
-    Marker,
-    ServerFacts,
-    Settled,
-    StreamState,
-    or_raise,
-)
+from outbox.transport.types import Claim, Delivery, DeliveryState, Marker, ServerFacts, Settled, StreamState, or_raise
 
 _INSPECT = Script.of("stream/marker", "stream/inspect")
 _FORGET = Script.of("stream/forget")
