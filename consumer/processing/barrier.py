@@ -22,7 +22,7 @@ from consumer.processing.outcomes import DUPLICATE, LOCKED, Item
 from consumer.processing.transactions import Transactions
 
 #: `Gateway.execute_barrier`, or its substitute in a rehearsal.
-Execute = Callable[[Sequence[uuid.UUID], float, bool], Mapping[uuid.UUID, str]]
+Execute = Callable[..., Mapping[uuid.UUID, str]]
 
 
 class Barrier:
@@ -45,7 +45,9 @@ class Barrier:
         if not checked:
             return False
         transactions.yield_to_barrier()
-        stored = self._pass(checked, self._lock_wait.seconds)
+        # Only a handler's settings justify a second attempt. After a restart, an outage spares the worker a gap,
+        # because it verifies its checkpoints before these items are finished.
+        stored = self._pass(checked, self._lock_wait.seconds, may_repeat=transactions.owns_connection)
         lost = [item for item in checked if item.outcome and item not in stored]
         duplicates = [item for item in stored if item.outcome is None and not item.in_doubt]
         if lost:
@@ -67,7 +69,7 @@ class Barrier:
         checked = [item for item in items if item.awaits_barrier]
         if not checked:
             return True
-        stored = self._pass(checked, LOCK_TIMEOUT_SECONDS)
+        stored = self._pass(checked, LOCK_TIMEOUT_SECONDS, may_repeat=True)
         lost = [item for item in checked if item not in stored]
         for item in lost:
             self._reporter.commit_lost(item)
@@ -82,10 +84,14 @@ class Barrier:
                 item.outcome = DUPLICATE
                 item.ledger_outcome = outcome
 
-    def _pass(self, items: Sequence[Item], lock_seconds: float, after_cancellations: bool = False) -> dict[Item, str]:
+    def _pass(
+        self, items: Sequence[Item], lock_seconds: float, *, may_repeat: bool = False, after_cancellations: bool = False
+    ) -> dict[Item, str]:
         """Return the outcome in the ledger of each item that has a row."""
         ids = {item: item.event.id for item in items if item.event}
-        stored = self._execute(list(ids.values()), lock_seconds, after_cancellations)
+        stored = self._execute(
+            list(ids.values()), lock_seconds, after_cancellations=after_cancellations, may_repeat=may_repeat
+        )
         return {item: stored[event_id] for item, event_id in ids.items() if event_id in stored}
 
 

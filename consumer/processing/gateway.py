@@ -47,7 +47,7 @@ class Gateway:
         return self._call(lambda connection: work(in_autocommit(connection), *args, **kwargs))
 
     def execute_barrier(
-        self, ids: Sequence[uuid.UUID], lock_seconds: float, after_cancellations: bool
+        self, ids: Sequence[uuid.UUID], lock_seconds: float, *, after_cancellations: bool, may_repeat: bool
     ) -> dict[uuid.UUID, str]:
         """Execute the transaction of `Barrier` in one round trip, and return the outcome of each stored event."""
 
@@ -62,7 +62,7 @@ class Gateway:
                 raise error
             return results[len(statements)]
 
-        rows = self._call(execute)
+        rows = self._call(execute, may_repeat=may_repeat)
         stored = {}
         for row in range(rows.ntuples):
             position = int(rows.get_value(row, 0) or b"")
@@ -82,7 +82,7 @@ class Gateway:
         if leased:
             self.query(self.ledger.retries.release, leased)
 
-    def _call(self, work: Callable[[sqlalchemy.Connection], _T]) -> _T:
+    def _call(self, work: Callable[[sqlalchemy.Connection], _T], *, may_repeat: bool = True) -> _T:
         """Call `work`, and once more on another connection if it fails: a handler's settings may be the cause."""
         connected = False
         try:
@@ -90,7 +90,7 @@ class Gateway:
                 connected = True
                 return work(connection)
         except DatabaseUnavailable:
-            if not connected:
+            if not (connected and may_repeat):
                 raise
         with self.connection() as connection:
             return work(connection)

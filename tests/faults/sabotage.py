@@ -102,9 +102,11 @@ def skips_row_check() -> None:
     confirm, execute = Barrier.confirm, Gateway.execute_barrier
     # The search for duplicates shares the query, and would drop events even without a crash.
     _patch(Barrier, "confirm", lambda self, transactions, items, **_: confirm(self, transactions, items))
-    _patch(
-        Gateway, "execute_barrier", lambda self, ids, *rest: dict.fromkeys(ids, "applied") | execute(self, ids, *rest)
-    )
+
+    def find_all(self: Gateway, ids: Any, *arguments: Any, **options: Any) -> Any:
+        return dict.fromkeys(ids, "applied") | execute(self, ids, *arguments, **options)
+
+    _patch(Gateway, "execute_barrier", find_all)
 
 
 def skips_delayed_barrier() -> None:

@@ -300,7 +300,7 @@ class JoinedTransactions(Transactions):
             raise
 
     def _compare_server(self, theirs: Description) -> None:
-        self.check_writable()
+        self._check_ledger()
         with self._gateway.connection() as connection:
             ours = describe(in_autocommit(connection))
             if theirs.identity != ours.identity:
@@ -311,7 +311,11 @@ class JoinedTransactions(Transactions):
                 )
 
     def check_writable(self) -> None:
-        outside_loop(self._gateway.query, self._ledger.processed.insert, ())
+        outside_loop(self._check_ledger)
+
+    def _check_ledger(self) -> None:
+        with self._gateway.autocommit() as raw:
+            self._ledger.processed.insert(raw, ())
 
     def close(self) -> None:
         self._release(discard=False)

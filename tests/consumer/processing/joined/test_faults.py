@@ -249,12 +249,14 @@ def test_a_pool_of_stale_connections_is_not_an_outage(system: JoinedSystem) -> N
 
 
 @setups("psycopg", pooled=False)
-def test_a_stale_connection_at_the_barrier_is_not_an_outage(system: JoinedSystem, before: Before) -> None:
+def test_a_restart_before_the_barrier_opens_no_gap(system: JoinedSystem, before: Before) -> None:
+    system.query("TRUNCATE consumer_gaps, consumer_positions")  # of earlier tests
     worker = system.worker()
     system.publish(1, 2, 3)
     before("yield_to_barrier", system.crash)
-    assert worker.run_once() == {APPLIED: 3}
+    assert process_group(worker) == {APPLIED: 3}
     assert system.lost == [3]
+    assert system.query("SELECT stream FROM consumer_gaps WHERE cause = 'unverified'") == []
     system.assert_durable(1, 2, 3)
 
 
