@@ -234,7 +234,8 @@ def test_failures_of_a_consumer_without_a_report_are_unknown(team: NewTeam, redi
         client.delete(prefix + REPORTS_KEY)
 
     assert re.findall(r"group (\w+):.*\? dead letters", shop.run("status").stdout) == ["store"]
-    rows = [line.split() for line in shop.run("top").stdout.splitlines() if line.startswith("orders ")]
+    screen = shop.run("top", COLUMNS="200").stdout  # a narrow screen omits columns, depending on the backlog's age
+    rows = [line.split() for line in screen.splitlines() if line.startswith("orders ")]
     assert {row[1]: row[-4:-2] for row in rows} == {"mailer": ["0", "0"], "store": ["?", "?"]}
     [stream] = json.loads(shop.run("status", "--json").stdout)["streams"]
     assert [group["dead"] for group in stream["groups"]] == [0, 0], "these have been numbers in every release"
