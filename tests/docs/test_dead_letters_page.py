@@ -24,7 +24,7 @@ COMPOSED = {
 
 
 def test_every_reason_is_explained() -> None:
-    sources = "".join(file.read_text() for file in (ROOT / "consumer/processing").glob("*.py"))
+    sources = "".join(file.read_text() for file in (ROOT / "consumer/processing").rglob("*.py"))
     reasons = {next(filter(None, found)) for found in LITERAL_REASON.findall(sources)} | COMPOSED
     page = (ROOT / "docs/operations/dead-letters.md").read_text()
     table = page.partition("| Reason | Cause |")[2].partition("\n\n")[0]

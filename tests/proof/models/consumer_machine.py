@@ -22,7 +22,7 @@ from consumer.processing import durability
 from consumer.settings import ConsumerSettings
 from consumer.worker import loop, maintenance
 from consumer.worker.fetching import fetcher, reclaim, retries
-from consumer.worker.running import progress, serial
+from consumer.worker.running import calls, serial
 from outbox import scheduler
 from outbox.envelope import uuid7
 from tests.proof.models.promises import Delivery, Effects
@@ -71,7 +71,7 @@ class ConsumerMachine(FaultMachine):
         super().__init__()
         self.clock = Clock()
         self._stack = ExitStack()
-        for module in (scheduler, fetcher, maintenance, progress, reclaim, retries, serial):
+        for module in (scheduler, calls, fetcher, maintenance, reclaim, retries, serial):
             self._stack.enter_context(mock.patch.object(module, "clock", self.clock))
         # With the default intervals, maintenance would run at almost every step.
         self._stack.enter_context(mock.patch.object(loop, "INTERVAL_SECONDS", 3600.0))
