@@ -203,8 +203,9 @@ def metadata(schema: str = "public") -> MetaData:
             "reason",
             Text,
             nullable=False,
-            doc="`failed`, `no_handler`, `gap` (a version before it is missing), `key_blocked` (an earlier event of "
-            "its key is unfinished) or `scheduled` (a periodic job that has not failed)",
+            doc="`failed`, `no_handler` (for its type or payload), `gap` (a version before it is missing), "
+            "`key_blocked` (an earlier event of its key is unfinished) "
+            "or `scheduled` (a periodic job that has not failed)",
         ),
         Column(
             "attempts",
@@ -252,7 +253,11 @@ def metadata(schema: str = "public") -> MetaData:
             server_default=text("clock_timestamp()"),
             doc="time of the last failure",
         ),
-        Column("causes", ARRAY(Text), doc="the exceptions that led to `error`, outermost first"),
+        Column(
+            "causes",
+            ARRAY(Text),
+            doc="the exceptions that led to `error`, outermost first, or the payload types that rejected it",
+        ),
         Column("traceback", Text, doc="the traceback of `error` and its causes"),
         Column("dead_letter", Text, doc="a dead letter that awaits the `on_dead` callback, as JSON"),
         Column(

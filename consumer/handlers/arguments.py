@@ -147,6 +147,9 @@ class Arguments(Payload):
         bound = inspect.BoundArguments(self._signature, values)
         return function(*bound.args, **bound.kwargs)
 
+    def annotations(self) -> list[tuple[str, Any]]:
+        return [(name if name in self._required else f"{name}?", each.kind) for name, each in self._readers.items()]
+
     def _is_plain(self, name: str, value: Any, encoded: msgspec.Raw | None) -> bool:
         if encoded is None:
             return False
@@ -198,6 +201,7 @@ class _Reader:
             kind = tuple[kind, ...]
         elif parameter.kind is parameter.VAR_KEYWORD:
             kind = dict[str, kind]
+        self.kind = kind
         self.constraints: PydanticReader | None = None
         try:
             self._choose_decoders(function, parameter.name, kind)

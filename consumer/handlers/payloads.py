@@ -60,6 +60,10 @@ class Payload:
         except Exception as error:  # a custom validator, whose message may quote the value
             raise PayloadMismatch("payload", f"failed validation: {type(error).__name__}") from None
 
+    def annotations(self) -> list[tuple[str, Any]]:
+        """Return the types that decide which payloads match, each with a label for its place in the payload."""
+        return [("bytes" if self.kind is bytes else "payload", self.kind)]
+
     def _read(self, data: bytes) -> Any:
         return self._reader(data)
 
@@ -86,7 +90,7 @@ def value_converter(kind: Any) -> Callable[[Any], Any]:
             raise _mismatch(error) from None
 
     with suppress(TypeError):  # as in `value_reader`
-        if not is_pydantic_type(kind) and not any(map(_pydantic_class, _parts(types.type_info(kind), set()))):
+        if not is_pydantic_type(kind) and not any(map(_pydantic_class, type_parts(kind))):
             return convert
     # Pydantic objects are written in JSON mode, so they must be read in it.
     read = value_reader(kind, allow_naive=True)
@@ -183,6 +187,11 @@ def _pydantic_class(info: object) -> Any:
     """Return the pydantic class that a msgspec type description stands for, or None."""
     cls = getattr(info, "cls", None)
     return cls if is_pydantic(typing.get_origin(cls) or cls) else None
+
+
+def type_parts(kind: Any) -> Iterator[object]:
+    """Return `_parts` for a type. Raises TypeError if msgspec does not support it."""
+    return _parts(types.type_info(kind), set())
 
 
 def _parts(info: object, seen: set[int]) -> Iterator[object]:

@@ -10,6 +10,7 @@ from typing import Any
 
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.parameter_order import check_parameter_order
+from consumer.handlers.payload_digests import payload_digests
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
@@ -84,6 +85,7 @@ class HandlerTable:
         self.ignored: set[str] = set()
         self.steps: set[str] = set()
         self.sharing_types: list[str] = []
+        self._digests: dict[str, str] = {}
 
     def add(
         self,
@@ -148,6 +150,12 @@ class HandlerTable:
 
     def find(self, type: str) -> Registered | None:
         return self.handlers.get(type) or (None if type in self.ignored else self.handlers.get(CATCH_ALL))
+
+    def payload_digests(self) -> dict[str, str]:
+        """Return the digest of each handler's payload type. Annotations may be unresolved before a worker starts."""
+        if len(self._digests) != len(self.handlers):
+            self._digests = payload_digests((type, handler.payload) for type, handler in self.handlers.items())
+        return self._digests
 
     def spelling_advice(self, type: str) -> str | None:
         """Return a clause that names a registered type which resembles an unknown one, or None if there is none."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
@@ -35,6 +35,10 @@ from outbox.transport import Delivery, topic_of
 LEASED_BYTES = 16 << 20
 #: The ``error_class`` of an event that its handler postponed.
 POSTPONED = "RetryLater"
+#: The ``error_class`` of an event that is parked as ``no_handler`` until a worker can read its payload.
+UNREADABLE = "PayloadMismatch"
+#: Interval at which a worker that rejected such a payload checks that the workers which may read it still run.
+_RECHECK_SECONDS = 20.0
 _NO_LEASE = uuid.UUID(int=0)
 #: The priority that each of 16 consecutive leased events prefers, as in queue_claim.lua: 1 is high, 2 normal and 3 low.
 #: If it has no due event, the nearest priority is taken.
@@ -86,6 +90,7 @@ class ScheduledRetry:
         seconds: The retry delay or, for a parked event, the time until it is dead-lettered. None for no deadline.
         attempts, tries, starts: The new counter values.
         error_class, error, causes, traceback: The handler's exception. For a parked event, `error` may hold advice.
+            With `UNREADABLE`, each of the `causes` is a `rejection`.
         dead_letter: See `LeasedRetry`.
     """
 
@@ -340,11 +345,19 @@ class Retries(ConsumerQueries):
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, (seconds, [row.id for row in rows], lease))
 
-    def wake_types(self, connection: Connection, types: Sequence[str] | None, limit: int) -> int:
+    def rejections(self, connection: Connection, leased: LeasedRetry) -> list[str]:
+        """Return the `rejection` of each payload type that the event did not match. Uses the primary key."""
+        statement = "SELECT unnest(causes) FROM {message_failures} WHERE id = %s AND error_class = %s"
+        return [cause for (cause,) in self._run(connection, statement, (leased.id, UNREADABLE))]
+
+    def wake_types(
+        self, connection: Connection, types: Sequence[str] | None, limit: int, digests: Iterable[str] = ()
+    ) -> int:
         """Make up to `limit` events due that were parked for a handler. Scans message_failures_type.
 
         Args:
             types: Only these types. None means all.
+            digests: The worker's payload types. An event that one of them has rejected waits for `_RECHECK_SECONDS`.
         """
         of_types = "" if types is None else "AND type = ANY (%(types)s::text[])"
         statement = f"""
@@ -352,9 +365,17 @@ class Retries(ConsumerQueries):
                 SELECT id FROM {{message_failures}}
                 WHERE consumer = %(consumer)s AND reason = 'no_handler' {of_types} AND lease IS NULL
                     AND next_attempt_at > now()
+                    AND ((causes && %(rejections)s::text[]) IS NOT TRUE
+                        OR last_failed_at < now() - make_interval(secs => %(recheck)s))
                 LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
         """  # noqa: S608 - only a constant fragment is interpolated
-        parameters = {"consumer": self.consumer, "types": list(types or ()), "limit": limit}
+        parameters = {
+            "consumer": self.consumer,
+            "types": list(types or ()),
+            "rejections": [rejection(digest) for digest in digests],
+            "recheck": _RECHECK_SECONDS,
+            "limit": limit,
+        }
         return self._run(connection, statement, parameters).rowcount
 
     def count(self, connection: Connection, limit: int) -> Counter[str | None]:
@@ -372,6 +393,11 @@ class Retries(ConsumerQueries):
             ) AS scheduled GROUP BY type
         """
         return Counter(dict(self._run(connection, statement, (self.consumer, limit)).fetchall()))
+
+
+def rejection(digest: str) -> str:
+    """Return the element of ``causes`` which records that a payload did not match the type with this digest."""
+    return f"rejected by payload type {digest}"
 
 
 def leased_from_row(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:

@@ -13,6 +13,7 @@ from consumer.handlers import Consumer, Registered
 from consumer.ledger import KEY_BLOCKED, Connection, InsertResult, Ledger
 from consumer.processing.failures.on_dead import bound_callback, resolve_dead_letters
 from consumer.processing.failures.policy import ProcessingLimits, park, park_or_dead_letter, retry_or_dead_letter
+from consumer.processing.failures.unreadable import park_for_other_readers
 from consumer.processing.ordering.version_rules import VersionRules
 from consumer.processing.outcomes import (
     APPLIED,
@@ -81,7 +82,7 @@ class Bookkeeper:
         outcomes = dict.fromkeys(owned, DUPLICATE)
         has_ledger_row = inserted is InsertResult.OUT_OF_ORDER
         fresh = unit if has_ledger_row else self._insert(raw, owned)
-        outcomes.update((item, self._decide(item)) for item in fresh)
+        outcomes.update((item, self._decide(raw, item)) for item in fresh)
         if fresh and outcomes[fresh[0]] is APPLIED and self._is_blocked(raw, fresh[0]):
             outcomes[fresh[0]] = park(fresh[0], KEY_BLOCKED, seconds=None)
         elif unit[0].entity and unit[0].stage is READY and fresh:
@@ -150,7 +151,11 @@ class Bookkeeper:
                 fresh += [item for event_id, item in candidates.items() if event_id in inserted]
         return fresh
 
-    def _decide(self, item: Item) -> Outcome:
+    def _decide(self, raw: Connection, item: Item) -> Outcome:
+        if item.readers:
+            row = item.leased_retry
+            rejections = self._ledger.retries.rejections(raw, row) if row else []
+            return park_for_other_readers(item, item.readers, rejections, self._limits.no_handler_seconds)
         if item.stage is INVALID or item.event is None:
             return DEAD
         if item.failure:

@@ -89,13 +89,25 @@ class JobResult:
 NO_RESULT: Final = JobResult()
 
 
+@dataclass(frozen=True, slots=True)
+class Readers:
+    """The digests of the payload types with which the running workers decode one type of event.
+
+    Attributes:
+        others: Those that differ from `own`. None if Redis is unavailable.
+    """
+
+    own: str
+    others: frozenset[str] | None
+
+
 class Stage(enum.Enum):
     """What an item's next transaction does. An item leaves READY at most once, and can then only fail."""
 
     READY = enum.auto()  # calls the handler, if it has one
     CALLED = enum.auto()  # records the `result` of a job that ran without a transaction
     SET_ASIDE = enum.auto()  # parks it in its key's backlog, together with the items that follow it
-    INVALID = enum.auto()  # stores `dead_letter`, without calling the handler
+    INVALID = enum.auto()  # stores `dead_letter` or parks it for other `readers`, without calling the handler
     FAILED = enum.auto()  # records `failure`
 
 
@@ -122,7 +134,7 @@ class Entry(Protocol):
 class Item:
     """A delivery and its processing state. The fields are grouped by the step that owns them."""
 
-    # Decoding, and a journal's `load`.
+    # Decoding, `unreadable.find_readers`, and a journal's `load`.
     delivery: Delivery
     event: Envelope | None = None  # None if the delivery cannot be decoded
     handler: Registered | None = None
@@ -131,6 +143,7 @@ class Item:
     sharing_types: Sequence[str] = ()  # with ``across_types``, the registered types that share its version
     on_dead: DeadCallback | None = None  # the callback to run with its dead letter
     entry: Entry | None = None  # the consumer's own record of the job, if it keeps one
+    readers: Readers | None = None  # if its payload does not match, and another worker may be able to read it
     leased_retry: LeasedRetry | None = field(init=False)  # the delivery, if it comes from message_failures, not Redis
     # `advance` and `fail`.
     stage: Stage = READY

@@ -22,6 +22,7 @@ from consumer.processing.durability import Durability
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter
+from consumer.processing.failures.unreadable import find_readers
 from consumer.processing.gateway import Gateway
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
 from consumer.processing.joined.database import Database
@@ -34,6 +35,7 @@ from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
 from outbox.transport import Delivery
+from outbox.transport.workers import WorkerRegistry
 
 #: Exit code when a handler cannot be interrupted (EX_SOFTWARE in sysexits.h).
 OVERDUE: Final = 70
@@ -54,6 +56,7 @@ class Processor:
             aborted by then.
         url: The URL of `engine`, whose source has the current password.
         delays_barrier: Asked before each run; see `Durability`.
+        workers: Lists the workers that may read a payload which this one cannot.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -73,8 +76,10 @@ class Processor:
         on_overdue: Callable[[], None] | None = None,
         url: str = "",
         delays_barrier: Callable[[], bool] = lambda: False,
+        workers: WorkerRegistry | None = None,
     ) -> None:
         install_listeners(consumer)
+        self._workers = workers
         self._delays_barrier = delays_barrier
         self._url = url
         self._on_overdue = on_overdue
@@ -136,6 +141,8 @@ class Processor:
 
     def decode(self, deliveries: Sequence[Delivery]) -> list[Item]:
         items = [decode(delivery, self._consumer, self._limits) for delivery in deliveries]
+        if self._workers:
+            find_readers(items, self._consumer, self._workers)
         if items and isinstance(self._consumer, JournaledConsumer):
             self._consumer.load(items)
         return items

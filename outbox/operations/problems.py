@@ -120,7 +120,7 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
         if is_one_incident and are_retries_failing:
             what = f"consumer {name} also has {describe(dead, dead_noun)}"
-        yield report("dead-letters", what, _version_advice(dead) + show_dead).about(name, _topics(dead))
+        yield report("dead-letters", what, _reason_advice(dead) + show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
         do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
         yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
@@ -129,7 +129,7 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             "events-parked",
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
-            f"of their key, which may be slow, retrying or dead-lettered. {_version_advice(parked)}"
+            f"of their key, which may be slow, retrying or dead-lettered. {_reason_advice(parked)}"
             f"Run `consumer waiting {name}`.",
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
@@ -144,13 +144,15 @@ def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
     return [topic_of(each.stream) for each in summaries]
 
 
-def _version_advice(summaries: Iterable[FailureSummary]) -> str:
+def _reason_advice(summaries: Iterable[FailureSummary]) -> str:
     reasons = {each.cause for each in summaries}
     advice = ""
     if "gap" in reasons:
         advice += f"{MISSING_VERSION_CAUSES}. "
     if VERSION_REUSED in reasons:
         advice += "If a key was deleted and created again, requeue its events with --restart-sequence. "
+    if "payload" in reasons:
+        advice += "If a rejected payload is valid, it needs a worker whose handler accepts it. "
     return advice
 
 

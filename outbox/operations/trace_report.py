@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import Literal
 
 from outbox.envelope import is_queue
+from outbox.errors import PayloadMismatch
 from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
 from outbox.operations.failures import describe_reason
 from outbox.operations.reported_outcomes import ReportedOutcome, describe_decided, describe_undecided
@@ -395,7 +396,9 @@ def _is_reuse(event: OutboxRow, current: KeyVersion) -> bool:
 
 def _waiting_step(found: Trace, failure: FailureRecord) -> TraceStep:
     name = failure.consumer
-    if failure.reason == "no_handler":
+    if failure.reason == "no_handler" and failure.error_class == PayloadMismatch.__name__:
+        text = f"parked by {name} for a worker that can read its payload"
+    elif failure.reason == "no_handler":
         text = f"parked by {name} until it has a handler for the event's type"
     elif failure.reason == "gap":
         missing = "earlier versions" if failure.awaited_version is None else f"version {failure.awaited_version}"

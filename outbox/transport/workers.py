@@ -1,4 +1,6 @@
-"""The list of running workers, for monitoring. Delivery never depends on it, and it contains no payloads.
+"""The list of running workers, for monitoring and for rolling deployments. It contains no payloads.
+
+No guarantee depends on it. If a report is missing, a payload that only its worker can read becomes a dead letter.
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
@@ -10,7 +12,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -85,6 +87,7 @@ class WorkerReport:
         calls: The longest of its `running` handler calls, longest first.
         handlers: Its calls that finished in the last `RECENT_MINUTES`. None if its version is 0.4.0 or earlier.
         database: Identifies its ledger and the run of its PostgreSQL server. Empty if unknown.
+        payloads: The digest of each handler's payload type, by registered type. Empty up to version 0.5.0.
     """
 
     consumer: str
@@ -98,6 +101,7 @@ class WorkerReport:
     age_seconds: float = 0.0
     handlers: list[HandlerTotals] | None = None
     database: str = ""
+    payloads: dict[str, str] = field(default_factory=dict)
 
     @property
     def is_overdue(self) -> bool:
@@ -113,8 +117,8 @@ class WorkerRegistry:
 
     def write(self, report: WorkerReport) -> None:
         """Replace a worker's report. Works when Redis is out of memory."""
-        field = _field(report.consumer, report.name)
-        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, field, msgspec.json.encode(report)))
+        name = _field(report.consumer, report.name)
+        run_command(self._servers, self._key, (b"EVAL", _WRITE, 1, self._key, name, msgspec.json.encode(report)))
 
     def delete(self, consumer: str, name: str) -> None:
         """Delete a worker's report."""

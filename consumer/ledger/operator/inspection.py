@@ -15,7 +15,7 @@ from psycopg.rows import tuple_row
 from consumer.ledger.gaps import list_gaps
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.pauses import list_pauses
-from consumer.ledger.retries import POSTPONED
+from consumer.ledger.retries import POSTPONED, UNREADABLE
 from consumer.ledger.schedules import list_schedules
 from consumer.ledger.statements import execute, qualify
 from outbox.envelope import QUEUE_PREFIX
@@ -110,7 +110,9 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
             SELECT stream, first_failed_at AS since,
                    CASE WHEN reason <> 'failed' THEN 'parked' WHEN error_class = %(postponed)s THEN 'postponed'
                         WHEN tries > 0 OR attempts > 0 THEN 'retrying' ELSE 'requeued' END AS state,
-                   CASE WHEN reason = 'failed' THEN coalesce(error_class, reason) ELSE reason END AS cause,
+                   CASE WHEN reason = 'failed' THEN coalesce(error_class, reason)
+                        WHEN reason = 'no_handler' AND error_class = %(unreadable)s THEN 'payload'
+                        ELSE reason END AS cause,
                    NULL AS key, type
             FROM {waiting} WHERE consumer = %(consumer)s AND reason <> 'scheduled'
             ORDER BY next_attempt_at LIMIT %(rows)s
@@ -122,7 +124,7 @@ def summarize_failures(connection: Connection[Any], schema: str, consumer: str) 
         GROUP BY stream, state, cause ORDER BY 4 DESC, 1, 2, 3
     """).format(waiting=sql.Identifier(schema, "message_failures"), dead=sql.Identifier(schema, "dead_letters"))
     parameters = {"consumer": consumer, "rows": SUMMARY_ROWS, "recent": RECENT_SECONDS, "postponed": POSTPONED}
-    parameters |= {"lost_applied": LOST_APPLIED, "keys": SUMMARY_KEYS, "queues": QUEUE_PREFIX}
+    parameters |= {"lost_applied": LOST_APPLIED, "keys": SUMMARY_KEYS, "queues": QUEUE_PREFIX, "unreadable": UNREADABLE}
     # A handler may have set a row factory. Not prepared: a plan cached while the tables were empty would scan them.
     with Cursor(connection, row_factory=tuple_row) as cursor:
         return with_lower_bounds([FailureSummary(*row) for row in cursor.execute(query, parameters, prepare=False)])

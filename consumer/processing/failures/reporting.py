@@ -38,6 +38,7 @@ class Reporter:
         self._dead_letters = RepeatLimiter(float("inf"))
         self._reuses = RepeatLimiter(_INDIVIDUAL_REUSES)
         self._unknown_types: set[str] = set()
+        self._unreadable_log = Throttle(_REMINDER_SECONDS)
         self._advice_given: set[str] = set()
         self._locked_log = Throttle(_REMINDER_SECONDS)
 
@@ -55,6 +56,8 @@ class Reporter:
                 self._retry(item, item.next_retry, item.failure)
             elif item.outcome is PARKED and item.event and item.handler is None and item.entity is None:
                 self._no_handler(item.event.type)
+            elif item.outcome is PARKED and item.event and item.dead_letter:
+                self._unreadable(item.event.type, item.dead_letter)
             elif item.conflict and item.outcome in (APPLIED, STALE):
                 self._version_reused(item, item.conflict)
             elif item.outcome is DUPLICATE and item.failure and _is_handlers_fault(item.failure):
@@ -180,10 +183,14 @@ class Reporter:
         source = item.delivery.stream
         if not event or str(event.id) not in item.delivery.receipt:  # a job's receipt repeats its ID
             source += f" (entry {item.delivery.receipt})"
+        error = letter.error
+        if letter.reason == "payload":
+            error += "; if the payload is valid, deploy a handler that accepts it, and then run: "
+            error += f"consumer dead requeue {name} --reason payload"
         is_first = failure is not None and self._dead_letters.record(_repeat_key(item, failure)) == 1
         _log.error(
             "moved to dead_letters (%s): %s from %s: %s; see: consumer dead %s",
-            letter.reason, subject, source, letter.error, command,
+            letter.reason, subject, source, error, command,
             extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
             exc_info=SafeError(failure.error).exception() if failure and is_first else None,
         )  # fmt: skip
@@ -220,6 +227,14 @@ class Reporter:
                 event_type, self._consumer.name, self._limits.no_handler_seconds,
                 f"{spelling}; " if spelling else "", event_type,
                 extra={"action": "no_handler"},
+            )  # fmt: skip
+
+    def _unreadable(self, event_type: str, letter: DeadLetter) -> None:
+        if self._unreadable_log.allows():
+            _log.warning(
+                "this worker of consumer %s cannot read a payload of %r (%s); such events are parked for the workers "
+                "that have another payload type, as in a rolling deployment",
+                self._consumer.name, event_type, letter.error, extra={"action": "no_handler"},
             )  # fmt: skip
 
 

@@ -74,7 +74,9 @@ class RetryPoller:
         if self._wake_timer.is_due():
             self._wake_timer.reset(_WAKE_SECONDS)
             types = None if self._consumer.has_catch_all else self._consumer.types
-            self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT)
+            digests = self._consumer.handler_table.payload_digests().values()
+            if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests):
+                self._timer.trigger()  # before a worker that cannot handle them parks them again
         if not self._timer.is_due():
             return []
         has_swept = self._sweep()

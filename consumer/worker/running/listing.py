@@ -1,4 +1,4 @@
-"""Keep a worker, its running calls and its handler statistics in the dashboard's list of workers."""
+"""Keep a worker, its running calls, its handler statistics and its payload types in the list of workers."""
 
 from __future__ import annotations
 
@@ -38,11 +38,14 @@ class WorkerListing:
         self._context = context
         self._database = database
         self._calls = calls
+        self._payloads: dict[str, str] = {}
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         if registry := self._context.capabilities.workers:
+            # Pydantic may complete a model here, which must not happen in another thread while a handler uses it.
+            self._payloads = self._context.consumer.handler_table.payload_digests()
             thread = threading.Thread(target=self._run, args=(registry,), name="list-worker", daemon=True)
             with suppress(RuntimeError):  # the thread limit must not stop the worker
                 thread.start()
@@ -90,6 +93,7 @@ class WorkerListing:
             calls=[_describe(call, now) for call in calls[:_MAX_CALLS]],
             handlers=handlers[:_MAX_HANDLERS] + others,
             database=self._database(),
+            payloads=self._payloads,
         )
 
 
