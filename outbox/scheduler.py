@@ -61,6 +61,11 @@ class Pace:
                 timer.trigger()
         self._rest.reset(QUIET_SECONDS)
 
+    def hurry(self) -> None:
+        """Like `wake`, but every timer becomes due even if the loop is not resting."""
+        self._rest.trigger()
+        self.wake()
+
 
 class _PacedTimer(Timer):
     def __init__(self, pace: Pace, factor: float) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
@@ -51,7 +51,7 @@ class LeasedRetry(Delivery):
 
     Attributes:
         id: The row ID.
-        lease: The token that distinguishes this lease from later ones.
+        lease: The token that distinguishes this lease from other workers' leases.
         reason: ``failed`` (a retry), ``no_handler``, ``gap`` (earlier versions are missing), ``key_blocked`` or
             ``scheduled`` (a periodic job's first attempt).
         attempts: Failures that count towards the retry limit.
@@ -344,6 +344,25 @@ class Retries(ConsumerQueries):
         """
         for lease, rows in groupby(leased, key=lambda row: row.lease):
             self._run(connection, statement, (seconds, [row.id for row in rows], lease))
+
+    def expire(self, connection: Connection, token: uuid.UUID, except_types: Collection[str]) -> bool:
+        """Make a lease's events due, and return whether any was locked. Scans message_failures_due like `leased_by`."""
+        statement = """
+            WITH leased AS MATERIALIZED (
+                SELECT id FROM {message_failures}
+                WHERE consumer = %(consumer)s AND next_attempt_at > now() AND lease = %(token)s
+                    AND coalesce(type, '') <> ALL (%(types)s::text[])
+            ), expired AS (
+                UPDATE {message_failures} SET next_attempt_at = now() WHERE id = ANY (ARRAY(
+                    SELECT id FROM {message_failures}
+                    WHERE id = ANY (ARRAY(SELECT id FROM leased)) AND lease = %(token)s FOR UPDATE SKIP LOCKED))
+                RETURNING id
+            )
+            SELECT (SELECT count(*) FROM expired) < (SELECT count(*) FROM leased)
+        """
+        parameters = {"consumer": self.consumer, "token": token, "types": list(except_types)}
+        [(any_locked,)] = self._run(connection, statement, parameters)
+        return bool(any_locked)
 
     def rejections(self, connection: Connection, leased: LeasedRetry) -> list[str]:
         """Return the `rejection` of each payload type that the event did not match. Uses the primary key."""

@@ -29,7 +29,14 @@ from outbox.doctor.postgres_checks import (
     tables,
     transactions,
 )
-from outbox.doctor.redis_checks import check_acl, check_redis_servers, check_scripts, query_servers, stream_unusable
+from outbox.doctor.redis_checks import (
+    check_acl,
+    check_presence,
+    check_redis_servers,
+    check_scripts,
+    query_servers,
+    stream_unusable,
+)
 from outbox.doctor.verdicts import group_missing
 from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
@@ -86,6 +93,7 @@ def examine(
             examination.add(check_redis_servers(servers, limits, _PAUSE_SHARE))
             examination.add(check_acl(router, [*streams, *side_streams], "consumer"))
             examination.add(check_scripts(router, streams))
+            examination.add(check_presence(router, consumer.name))
             examination.add(_streams(router, consumer, streams))
             examination.add(_relay(router, consumer, settings, named))
             if has_tables:

@@ -35,9 +35,9 @@ def check_distinct(consumers: Sequence[Consumer]) -> None:
             )
 
 
-def allocate_slots(names: Sequence[str]) -> list[ConsumerSlot]:
+def allocate_slots(names: Sequence[str], supervisor: str = "") -> list[ConsumerSlot]:
     """Create the slots of one process, for the consumers with these names."""
-    return list(map(ConsumerSlot, names, allocate_states(len(names))))
+    return list(map(ConsumerSlot, names, allocate_states(len(names), supervisor)))
 
 
 def record_crash(slots: Sequence[ConsumerSlot]) -> list[CrashRecord]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import os
+import secrets
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -188,7 +189,8 @@ class Supervisor:
     def _configure(self, description: children.Description) -> None:
         self._description = description
         settings = ConsumerSettings(**dict(description.settings))  # validation registers the passwords for redaction
-        self._slots = [_Slot(allocate_slots(description.names)) for _ in range(settings.processes)]
+        identity = secrets.token_hex(8)
+        self._slots = [_Slot(allocate_slots(description.names, identity)) for _ in range(settings.processes)]
         self._is_strict, self._drain_seconds = settings.strict, settings.drain_seconds
         self._is_monitored, self._metrics = settings.http_port is not None, self._create_metrics(settings)
         self._forwarder = Forwarder() if self._metrics else None

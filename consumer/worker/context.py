@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from dataclasses import dataclass, field
 
 from consumer.handlers import Consumer
@@ -34,5 +35,6 @@ class WorkerContext:
     stopping: Stop
     suspect_lock: SuspectLock
     acknowledgement_delay: AcknowledgementDelay
+    token: uuid.UUID = field(default_factory=uuid.uuid4)  # of its leases and its presence; unique, unlike the name
     pace: Pace = field(default_factory=Pace)
     statistics: HandlerStatistics = field(default_factory=HandlerStatistics)

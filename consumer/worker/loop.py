@@ -28,7 +28,9 @@ from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
+from consumer.worker.crashes.expiry import EarlyExpiry
 from consumer.worker.crashes.isolation import SuspectLock
+from consumer.worker.crashes.peers import PeerWatch
 from consumer.worker.crashes.recovery import CrashRecovery
 from consumer.worker.crashes.shared_state import CrashRecord, WorkerState
 from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
@@ -177,9 +179,11 @@ class Worker:
         )
         self._relay_watch = RelayWatch(context.gateway)
         recovery = CrashRecovery(context, processor, subscription, deliveries, lanes, crash_records)
-        self._schedule(Maintenance(context, subscription, outboxes, gaps, start_times), recovery)
+        self._peers = PeerWatch(context)
+        expiry = EarlyExpiry(context, self._peers, subscription, deliveries, self._fetcher, lanes)
+        self._schedule(Maintenance(context, subscription, outboxes, gaps, start_times), recovery, expiry)
 
-    def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery) -> None:
+    def _schedule(self, maintenance: Maintenance, recovery: CrashRecovery, expiry: EarlyExpiry) -> None:
         """List the tasks that precede each step, in order. `Renewal` lists those that continue during a handler."""
         self._scheduler = Scheduler()
         every = self._scheduler.every
@@ -202,6 +206,7 @@ class Worker:
         every(takeover / 2, self._rest)
         self._next_verification = every(takeover / CHECKS_PER_TAKEOVER, self._verify_checkpoints, paced(36))
         every(0, partial(self._recover, recovery))
+        every(0, expiry.run)
         every(0, self._deliveries.acknowledge_when_due)
         self._next_screening = every(takeover / CHECKS_PER_TAKEOVER, self._screen_fetched, paced(3))
 
@@ -217,6 +222,7 @@ class Worker:
         """
         self._refuse_fork()
         self._state.heartbeat.start()
+        self._peers.start()
         self._listing.start()
         self._acknowledgement_delay.activate()
         try:
@@ -284,6 +290,7 @@ class Worker:
         finally:
             if self._lanes:
                 self._lanes.release_all()
+            self._peers.close(owns_nothing=False)
             self._listing.close()
 
     def close(self) -> None:
@@ -294,19 +301,22 @@ class Worker:
             self._dispatcher.close()
         self._renewal.close()
         self._processor.reporter.summarize(immediately=True)
+        owns_nothing = False
         with self._closing:  # wait for a release in another thread
             self._closed = True
             try:
                 if not self._redis_unavailable:  # avoids another timeout during shutdown
                     self._leave_groups()
+                    owns_nothing = True
             except (TransportError, DatabaseUnavailable) as error:
                 _log.warning(
                     "could not release deliveries; other workers will reclaim them later: %s",
                     error,
                     extra={"action": "not_handed_back"},
                 )
-        if self._lanes:
-            self._lanes.release_all()
+        if self._lanes and not self._lanes.release_all():
+            owns_nothing = False
+        self._peers.close(owns_nothing=owns_nothing)
         self._listing.close()
         self._lifespan.release()
         self._processor.close()
@@ -380,6 +390,7 @@ class Worker:
         self._pace.wake()
         self._dispatcher.suspend(error)
         self._redis_unavailable = isinstance(error, TransportUnavailable)
+        self._peers.read_soon()
         self._outboxes.reset()
         self._next_discovery.trigger()
         self._next_verification.trigger()
@@ -410,6 +421,7 @@ class Worker:
         self._pace.wake()
         self._gaps.poll_soon()
         self._next_registration.trigger()  # either server may have lost the start times
+        self._peers.read_soon()
         self._lost_events.rewind()
         self._next_screening.trigger()
 

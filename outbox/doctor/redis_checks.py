@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import Final, Literal
@@ -277,6 +279,21 @@ def check_scripts(router: Router, streams: Sequence[str], settings: RelaySetting
             yield error("redis-scripts", what, do)
     if not refused:
         yield ok("redis-scripts", "the server accepts all required scripts")
+
+
+def check_presence(router: Router, consumer: str) -> Iterator[Finding]:
+    """Check that a consumer's workers can detect each other's death."""
+    if router.presence is None:
+        return
+    try:
+        with closing(router.presence(consumer, uuid.uuid4())) as presence:
+            presence.probe()
+    except StreamUnusable as refusal:
+        what = f"a dead worker's events wait for CONSUMER_CLAIM_SECONDS ({one_line(refusal)})"
+        do = "Apply the output of `outbox acl` again, or allow INFO, SUBSCRIBE, PUBLISH and PUBSUB NUMSUB."
+        yield warning("redis-takeover", what, do)
+    else:
+        yield ok("redis-takeover", "workers can detect a dead worker at once")
 
 
 def stream_unusable(stream: str, failure: StreamUnusable) -> Finding:

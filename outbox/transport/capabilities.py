@@ -5,6 +5,7 @@ A transport declares them in its `capabilities` attribute. A wrapper forwards th
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
@@ -15,6 +16,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.errors import TransportError
     from outbox.transport.losses import LossRecords
     from outbox.transport.naming import Namespace
+    from outbox.transport.presence import Presence
     from outbox.transport.protocol import OrderedTransport, PendingEntry, Transport
     from outbox.transport.queue.delays import QueueDelays
     from outbox.transport.redis.backfill import BackfillChannel
@@ -51,6 +53,7 @@ class Capabilities:
         memory_usage: Lets the relay pause only the streams that fill the memory.
         discard_unread: Empties a stream that has this marker and no group, and returns the number of entries.
         losses: Stores each outbox's latest data loss in Redis.
+        presence: Takes a consumer's name and a worker's token. Lets workers detect each other's death at once.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -69,6 +72,7 @@ class Capabilities:
     memory_usage: MemoryUsage | None = None
     discard_unread: Callable[[str, Marker], int] | None = None
     losses: LossRecords | None = None
+    presence: Callable[[str, uuid.UUID], Presence] | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 from outbox.envelope import Run, is_queue
@@ -13,6 +14,7 @@ from outbox.telemetry.tracing import traced
 from outbox.transport.capabilities import Capabilities, capabilities_of
 from outbox.transport.losses import LossRecords
 from outbox.transport.naming import Namespace
+from outbox.transport.presence import Presence
 from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
@@ -32,6 +34,7 @@ class Router:
         reports: The consumers' status reports, on the same servers. Without it, workers do not report.
         workers: The list of running workers, on the same servers. Without it, workers are not listed.
         losses: The records of data loss, on the same servers. Without it, a relay only logs a loss.
+        presence: Creates a worker's `Presence` on the same servers. Without it, a dead worker's claims must expire.
     """
 
     def __init__(
@@ -41,12 +44,14 @@ class Router:
         reports: ConsumerReports | None = None,
         workers: WorkerRegistry | None = None,
         losses: LossRecords | None = None,
+        presence: Callable[[str, uuid.UUID], Presence] | None = None,
     ) -> None:
         self.streams = streams
         self.lists = lists
         self.reports = reports
         self.workers = workers
         self.losses = losses
+        self.presence = presence
 
     @classmethod
     def from_url(
@@ -71,6 +76,7 @@ class Router:
             ConsumerReports(servers, prefix),
             WorkerRegistry(servers, prefix),
             LossRecords(servers, prefix),
+            partial(Presence, servers, prefix),
         )
 
     @property
@@ -81,6 +87,7 @@ class Router:
             reports=self.reports,
             workers=self.workers,
             losses=self.losses,
+            presence=self.presence,
             delays=capabilities_of(self.lists).delays,
             drop_results=capabilities_of(self.lists).drop_results,
             select_namespace=self.select_namespace,

@@ -64,9 +64,11 @@ class WorkerState:
 
     Attributes:
         heartbeat: Its heartbeat, for `outbox.telemetry.health`.
+        supervisor: Identifies the supervisor that reads the state after a crash. Empty if there is none.
     """
 
-    def __init__(self, memory: memoryview) -> None:
+    def __init__(self, memory: memoryview, supervisor: str = "") -> None:
+        self.supervisor = supervisor
         self._memory = memory
         self.heartbeat = Heartbeat(memory[_HEARTBEAT : _HEARTBEAT + HEARTBEAT_BYTES])
 
@@ -171,10 +173,10 @@ class WorkerState:
         return kind, bytes(self._memory[section + 8 : section + 8 + length])
 
 
-def allocate_states(number: int) -> list[WorkerState]:
+def allocate_states(number: int, supervisor: str = "") -> list[WorkerState]:
     """Create worker states in memory shared with processes forked later."""
     memory = memoryview(mmap.mmap(-1, number * _BYTES))
-    return [WorkerState(memory[start : start + _BYTES]) for start in range(0, number * _BYTES, _BYTES)]
+    return [WorkerState(memory[start : start + _BYTES], supervisor) for start in range(0, number * _BYTES, _BYTES)]
 
 
 def crash_records(states: Sequence[WorkerState]) -> list[CrashRecord]:

@@ -115,6 +115,10 @@ class Fetcher:
         """Thread-safe."""
         self._reader.wait_for_prefetch()
 
+    def expect_suspects(self) -> None:
+        """See `RetryPoller.expect_suspects`."""
+        self._retries.expect_suspects()
+
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
         """Poll for retries, and check the schedules and limits, when the outcomes of these items require it."""
         self._ticker.check_after(items)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
-
 from consumer.ledger import KEY_BLOCKED, LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
@@ -38,15 +36,15 @@ class RetryPoller:
         self._sizer = sizer
         self._lease_suspects = suspects
         self._suspect_lock = context.suspect_lock
-        # Concurrent retries from several polls share a token, because a transaction or crash record names only one.
-        self._token = uuid.uuid4() if context.settings.concurrency > 1 else None
-        self._timer = Timer()
+        self._token = context.token
+        self._timer = context.pace.timer(1)
         self._wake_timer = Timer()
         self._consumer = context.consumer
         self._ledger = context.gateway.ledger
         self._has_key_order = context.consumer.has_key_order
         self._sweep_timer = Timer()
         self._suspects_timer = Timer(clock.monotonic() + _SUSPECTS_SECONDS)
+        self._takeover_end = Timer()  # until then, suspects do not wait for `_suspects_timer`
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
         longest = context.consumer.longest_timeout_seconds
         self._lease_seconds = context.settings.claim_seconds
@@ -69,6 +67,10 @@ class RetryPoller:
         self._timer.trigger(delay)
         return delay
 
+    def expect_suspects(self) -> None:
+        """Lease suspects without an interval for a while, because each retry that a dead worker had leased is one."""
+        self._takeover_end.reset(_SUSPECTS_SECONDS)
+
     def lease(self, idle: bool, next_scan: float) -> list[Delivery]:
         """Lease due events. `next_scan` is the monotonic time of the next reclaim scan."""
         if self._wake_timer.is_due():
@@ -80,7 +82,8 @@ class RetryPoller:
         if not self._timer.is_due():
             return []
         has_swept = self._sweep()
-        suspects = self._lease_suspects and (idle or self._suspects_timer.is_due()) and self._suspect_lock.acquire()
+        is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
+        suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
         found, seconds = self._gateway.lease(self._lease_seconds, self._sizer.count, suspects, self._token)
         has_suspect = bool(found) and found[0].starts > 1
         if suspects and not has_suspect:

@@ -61,7 +61,7 @@ class LaneOwnership:
         self._gateway = context.gateway
         self._subscription = subscription
         self._leases = LaneLeases(consumer.name, settings.schema_name)
-        self._token = uuid.uuid4()
+        self._token = context.token
         self._lease_seconds = settings.claim_seconds
         self._poll_seconds = min(settings.check_seconds, settings.claim_seconds / _RENEWALS)
         self._renewal_lock = threading.Lock()  # prevents a background renewal after `release_all`
@@ -104,8 +104,12 @@ class LaneOwnership:
         self._gateway.query(self._leases.evict, names, self._token)
         self.timer.trigger()
 
-    def release_all(self) -> None:
-        """Free this worker's lanes permanently. If PostgreSQL is unavailable, the lease expires instead."""
+    def expire(self, token: uuid.UUID) -> None:
+        """End another worker's lease, which frees its lanes."""
+        self._gateway.query(self._leases.leave, token)
+
+    def release_all(self) -> bool:
+        """Free this worker's lanes permanently. Return False if PostgreSQL is unavailable, so that the lease stays."""
         self._has_released = True
         self.streams = set()
         if self._has_joined:
@@ -115,6 +119,8 @@ class LaneOwnership:
                     self._gateway.query(self._leases.leave, self._token)
             except DatabaseUnavailable as error:
                 _log.debug("could not free the lanes: %s", error)
+                return False
+        return True
 
     def _streams_of(self, lane: str) -> set[str]:
         return {lane, self._subscription.replay_streams.get(lane, lane)}

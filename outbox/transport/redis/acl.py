@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from outbox.envelope import is_queue
+from outbox.transport.presence import PRESENCE_PREFIX
 from outbox.transport.redis.lease import LEASE_PREFIX
 from outbox.transport.reports import REPORTS_KEY
 
@@ -32,6 +33,7 @@ _MODIFY_QUEUES: Final = (
 )
 _QUEUES: Final = {"relay": _MODIFY_QUEUES, "consumer": _MODIFY_QUEUES, "monitor": _INSPECT_QUEUES}
 _REPORTS: Final = {"relay": "hgetall hdel", "consumer": "hset", "monitor": "hgetall"}
+_PRESENCE: Final = "hset hdel hvals expire publish subscribe pubsub|numsub"
 
 
 def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox") -> list[str]:
@@ -64,6 +66,11 @@ def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox"
             rules.append(f"~{key_prefix}{{{LEASE_PREFIX}*")
         if kind != "monitor":
             rules += [f"&{channel}" for channel in channels]
+        if kind == "consumer":
+            allowed.append(_PRESENCE)
+            if topics:
+                rules.append(f"~{key_prefix}{PRESENCE_PREFIX}*")
+            rules.append(f"&{key_prefix}{PRESENCE_PREFIX}*")
         rules += [f"+{command}" for command in _unique_commands(allowed)]
         commands.append(
             f"ACL SETUSER {name}_{kind} on clearselectors resetkeys resetchannels nocommands {' '.join(rules)}"

@@ -144,10 +144,15 @@ class Server:
 
 
 class Listener:
-    """Waits for pub/sub messages on a dedicated connection. In a cluster, every node receives all messages."""
+    """Waits for pub/sub messages on a dedicated connection. In a cluster, every node receives all messages.
 
-    def __init__(self, servers: Servers) -> None:
+    Args:
+        key: Connect to the node that stores this key, instead of a random one.
+    """
+
+    def __init__(self, servers: Servers, key: str | None = None) -> None:
         self._servers = servers
+        self._key = key
         self._channels: frozenset[str] = frozenset()
         self._pubsub: PubSub | None = None
         self._resubscribe = Timer()
@@ -162,7 +167,7 @@ class Listener:
             return False
         with self._translated():
             if self._pubsub is None:
-                self._pubsub = random.choice(list(self._servers.nodes().values())).channels()
+                self._pubsub = self._node().channels()
             self._pubsub.subscribe(*channels)
             unconfirmed, deadline = len(channels), clock.monotonic() + _SUBSCRIBE_SECONDS
             while unconfirmed:
@@ -191,6 +196,19 @@ class Listener:
         if self._pubsub is not None:
             with suppress(TransportError), self._translated():
                 self._pubsub.unsubscribe()  # type: ignore[no-untyped-call]  # untyped in redis-py
+
+    def _node(self) -> Server:
+        nodes = self._servers.nodes()
+        if self._key is None:
+            return random.choice(list(nodes.values()))
+        if node := nodes.get(self._servers.node_of(self._key)):
+            return node
+        raise TransportUnavailable("Redis: no node of the cluster serves the slot", "CLUSTERDOWN")
+
+    def close_inherited(self) -> None:
+        """In a forked child: close its copy of the socket, without the locks that `close` takes."""
+        if connection := getattr(self._pubsub, "connection", None):
+            connection.disconnect()  # redis-py shuts a socket down only in the process that opened it
 
     @contextmanager
     def _translated(self) -> Iterator[None]:

@@ -47,7 +47,9 @@ _DOCUMENTED = re.compile(
     r"|job:[0-9a-f-]{36})"
 )
 #: Keys whose number does not grow with the jobs: leases, status reports, checkpoints and backfill messages.
-_METADATA = re.compile(r"\{:lease:\d+\}:relay|\{@consumers\}|\{queue/\w+\}:(checkpoints:\w+|backfill(:\w+)?)")
+_METADATA = re.compile(
+    r"\{:lease:\d+\}:relay|\{@consumers\}(:presence:\w+)?|\{queue/\w+\}:(checkpoints:\w+|backfill(:\w+)?)"
+)
 
 
 class KillRun:

@@ -18,7 +18,7 @@ from tests.support.restore import records
 
 NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
-REPORTS = {"reports", "workers", "losses"}
+REPORTS = {"reports", "workers", "losses", "presence"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
 ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread"}
 
