@@ -95,6 +95,8 @@ class PeerWatch:
 
     def close(self, *, owns_nothing: bool) -> None:
         """From any thread: end the subscription. Unless this worker `owns_nothing`, the others take over from it."""
+        if self._closed.is_set():
+            return
         self._closed.set()
         if owns_nothing and self._thread and self._is_subscribed:
             with suppress(TransportError):
