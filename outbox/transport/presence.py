@@ -1,7 +1,8 @@
 """Which workers of a consumer are connected to Redis. See `consumer.worker.crashes.peers` for the rule that uses it.
 
 * ``{@consumers}:presence:CONSUMER`` is a hash from each worker's token to its `Announcement` in JSON. A message on the
-  channel of the same name makes the workers read it again.
+  channel of the same name makes the workers read it again. A worker deletes its field when it stops, and the others
+  delete those of dead workers.
 * ``{@consumers}:presence:CONSUMER:TOKEN`` is a channel to which only that worker subscribes. The operating system
   closes the connection when the process ends, but not while it is busy or frozen.
 
@@ -26,11 +27,7 @@ from outbox.transport.types import or_raise
 
 #: The start of every key and channel, after the key prefix.
 PRESENCE_PREFIX: Final = f"{REPORTS_KEY}:presence:"
-#: Time after which the hash of a consumer without workers expires.
-_EXPIRY_SECONDS: Final = 86_400
-_ANNOUNCE: Final = """#!lua flags=allow-oom
-redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])
-redis.call('EXPIRE', KEYS[1], ARGV[3])"""
+_ANNOUNCE: Final = "#!lua flags=allow-oom\nreturn redis.call('HSET', KEYS[1], ARGV[1], ARGV[2])"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +80,7 @@ class Presence:
     def announce(self, announcement: Announcement) -> None:
         """Store this worker's announcement, and notify the workers. Works when Redis is out of memory."""
         value = msgspec.json.encode(announcement)
-        self._run((b"EVAL", _ANNOUNCE, 1, self._key, str(self._token), value, _EXPIRY_SECONDS))
+        self._run((b"EVAL", _ANNOUNCE, 1, self._key, str(self._token), value))
         self.notify()
 
     def remove(self, tokens: Collection[uuid.UUID]) -> None:
@@ -96,8 +93,8 @@ class Presence:
         self._run((b"PUBLISH", self._key, b""))
 
     def read(self) -> list[Announcement]:
-        """Return the announcements, and postpone their expiry."""
-        values, _ = self._run((b"HVALS", self._key), (b"EXPIRE", self._key, _EXPIRY_SECONDS))
+        """Return the announcements."""
+        [values] = self._run((b"HVALS", self._key))
         announcements = []
         for value in values:
             with suppress(msgspec.DecodeError):  # written externally
@@ -113,8 +110,7 @@ class Presence:
         """Run the commands that workers need, without announcing one."""
         if self.subscribe() is None:
             raise StreamUnusable("Redis: PUBSUB NUMSUB does not count subscribers", "ERR")
-        unused = self._channel(self._token)  # as a key, it does not exist
-        self._run((b"HVALS", unused), (b"EXPIRE", unused, _EXPIRY_SECONDS), (b"PUBLISH", unused, b""))
+        self._run((b"HVALS", self._key), (b"PUBLISH", self._channel(self._token), b""))
 
     def close(self) -> None:
         """End the subscription."""

@@ -33,7 +33,7 @@ _MODIFY_QUEUES: Final = (
 )
 _QUEUES: Final = {"relay": _MODIFY_QUEUES, "consumer": _MODIFY_QUEUES, "monitor": _INSPECT_QUEUES}
 _REPORTS: Final = {"relay": "hgetall hdel", "consumer": "hset", "monitor": "hgetall"}
-_PRESENCE: Final = "hset hdel hvals expire publish subscribe pubsub|numsub"
+_PRESENCE: Final = "hset hdel hvals publish subscribe pubsub|numsub"
 
 
 def users(topics: Sequence[str] = (), key_prefix: str = "", name: str = "outbox") -> list[str]:

@@ -148,7 +148,7 @@ def test_worker_with_an_earlier_acl_works_unannounced_and_the_doctor_warns(site)
     optional = {"client|setinfo", "config|get", "scan"}  # of redis-py and the startup checks
     assert {entry["object"] for entry in site.redis.acl_log()} <= optional
 
-    earlier = [rule for rule in command if not any(new in rule for new in ("presence", "hvals", "expire", "numsub"))]
+    earlier = [rule for rule in command if not any(new in rule for new in ("presence", "hvals", "numsub"))]
     site.redis.execute_command(*earlier)
     assert levels() == ["warning"]
     site.consumer(REDIS_URL=url)

@@ -129,13 +129,14 @@ def test_new_workers_do_not_reclaim_running_deliveries(site: ConsumerHarness) ->
 
 @pytest.mark.long
 def test_pending_deliveries_of_a_reused_name_are_reclaimed(site: ConsumerHarness) -> None:
-    """The claims must expire first, because a running process may have been given the same name by mistake."""
+    """Unless their owner is known to be dead, the claims must expire: a running process may have the same name."""
     settings = {"CONSUMER_PROCESS_NAME": "fixed", "CONSUMER_CLAIM_SECONDS": "3600"}
     site.add(2)
     first = site.consumer(GATE=str(site.folder / "gate"), **settings)
     eventually(lambda: site.starts.read_text())
     first.kill()
     first.wait()
+    site.redis.delete("{@consumers}:presence:ledger")  # as if it were a worker of 0.5.0
     site.consumer(**settings)
     site.add(1)
     eventually(lambda: site.state()[0] == 1 and site.pending() == 2)
