@@ -341,6 +341,11 @@ class _WorkerUntilIdle(Worker):
 
     _quiet = 0
 
+    def run(self) -> None:
+        # That thread's exchanges would race with the worker's, and so make the numbers of the points vary.
+        with mock.patch.object(self._peers, "start"):
+            super().run()
+
     def run_once(self) -> Counter[Any]:
         # Poll in every iteration, so that the number of rounds in a backfill does not depend on timing.
         if self._fetcher._gaps._requests:
