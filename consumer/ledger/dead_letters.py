@@ -140,7 +140,7 @@ class DeadLetters(ConsumerQueries):
                 "causes": letter.causes,
                 "traceback": letter.traceback,
             }
-            self._run(connection, statement, parameters)
+            self._write_payloads(connection, statement, parameters)
 
     def count_recent(self, connection: Connection, seconds: float, limit: int) -> Counter[str | None]:
         """Count the failures of the last `seconds` by type, up to `limit` in total. Scans dead_letters_time."""

@@ -22,6 +22,7 @@ from typing import Final
 
 from consumer.ledger.retries import LEASED_BYTES, LeasedRetry, leased_from_row
 from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, unsorted_uuid_array, with_lock_timeout
+from outbox.transport.types import bytes_of
 
 #: A topic and a key.
 OrderingKey = tuple[str, str]
@@ -105,7 +106,7 @@ class KeyBacklog(ConsumerQueries):
         self._run(connection, statement, parameters)
 
     def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
-        """Return the events parked behind those of one lease, each key in order, up to about `LEASED_BYTES`.
+        """Return the events parked behind those of one lease, each key in order, in the rest of its `LEASED_BYTES`.
 
         They get the lease's token but stay parked until `finish` passes the lease on, so a failure or crash
         leaves nothing to undo. Uses the indexes of consumer_key_backlog, and skips locked rows.
@@ -138,7 +139,8 @@ class KeyBacklog(ConsumerQueries):
         """
         token = leased[0].lease
         seconds = leased[0].lease_seconds
-        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": LEASED_BYTES}
+        room = LEASED_BYTES - bytes_of(leased)
+        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": room}
         rows = self._run(connection, statement, parameters, binary=True)
         return [replace(leased_from_row(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
 

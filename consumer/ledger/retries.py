@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import uuid
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from itertools import groupby
@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from consumer.ledger.entries import entry_id, flatten_fields, priority
+from consumer.ledger.entries import entry_id, flatten_fields, priority, size
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
     Connection,
@@ -31,8 +31,11 @@ from consumer.ledger.statements import (
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
 
-#: Approximate limit on the uncompressed size of the events in one lease. At least one event is leased.
+#: Approximate limit on the uncompressed size of the events in one lease, including those that are read ahead. At least
+#: one event is leased.
 LEASED_BYTES = 16 << 20
+#: Limit on the size of the events in one statement. Each connection copies them several times to send it.
+PARKED_BYTES = 256 << 10
 #: The ``error_class`` of an event that its handler postponed.
 POSTPONED = "RetryLater"
 #: The ``error_class`` of an event that is parked as ``no_handler`` until a worker can read its payload.
@@ -43,6 +46,10 @@ _NO_LEASE = uuid.UUID(int=0)
 #: The priority that each of 16 consecutive leased events prefers, as in queue_claim.lua: 1 is high, 2 normal and 3 low.
 #: If it has no due event, the nearest priority is taken.
 _ROTATION = (1, 2, 1, 1, 1, 2, 1, 1, 1, 2, 1, 1, 1, 2, 1, 3)
+#: The time at which a `ScheduledRetry` is due.
+_DUE_AT = """coalesce(
+    to_timestamp(floor((date_part('epoch', clock_timestamp()) + %(seconds)s) / %(step)s::float8) * %(step)s::float8),
+    clock_timestamp() + make_interval(secs => %(seconds)s))"""
 
 
 @dataclass(slots=True)
@@ -92,6 +99,7 @@ class ScheduledRetry:
         error_class, error, causes, traceback: The handler's exception. For a parked event, `error` may hold advice.
             With `UNREADABLE`, each of the `causes` is a `rejection`.
         dead_letter: See `LeasedRetry`.
+        step_seconds: If set, the time of the retry is rounded down to a multiple of this.
     """
 
     delivery: Delivery
@@ -106,6 +114,7 @@ class ScheduledRetry:
     causes: list[str] | None = None
     traceback: str | None = None
     dead_letter: str | None = None
+    step_seconds: float | None = None
 
 
 class Retries(ConsumerQueries):
@@ -218,38 +227,37 @@ class Retries(ConsumerQueries):
 
         An event that is parked again for the same reason keeps its deadline, unless that had passed.
         """
-        insert = """
-            INSERT INTO {message_failures} (
+        insert = f"""
+            INSERT INTO {{message_failures}} (
                 consumer, stream, stream_id, topic, event_id, type, key, version, fields,
                 reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback,
                 dead_letter, priority)
             SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
-                   %(version)s::bigint, %(fields)s::bytea[], %(reason)s,
-                   clock_timestamp() + make_interval(secs => %(seconds)s),
+                   %(version)s::bigint, %(fields)s::bytea[], %(reason)s, {_DUE_AT},
                    CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
                    %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s,
                    %(causes)s::text[], %(traceback)s, %(dead_letter)s, %(priority)s
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
-        update = """
-            UPDATE {message_failures} f SET
+        update = f"""
+            UPDATE {{message_failures}} f SET
                 next_attempt_at = CASE
-                    WHEN %(reason)s = 'failed' OR reason <> %(reason)s OR %(expired)s
-                    THEN clock_timestamp() + make_interval(secs => %(seconds)s) ELSE give_up_at END,
+                    WHEN %(reason)s = 'failed' OR reason <> %(reason)s OR %(expired)s THEN {_DUE_AT}
+                    ELSE give_up_at END,
                 give_up_at = CASE
                     WHEN %(reason)s = 'failed' THEN NULL
                     WHEN reason <> %(reason)s OR %(expired)s THEN clock_timestamp() + make_interval(secs => %(seconds)s)
                     ELSE give_up_at END,
                 reason = %(reason)s, lease = NULL, attempts = %(attempts)s, tries = %(tries)s, starts = %(starts)s,
                 event_id = coalesce(f.event_id, (SELECT %(event_id)s::uuid WHERE NOT EXISTS (
-                    SELECT FROM {message_failures} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
+                    SELECT FROM {{message_failures}} WHERE consumer = f.consumer AND event_id = %(event_id)s::uuid))),
                 type = %(type)s, key = %(key)s, version = %(version)s, dead_letter = %(dead_letter)s,
                 priority = %(priority)s,  -- an earlier release may have inserted the row without it
                 error_class = coalesce(%(error_class)s, error_class), error = coalesce(%(error)s, error),
                 causes = coalesce(%(causes)s::text[], causes), traceback = coalesce(%(traceback)s, traceback),
                 last_failed_at = CASE WHEN %(error)s::text IS NULL THEN last_failed_at ELSE clock_timestamp() END
             WHERE id = %(id)s
-        """
+        """  # noqa: S608 - only a constant fragment is interpolated
         for retry in retries:
             delivery = retry.delivery
             event = retry.event
@@ -264,6 +272,7 @@ class Retries(ConsumerQueries):
                 "version": event and event.version,
                 "reason": retry.reason,
                 "seconds": retry.seconds,
+                "step": retry.step_seconds,
                 "attempts": retry.attempts,
                 "tries": retry.tries,
                 "starts": retry.starts,
@@ -277,39 +286,24 @@ class Retries(ConsumerQueries):
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id, "expired": delivery.expired})
             else:
-                self._run(connection, insert, values | {"fields": flatten_fields(delivery)})
+                self._write_payloads(connection, insert, values | {"fields": flatten_fields(delivery)})
 
     def park(self, connection: Connection, deliveries: Sequence[Delivery]) -> None:
-        """Like `schedule`, in one statement, for new events of one key that join its backlog."""
+        """Like `schedule`, in one statement per `PARKED_BYTES`, for new events of one key that join its backlog."""
         statement = """
             INSERT INTO {message_failures} (
                 consumer, topic, key, reason, next_attempt_at, stream, stream_id, event_id, type, version, fields)
-            SELECT %(consumer)s, %(topic)s, %(key)s, 'key_blocked', NULL, stream, receipt, id, type, version, fields
+            SELECT %(consumer)s, %(topic)s, %(key)s, 'key_blocked', NULL, stream, receipt, id, type, version,
+                   ARRAY(SELECT decode(part, 'base64') FROM unnest(fields) WITH ORDINALITY AS f (part, n) ORDER BY n)
             FROM json_to_recordset(%(rows)s::json)
-                AS parked (stream text, receipt text, id uuid, type text, version bigint, fields bytea[])
+                AS parked (stream text, receipt text, id uuid, type text, version bigint, fields text[])
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
-        rows = []
-        for delivery in deliveries:
-            event = delivery.event()
-            fields = [rf"\x{part.hex()}" for part in flatten_fields(delivery)]
-            rows.append(
-                {
-                    "stream": delivery.stream,
-                    "receipt": entry_id(delivery),
-                    "id": event.id,
-                    "type": event.type,
-                    "version": event.version,
-                    "fields": fields,
-                }
-            )
-        parameters = {
-            "consumer": self.consumer,
-            "topic": event.topic,
-            "key": event.key,
-            "rows": msgspec.json.encode(rows).decode(),
-        }
-        self._run(connection, statement, parameters)
+        first = deliveries[0].event()
+        for page in _pages(deliveries):
+            rows = msgspec.json.encode([_parked_row(delivery) for delivery in page]).decode()
+            parameters = {"consumer": self.consumer, "topic": first.topic, "key": first.key, "rows": rows}
+            self._write_payloads(connection, statement, parameters)
 
     def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:
         """Delete the locked message_failures rows of finished or dead-lettered events."""
@@ -417,6 +411,32 @@ class Retries(ConsumerQueries):
 def rejection(digest: str) -> str:
     """Return the element of ``causes`` which records that a payload did not match the type with this digest."""
     return f"rejected by payload type {digest}"
+
+
+def _pages(deliveries: Sequence[Delivery]) -> Iterator[list[Delivery]]:
+    """Yield consecutive deliveries of up to `PARKED_BYTES` in total. A larger delivery is alone."""
+    page: list[Delivery] = []
+    total = 0
+    for delivery in deliveries:
+        total += size(delivery)
+        if page and total > PARKED_BYTES:
+            yield page
+            page = []
+            total = size(delivery)
+        page.append(delivery)
+    yield page
+
+
+def _parked_row(delivery: Delivery) -> dict[str, object]:
+    event = delivery.event()
+    return {
+        "stream": delivery.stream,
+        "receipt": entry_id(delivery),
+        "id": event.id,
+        "type": event.type,
+        "version": event.version,
+        "fields": flatten_fields(delivery),  # msgspec encodes bytes as base64
+    }
 
 
 def leased_from_row(row: Sequence[Any], token: uuid.UUID, seconds: float = 0.0) -> LeasedRetry:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import re
 import uuid
+from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from typing import Any, Final
@@ -60,10 +61,14 @@ class ApplicationConnection:
     """Takes the place of a `Connection` in the statements of a handler's transaction, on any driver.
 
     Values are sent as literals, because the drivers disagree on placeholders and types. Results are lists of rows.
+
+    Attributes:
+        send: Executes a statement without returning rows, and bypasses the driver's statement cache.
     """
 
-    def __init__(self, query: Callable[[str], list[tuple[Any, ...]]]) -> None:
+    def __init__(self, query: Callable[[str], list[tuple[Any, ...]]], send: Callable[[str], object]) -> None:
         self._query = query
+        self.send = send
 
     def execute(self, query: str, parameters: Any = None) -> Any:
         if parameters is not None:
@@ -92,6 +97,16 @@ class ConsumerQueries:
         self, connection: Connection, statement: str, parameters: Any = None, *, binary: bool = False
     ) -> psycopg.Cursor[tuple[Any, ...]]:
         return execute(connection, qualify(self.schema, statement), parameters, binary=binary)
+
+    def _write_payloads(self, connection: Connection, statement: str, parameters: dict[str, Any]) -> None:
+        """Like `_run`, for a statement that carries payloads and whose rows are not needed.
+
+        As literals, payloads must bypass the statement cache: psycopg and asyncpg keep 100 texts per connection.
+        """
+        if isinstance(connection, ApplicationConnection):
+            connection.send(with_literals(qualify(self.schema, statement), parameters))
+        else:
+            self._run(connection, statement, parameters)
 
     def _transact(self, connection: Connection, statement: str, **values: Any) -> list[tuple[Any, ...]]:
         """Run a statement as one transaction in one round trip, so that a frozen or failed client holds no lock.
@@ -185,8 +200,10 @@ def with_literals(query: str, parameters: Any) -> str:
 def _literal(value: object) -> str:
     if type(value) is str and _PLAIN_TEXT.fullmatch(value):  # psycopg takes 15 times as long
         return f"'{value}'"
-    if isinstance(value, list):  # without a connection, psycopg doubles the apostrophes in an array of bytes twice
-        value = [rf"\x{item.hex()}" if isinstance(item, bytes | memoryview) else item for item in value]
+    if isinstance(value, list) and value and isinstance(value[0], bytes | memoryview):
+        # Without a connection, psycopg doubles the apostrophes in an array of bytes twice. Base64 is also shorter.
+        parts = ", ".join([f"pg_catalog.decode('{b64encode(part).decode()}', 'base64')" for part in value])
+        return f"ARRAY[{parts}]"
     return sql.quote(value)
 
 

@@ -33,7 +33,7 @@ def _lend(driver: Driver) -> Loan:
         return Loan(driver, Catalog(), depth=0)
     driver.send(*ASSIGN_TRANSACTION_IDS, "ROLLBACK TO " + FIRST_SAVEPOINT)
     [(depth,)] = driver.query(COUNT_TRANSACTION_IDS)  # a test may have savepoints of its own
-    connection: Any = ApplicationConnection(driver.query)
+    connection: Any = ApplicationConnection(driver.query, driver.send)
     return Loan(driver, read_catalog(connection), depth=depth)
 
 

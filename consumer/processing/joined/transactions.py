@@ -94,7 +94,7 @@ class JoinedTransactions(Transactions):
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._first_savepoints = 0  # how often it has set that savepoint
         self._invocation: JoinedInvocation | None = None
-        self.raw = cast(Connection, ApplicationConnection(self._query))
+        self.raw = cast(Connection, ApplicationConnection(self._query, self._send))
 
     @property
     def is_connected(self) -> bool:
@@ -356,6 +356,11 @@ class JoinedTransactions(Transactions):
         assert self._driver is not None
         self._ends_with_savepoint = False
         return self._call(self._driver.query, text)
+
+    def _send(self, text: str) -> None:
+        assert self._driver is not None
+        self._ends_with_savepoint = False
+        self._call(self._driver.send, text)
 
     def _call(self, work: Callable[..., _T], *arguments: Any) -> _T:
         driver = self._driver

@@ -11,7 +11,7 @@ from collections import Counter
 from contextlib import suppress
 
 from consumer.processing.outcomes import Item, Outcome
-from consumer.worker.batch_size import RELEASE_SECONDS
+from consumer.worker.batch_size import FETCH_BYTES, RELEASE_SECONDS
 from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, leased
 from consumer.worker.running.base import Dispatcher
 from consumer.worker.running.pool import HandlerPool
@@ -45,6 +45,7 @@ class ConcurrentDispatcher(Dispatcher):
         self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
         self._pool = HandlerPool(self._processor, self._progress.calls, self._deliveries, self._settings)
         self._last_read = 0  # number of deliveries
+        self._delivery_bytes = 0  # average size in the last fetch
         self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
         self._finished: list[Item] = []  # kept here while an outage prevents their settlement
         self._suspect: Delivery | None = None  # the suspected poison message among the owned deliveries
@@ -126,7 +127,7 @@ class ConcurrentDispatcher(Dispatcher):
             room = min(max(room, 2 * self._last_read), batch_size)
             if memory_room < room:
                 self._pool.set_aside_hot_keys(_HOT_KEY_SECONDS)
-        room = min(room, memory_room)
+        room = min(room, memory_room, self._fetch_limit())
         if room <= 0:
             return False
         self._sizer.count = math.ceil(room / self._lanes)
@@ -134,9 +135,15 @@ class ConcurrentDispatcher(Dispatcher):
         found = self._fetcher.fetch(max_wait_seconds)
         if not leased(found):
             self._last_read = len(found)
+        if found:
+            self._delivery_bytes = bytes_of(found) // len(found)
         if found and self._suspect_lock.is_held:
             self._suspect = found[0]
         return len(found) < room
+
+    def _fetch_limit(self) -> int:
+        """Return how many deliveries of the recent size fit in a fetch. They are all decoded at once."""
+        return max(1, FETCH_BYTES // max(1, self._delivery_bytes))
 
     def _prefetch_seconds(self) -> float:
         """Return the handler time to fetch ahead."""

@@ -126,3 +126,25 @@ def test_retries_are_leased_by_uncompressed_size(database_url: str) -> None:
         first, second = (retries.lease(connection, 60, 2000)[0] for _ in range(2))
     assert LEASED_BYTES <= bytes_of(first) < LEASED_BYTES + len(LARGE)
     assert [row.receipt for row in first + second] == [each.receipt for each in deliveries]
+
+
+@pytest.mark.long
+def test_concurrent_worker_reads_one_fetch_of_large_events_at_a_time(start, monkeypatch) -> None:
+    consumer = Consumer("group", topics=["t"])
+    consumer.on_batch("e")(lambda events, session: None)
+    transport = MemoryTransport()
+    read = transport.read
+    sizes = []
+
+    def measured_read(*arguments: Any) -> list[Delivery]:
+        found = read(*arguments)
+        sizes.append(bytes_of(found))
+        return found
+
+    monkeypatch.setattr(transport, "read", measured_read)
+    worker = start(consumer, transport, concurrency=2, claim_seconds=600)
+    for _ in range(30):
+        transport.add("t", fields(LARGE))
+    done = Counter()
+    eventually(lambda: done.update(worker.run_once()) or done.total() == 30)
+    assert 0 < max(sizes) <= FETCH_BYTES
