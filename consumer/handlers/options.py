@@ -12,6 +12,8 @@ from outbox.errors import Reject, SettingsError
 
 #: The minimum ledger retention.
 DAY_SECONDS = 86_400
+#: The largest share by which a retry's delay is shortened.
+JITTER = 0.25
 
 
 class Order(enum.Enum):
@@ -94,8 +96,12 @@ class Retry:
 
     def pause_seconds(self, tries: int) -> float:
         """Return the backoff delay after `tries` consecutive failures."""
-        delay = min(self.first_seconds * 2.0 ** min(tries - 1, 60), self.longest_seconds)
-        return delay * random.uniform(0.75, 1)
+        return backoff_seconds(self, tries) * random.uniform(1 - JITTER, 1)
+
+
+def backoff_seconds(retry: Retry, tries: int) -> float:
+    """Return the delay after `tries` consecutive failures, without jitter."""
+    return min(retry.first_seconds * 2.0 ** min(tries - 1, 60), retry.longest_seconds)
 
 
 Retry.__init__ = explaining_options(Retry.__init__)  # type: ignore[method-assign]  # the dataclass generates it

@@ -159,6 +159,7 @@ class Consumer:
 
         The events, a ``list[Envelope[Payment]]``, share one transaction and its row locks. They are sorted by key, each
         key in stream order. A failed batch is rolled back and retried in halves, to isolate the failing events.
+        After an error in `Retry.retry_on`, one event is tried alone first. If it fails too, the whole batch waits.
 
         Raises:
             SettingsError: As for `on`, or the order is `Order.KEY` or `Order.NEXT`, where a failure blocks its key.

@@ -12,6 +12,20 @@ Unit = list[Item]
 _BatchId = tuple[int, str]
 
 
+class Part(Unit):
+    """A unit that was split from a failed batch.
+
+    Attributes:
+        probed: If it is a probe, the batch's other parts. They are postponed if it fails as the batch did.
+        follows_probe: It runs after a probe, which has shown that the batch did not fail because of an outage.
+    """
+
+    def __init__(self, items: Sequence[Item], *, probed: Sequence[Unit] = (), follows_probe: bool = False) -> None:
+        super().__init__(items)
+        self.probed = probed
+        self.follows_probe = follows_probe
+
+
 def has_handler(unit: Unit) -> bool:
     """Whether the unit may call the application's code."""
     for item in unit:  # noqa: SIM110 - this runs twice per event, and a generator takes three times as long

@@ -185,6 +185,11 @@ class Processor:
                 except Exception as error:
                     self.reporter.hook_failed(item, error)
 
+    @property
+    def is_splitting(self) -> bool:
+        """Whether the current run continues with a part of a failed batch."""
+        return self._running is not None and self._running.is_splitting
+
     def detach(self, seconds: float) -> list[Item] | None:
         """From another thread: see `UnitRunner.detach`."""
         runner = self._running

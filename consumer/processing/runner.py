@@ -312,6 +312,10 @@ class UnitRunner:
         with self._transactions.after_transaction():
             self._queue.call_detachable(unit, partial(self._callbacks.announce, unit))
 
+    @property
+    def is_splitting(self) -> bool:
+        return self._queue.is_splitting
+
     def detach(self, seconds: float) -> list[Item] | None:
         """From another thread: see `UnitQueue.detach`."""
         return self._queue.detach(seconds, self._durability)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from consumer.processing.durability import Durability
 from consumer.processing.ordering.key_order import StoppedKeys, set_aside
 from consumer.processing.outcomes import CALLED, Item
-from consumer.processing.planning import Unit, plan
+from consumer.processing.planning import Part, Unit, plan
 from outbox import clock
 
 
@@ -31,6 +31,11 @@ class UnitQueue:
     @property
     def first(self) -> Item:
         return self._units[0][0]
+
+    @property
+    def is_splitting(self) -> bool:
+        """Whether the next unit is a part of a failed batch."""
+        return bool(self._units) and isinstance(self._units[0], Part)
 
     def plan(self) -> None:
         self.stopped_keys.reset(self._items)
@@ -79,13 +84,16 @@ class UnitQueue:
     def detach(self, seconds: float, durability: Durability) -> list[Item] | None:
         """From another thread: if a call has taken `seconds`, remove the other items from the run and return them.
 
-        Their outcomes may not be durable yet. Return None if there is no such call, or if it shares an ordering key.
+        Their outcomes may not be durable yet. Return None if there is no such call, if it shares an ordering key, or
+        if it is a probe, whose result decides about the others.
         """
         with self._detaching:
             if self._calling is None:
                 return None
             unit, started = self._calling
             if clock.monotonic() - started < seconds:
+                return None
+            if isinstance(unit, Part) and unit.probed:
                 return None
             staying = set(unit)
             others = [item for item in self._items if item not in staying]

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from consumer.handlers import Registered, Retry
+from consumer.handlers.options import JITTER, backoff_seconds
 from consumer.ledger import MAX_EVENT_BYTES, DeadLetter, ScheduledRetry, size
 from consumer.ledger.retries import POSTPONED
 from consumer.processing.failures.errors import class_name, is_transient, location
@@ -39,6 +40,14 @@ def cause_of(error: BaseException, retry_on: tuple[type[BaseException], ...]) ->
     return Cause.TRANSIENT if isinstance(error, retry_on) or is_transient(error) else Cause.EVENT
 
 
+def may_be_batch_outage(item: Item, error: BaseException) -> bool:
+    """Whether the item's handler takes several events per call, and has raised an error in `Retry.retry_on`."""
+    handler = item.handler
+    if handler is None or not handler.batch or item.on_dead:
+        return False
+    return isinstance(error, handler.retry.retry_on)
+
+
 def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: ProcessingLimits) -> Outcome:
     """Apply the retry policy to a failure, and set the row to store on the item."""
     if (delay := failure.requested_delay) is not None and size(item.delivery) <= MAX_EVENT_BYTES:
@@ -66,13 +75,26 @@ def retry_or_dead_letter(item: Item, failure: Failure, retry: Retry, limits: Pro
         reason = CRASH_REASONS[failure.cause]
         attempts = starts
     else:
-        delay = retry.pause_seconds(tries)
+        delay, step = _backoff(item, failure, retry, tries)
         item.next_retry = ScheduledRetry(
-            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text, causes, traceback
-        )
+            item.delivery, item.event, "failed", delay, attempts, tries, starts, kind, text, causes, traceback,
+            step_seconds=step,
+        )  # fmt: skip
         return RETRY
     item.dead_letter = DeadLetter(item.delivery, item.event, reason, text, attempts, kind, causes, traceback)
     return DEAD
+
+
+def _backoff(item: Item, failure: Failure, retry: Retry, tries: int) -> tuple[float, float | None]:
+    """Return the `seconds` and `step_seconds` of a retry.
+
+    Jitter would scatter a batch into many small calls. Rounding shortens the delay by as much, but makes the events
+    that fail at about the same time come due together.
+    """
+    if may_be_batch_outage(item, failure.error):
+        delay = backoff_seconds(retry, tries)
+        return delay, delay * JITTER
+    return retry.pause_seconds(tries), None
 
 
 def _earlier_failures(item: Item) -> tuple[int, int]:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import chain
+from random import choice
 from weakref import WeakKeyDictionary, WeakSet
 
 from consumer.handlers import Consumer
 from consumer.handlers.retry_later import requested_delay
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
-from consumer.processing.failures.policy import cause_of
+from consumer.processing.failures.policy import cause_of, may_be_batch_outage
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.outcomes import LOCKED, Cause, Item
-from consumer.processing.planning import Unit
+from consumer.processing.planning import Part, Unit
 from consumer.processing.transactions import Transactions
 from outbox.errors import HandlerMisuse
 
@@ -37,9 +39,7 @@ class Recovery:
         item = running[0]
         if requested_delay(error) is not None and not item.on_dead:
             # The whole unit: splitting it, or running its superseded versions, would call the service again.
-            for member in unit:
-                member.fail(error, Cause.TRANSIENT)
-            return [unit]
+            return _postponed(unit, error)
         is_lost = errors.ends_session(error) or not (transactions.is_connected or isinstance(error, HandlerMisuse))
         if is_lost and self._consumer.has_queues and errors.exceeded_transaction_limit(error):
             is_lost = False  # the job's own duration is the cause
@@ -53,8 +53,11 @@ class Recovery:
         # An earlier handler's settings may be the cause. That is only a suspicion, so the attempt still counts.
         if transactions.owns_connection and transactions.is_reused and errors.may_be_caused_by_settings(error):
             transactions.disconnect()
+        follows_probe = isinstance(unit, Part) and unit.follows_probe
+        if may_be_batch_outage(item, error) and not (is_lost or follows_probe):
+            return _probe_or_postpone(unit, running, error)
         if len(running) > 1:
-            return _halves(unit)
+            return _halves(unit, follows_probe=follows_probe)
         if is_lost:
             item.fail(error, Cause.CONNECTION)
         elif item.handler and not item.on_dead:
@@ -102,7 +105,28 @@ class Recovery:
         return True
 
 
-def _halves(unit: Unit) -> list[Unit]:
+def _probe_or_postpone(unit: Unit, running: Unit, error: Exception) -> list[Unit]:
+    """Recover from an error in `retry_on`, which an outage or a few of the batch's events may have caused.
+
+    One event runs alone, as a probe. If it fails too, the batch is postponed, and otherwise it is split. The probe is
+    chosen at random, so that an event that always fails cannot keep the others waiting.
+    """
+    if len(running) == 1:
+        return _postponed(unit, error)
+    probe = choice(running)
+    others = _halves([item for item in unit if item is not probe], follows_probe=True)
+    return [Part([probe], probed=others), *others]
+
+
+def _postponed(unit: Unit, error: Exception) -> list[Unit]:
+    """Fail every item of the unit and, for a probe, of the other parts, which are next in the queue."""
+    probed = unit.probed if isinstance(unit, Part) else ()
+    for item in chain(unit, *probed):
+        item.fail(error, Cause.TRANSIENT)
+    return [unit]
+
+
+def _halves(unit: Unit, *, follows_probe: bool = False) -> list[Unit]:
     """Split a failed batch, to isolate the events that cause the failure."""
     middle = len(unit) // 2
-    return [unit[:middle], unit[middle:]]
+    return [Part(half, follows_probe=follows_probe) for half in (unit[:middle], unit[middle:]) if half]

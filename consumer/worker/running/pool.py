@@ -333,7 +333,10 @@ class HandlerPool:
             self._progressed_at[processor] = clock.monotonic()
 
         def should_stop() -> bool:
-            return self._is_suspended or clock.monotonic() > deadline
+            if self._is_suspended:
+                return True
+            # If the parts of a failed batch were put back, they would form the same batch again.
+            return clock.monotonic() > deadline and not processor.is_splitting
 
         error = _error_of(processor.run_items, [entry.item for entry in entries], should_stop, after_unit)
         seconds = clock.monotonic() - started

@@ -104,7 +104,9 @@ class SerialDispatcher(Dispatcher):
 
     def _should_stop(self) -> bool:
         """Return whether to start no further delivery of this fetch. It must not block the event loop."""
-        if self._stopping.is_set() or self._sizer.is_overrun:
+        if self._stopping.is_set():
+            return True
+        if self._sizer.is_overrun and not self._processor.is_splitting:  # the parts would form the same batch again
             return True
         is_long = clock.monotonic() >= self._started + _LONG_FETCH_SECONDS
         return is_long and not is_on_loop() and self._limits.is_paused_by_operator()
