@@ -64,12 +64,13 @@ class PeerWatch:
         self._next_check = Timer()
         self._next_read = Timer()
         self._closed = threading.Event()
+        self._announcing = threading.Lock()  # prevents an announcement after `close` has deleted it
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the thread, if the transport supports it."""
         create_presence = self._context.capabilities.presence
-        if create_presence is None:
+        if create_presence is None or self._context.stopping.is_set():
             return
         self._presence = create_presence(self._context.consumer.name, self.own.token)
         _subscriptions.add(self._presence)
@@ -100,7 +101,8 @@ class PeerWatch:
         self._closed.set()
         if owns_nothing and self._thread and self._is_subscribed:
             with suppress(TransportError):
-                self._presence.remove([self.own.token])
+                with self._announcing:
+                    self._presence.remove([self.own.token])
                 self._thread.join(_CHECK_SECONDS)
 
     def _run(self) -> None:
@@ -163,8 +165,9 @@ class PeerWatch:
         if self.own.token in absent:
             self._is_subscribed = False
             return
-        if self.own not in announced and not self._closed.is_set():
-            self._presence.announce(self.own)
+        with self._announcing:
+            if self.own not in announced and not self._closed.is_set():
+                self._presence.announce(self.own)
         others = [each for each in announced if each.token != self.own.token]
         if outdated := [each.token for each in others if each.server != self.own.server]:
             self._presence.remove(outdated)  # those that are alive announce themselves again
