@@ -11,7 +11,7 @@ from typing import Final, Literal
 
 from outbox.doctor.examination import Examination
 from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
-from outbox.errors import StreamUnusable
+from outbox.errors import StreamUnusable, TransportError
 from outbox.settings import RelaySettings
 from outbox.text.counts import format_count
 from outbox.text.formatting import one_line
@@ -288,7 +288,7 @@ def check_presence(router: Router, consumer: str) -> Iterator[Finding]:
     try:
         with closing(router.presence(consumer, uuid.uuid4())) as presence:
             presence.probe()
-    except StreamUnusable as refusal:
+    except TransportError as refusal:  # a proxy may refuse by closing the connection, which must not stop a start
         what = f"a dead worker's events wait for CONSUMER_CLAIM_SECONDS ({one_line(refusal)})"
         do = "Apply the output of `outbox acl` again, or allow INFO, SUBSCRIBE, PUBLISH and PUBSUB NUMSUB."
         yield warning("redis-takeover", what, do)
