@@ -394,18 +394,19 @@ class Retries(ConsumerQueries):
     def count(self, connection: Connection, limit: int) -> Counter[str | None]:
         """Count this consumer's scheduled retries by type, up to `limit` in total. Can use message_failures_failed.
 
-        Replaced unique calls do not count: they wait for their replacements, which a paused consumer would not read.
+        Postponed events and replaced unique calls do not count: they may wait for an event that a paused consumer would
+        not read.
         """
         statement = """
             SELECT type, count(*) FROM (
                 SELECT type FROM {message_failures} f
-                WHERE consumer = %s AND reason = 'failed' AND (
+                WHERE consumer = %s AND reason = 'failed' AND error_class IS DISTINCT FROM %s AND (
                     SELECT bool_or(state = 'superseded') FROM {consumer_unique_calls} c
                     WHERE c.consumer = f.consumer AND job_id = f.event_id) IS NOT TRUE
                 LIMIT %s
             ) AS scheduled GROUP BY type
         """
-        return Counter(dict(self._run(connection, statement, (self.consumer, limit)).fetchall()))
+        return Counter(dict(self._run(connection, statement, (self.consumer, POSTPONED, limit)).fetchall()))
 
 
 def rejection(digest: str) -> str:

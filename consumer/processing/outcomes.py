@@ -154,6 +154,7 @@ class Item:
     conflict: StoredVersion | None = None  # the stored version which shows that its entity's versions were reused
     # The call and its commit.
     result: JobResult = NO_RESULT
+    seconds: float = 0.0  # spent on its calls and transactions; a unit's first item has those of the whole unit
     outcome: Outcome | None = None  # None until it is decided and, if it needs a transaction, committed
     in_doubt: Outcome | None = None  # the outcome of an earlier transaction that may have committed
     # The barrier, which may also take back an outcome.

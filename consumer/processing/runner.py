@@ -126,8 +126,10 @@ class UnitRunner:
             self._announce(unit)
         if self._latest is not APPLIED:
             self._queue.stop_key(unit)
+        seconds = clock.monotonic() - started
+        first.seconds += seconds
         if first.is_single:
-            self.single_seconds += clock.monotonic() - started
+            self.single_seconds += seconds
         self._callbacks.progress()
         return self._latest is APPLIED and self._transactions.is_chained and self._queue.has_work()
 

@@ -55,6 +55,7 @@ class BatchSizer:
         self._limit = max(1, maximum // divisor)  # grows back to the maximum
         self.count = 1 if jobs else min(_FIRST_COUNT, maximum)
         self.timed_size = maximum
+        self._retry_limit = maximum  # from the time that the last retries took
         self._job_seconds = 0.0  # moving average; 0 if unknown
         self._first_call_at: float | None = None  # start of the fetch's first single-event handler
         self._has_finished_transaction = False  # in this fetch
@@ -64,6 +65,11 @@ class BatchSizer:
     def batch(self) -> int:
         """The maximum number of deliveries in the next fetch."""
         return min(self._limit, self.timed_size)
+
+    @property
+    def retry_count(self) -> int:
+        """The number of retries to lease. They may be much slower than the new events that `count` is sized for."""
+        return min(self.count, self._retry_limit)
 
     def fetch_size(self, fetched: Sequence[Delivery]) -> int:
         """Return how many of the fetched deliveries form the next fetch: `batch`, or fewer if they are large."""
@@ -111,6 +117,8 @@ class BatchSizer:
         single_calls = sum(item.is_single for item in finished)
         if single_calls:
             self.timed_size = max(1, int(single_calls * _BATCH_SECONDS / max(handler_seconds, 1e-6)))
+        if finished and finished[0].leased_retry:
+            self._retry_limit = 4 * self.timed_size if single_calls else self._maximum
         if self._jobs:
             latest = max(1e-6, handler_seconds / max(1, len(finished)))
             if self._job_seconds:

@@ -346,9 +346,8 @@ class Worker:
     def run_once(self) -> Counter[Outcome]:
         """Process one fetch and return the counts by outcome.
 
-        Previously fetched deliveries come first; otherwise new ones alternate with reclaimed ones and retries. Blocks
-        for at most ``block_seconds`` when idle. With concurrency, handlers continue after the call, and a later call
-        counts them.
+        The topics and the retries take turns, with equal shares of time. Blocks for at most ``block_seconds`` when
+        idle. With concurrency, handlers continue after the call, and a later call counts them.
 
         Raises:
             TransportError: Redis failed.

@@ -16,6 +16,7 @@ from consumer.processing.calls.without_transaction import call_without_transacti
 from consumer.processing.failures import errors
 from consumer.processing.failures.policy import cause_of
 from consumer.processing.outcomes import CALLED, Item
+from outbox import clock
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 #: Called with the items of a handler call when it starts, and with none when it is over.
@@ -56,6 +57,7 @@ class DirectCaller:
             item.advance(CALLED)
             return
         listener([item])
+        started = clock.monotonic()
         try:
             with self._span(item), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
@@ -64,6 +66,7 @@ class DirectCaller:
         else:
             item.advance(CALLED)
         finally:
+            item.seconds += clock.monotonic() - started
             listener(())
 
     async def call_async(self, item: Item, listener: CallListener) -> None:
@@ -74,6 +77,7 @@ class DirectCaller:
             item.advance(CALLED)
             return
         listener([item])
+        started = clock.monotonic()
         try:
             with self._span(item), self._request():
                 overdue = partial(self._overdue, [item])
@@ -83,6 +87,7 @@ class DirectCaller:
         else:
             item.advance(CALLED)
         finally:
+            item.seconds += clock.monotonic() - started
             listener(())
 
     def _span(self, item: Item) -> AbstractContextManager[None]:

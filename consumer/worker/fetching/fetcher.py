@@ -14,6 +14,7 @@ from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
 from consumer.worker.fetching.ticks import Ticker
+from consumer.worker.fetching.turns import RETRIES, Turns, source_of
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.key_order.sequencer import Sequencer
@@ -23,7 +24,8 @@ from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock
-from outbox.transport import Delivery
+from outbox.transport import Delivery, topic_of
+from outbox.transport.types import READ_BYTES, bytes_of
 
 #: Maximum blocking time per read, so that a stop request is noticed.
 _STOP_SECONDS = 1.0
@@ -49,6 +51,8 @@ class Fetcher:
         self._settings = context.settings
         self._stopping = context.stopping
         self._pace = context.pace
+        self._suspect_lock = context.suspect_lock
+        self._sizer = sizer
         self._subscription = subscription
         self._deliveries = deliveries
         self._limits = limits
@@ -64,17 +68,45 @@ class Fetcher:
             context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
         )
         self._scanner = self._sequencer or self._reclaimer
-        self._idle = False  # the last read was empty
+        self._turns = Turns()
+        self._reclaimed_from: set[str] = set()  # the sources of the last reclaimed page
+        self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
         self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
         self._redeliveries_first = False
 
     def fetch(self, max_wait_seconds: float = math.inf) -> list[Delivery]:
-        """Fetch new, reclaimed and due deliveries in rotation, one page at a time, so that none starves.
+        """Fetch a page of new, reclaimed or due deliveries, in rotation, from the sources whose turn it is.
 
-        Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
+        If they have none, start the next round. Suspected poison messages run when there is no other work, or join the
+        rotation after half the claim period.
         """
-        return self.screen(self._fetch(max_wait_seconds))
+        found = self.screen(self._fetch(max_wait_seconds))
+        if not found:
+            self._turns.start_round()
+        return found
+
+    def in_turn(self) -> list[Delivery]:
+        """Return the fetched deliveries whose turn it is. They come either from Redis or from PostgreSQL."""
+        fetched = self._deliveries.of(FETCHED)
+        if spent := self._turns.spent:
+            fetched = [delivery for delivery in fetched if source_of(delivery) not in spent]
+        return leased(fetched) or fetched
+
+    def fetch_in_turn(self) -> list[Delivery]:
+        """Fetch until `in_turn` has deliveries or no source has work. Those of a spent source wait, in their order."""
+        while True:
+            is_last = not self._turns.spent
+            if bytes_of(self._deliveries.of(FETCHED)) >= READ_BYTES:
+                self._turns.start_round()
+            else:
+                found = self.fetch()
+                self._sizer.record_read(found)
+                if found and self._suspect_lock.is_held:  # a suspect runs at once, and alone
+                    return found
+            fetched = self.in_turn()
+            if fetched or is_last:
+                return fetched
 
     def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""
@@ -95,17 +127,26 @@ class Fetcher:
             return self._next_suspect()
         self._suspect_ran = False
         self._redeliveries_first = not self._redeliveries_first
-        if self._redeliveries_first:
-            for source in tuple(self._redelivery_sources):
-                found = source()
-                if found:  # the other source goes first next time
-                    self._redelivery_sources.remove(source)
-                    self._redelivery_sources.append(source)
-                    return found
+        if self._redeliveries_first and (found := self._redeliver()):
+            return found
         self._redeliveries_first = False
-        found = self._read(max_wait_seconds)
-        self._idle = not found
-        return found or self._next_suspect()
+        spent = self._turns.spent
+        found = self._read(spent, 0.0 if spent else max_wait_seconds)
+        self._idle = not found and spent <= {RETRIES}
+        if self._idle:
+            found = self._next_suspect()
+        if spent and not found:  # the round ends only if these have no work either
+            found = self._redeliver()
+        return found
+
+    def _redeliver(self) -> list[Delivery]:
+        for fetch in tuple(self._redelivery_sources):
+            found = fetch()
+            if found:  # the other one goes first next time
+                self._redelivery_sources.remove(fetch)
+                self._redelivery_sources.append(fetch)
+                return found
+        return []
 
     def prefetch(self, running: int, waiting: int) -> None:
         """See `DeliveryReader.prefetch`."""
@@ -120,7 +161,8 @@ class Fetcher:
         self._retries.expect_suspects()
 
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
-        """Poll for retries, and check the schedules and limits, when the outcomes of these items require it."""
+        """Charge finished items to their sources, and bring forward the checks that their outcomes require."""
+        self._turns.charge(items)
         self._ticker.check_after(items)
         if counts[LOCKED] and any(item.leased_retry and item.outcome is LOCKED for item in items):
             self._retries.postpone()  # avoids a busy loop
@@ -151,13 +193,18 @@ class Fetcher:
         return self._reclaimer.next_suspect()
 
     def _reclaim(self) -> list[Delivery]:
-        if self._limits.too_many_retries:
+        """Reclaim a page. A scan covers every topic, so it waits for the turn of those that it found last."""
+        if self._limits.too_many_retries or self._reclaimed_from & self._turns.spent:
             return []
-        return self._scanner.reclaim()
+        found = self._scanner.reclaim()
+        self._reclaimed_from = set(map(source_of, found))
+        return found
 
     def _lease(self) -> list[Delivery]:
         if self._ticker.run_due():
             self._retries.poll_soon(idle=True)
+        if RETRIES in self._turns.spent:
+            return []
         found = self._retries.lease(self._idle, self._scanner.due_at)
         self._deliveries.add(found)
         return found
@@ -168,8 +215,8 @@ class Fetcher:
             return self._sequencer.select(available)
         return available
 
-    def _read(self, max_wait_seconds: float) -> list[Delivery]:
-        """Read new deliveries, blocking until other work is due.
+    def _read(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
+        """Read new deliveries of the topics that are not `spent`, blocking until other work is due.
 
         If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
         """
@@ -187,7 +234,10 @@ class Fetcher:
         if self._limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []
-        found = self._reader.read(self._readable(), wait)
+        streams = [stream for stream in self._readable() if topic_of(stream) not in spent]
+        if spent and not streams:
+            return []
+        found = self._reader.read(streams, wait)
         if self._sequencer:
             found = self._sequencer.admit(found)
         return self._locked.add(found)

@@ -84,7 +84,8 @@ class RetryPoller:
         has_swept = self._sweep()
         is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
         suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
-        found, seconds = self._gateway.lease(self._lease_seconds, self._sizer.count, suspects, self._token)
+        count = self._sizer.retry_count
+        found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token)
         has_suspect = bool(found) and found[0].starts > 1
         if suspects and not has_suspect:
             self._suspect_lock.release()
@@ -108,7 +109,7 @@ class RetryPoller:
         successors = self._read_ahead(found)
         if successors:  # the timer stays due, so that the backlog drains
             return [*found, *successors]
-        if not idle and len(found) < self._sizer.count:  # let due events accumulate
+        if not idle and len(found) < count:  # let due events accumulate
             self._timer.reset(min(self._settings.check_seconds, _LEASE_SECONDS))
         return list(found)
 

@@ -27,6 +27,8 @@ _log = Logger("consumer.worker")
 _PREFETCH_SECONDS = 0.1
 #: While a handler is free and little more can be fetched, a key whose next event has waited this long is set aside.
 _HOT_KEY_SECONDS = 0.5
+#: Under `Order.KEY`, waiting items are released if the pool needs longer than this to run them.
+_KEY_ORDER_SURPLUS_SECONDS = 3.0
 #: Maximum blocking time of a read while handlers run, which delays their acknowledgement.
 _BUSY_READ_SECONDS = 0.02
 #: Maximum wait for a handler, so that the worker's timers and a stop request are noticed.
@@ -189,7 +191,11 @@ class ConcurrentDispatcher(Dispatcher):
     def _release_surplus(self) -> None:
         """Release the items that slow handlers have kept waiting."""
         is_surplus = self._pool.ready >= self._lanes  # a read may return one delivery per lane, whatever the room
-        if is_surplus and not self._consumer.has_key_order and self._pool.waiting_seconds >= RELEASE_SECONDS:
+        if is_surplus and self._consumer.has_key_order:
+            # No other worker can take them, and they may have waited only for their keys. Release them only if they
+            # would keep the other sources waiting.
+            is_surplus = self._pool.ready * self._pool.item_seconds / self._slots > _KEY_ORDER_SURPLUS_SECONDS
+        if is_surplus and self._pool.waiting_seconds >= RELEASE_SECONDS:
             self._pool.item_seconds = math.inf  # fetch nothing ahead until it is measured again
             self._release_waiting(keep=self._suspect)
 

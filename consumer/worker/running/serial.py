@@ -10,7 +10,7 @@ from consumer.processing.aio.event_loop import is_on_loop
 from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.crashes.isolation import SUSPECT_AFTER
-from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, leased
+from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, claimed
 from consumer.worker.pausing.operator import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
 from outbox import clock
@@ -52,11 +52,13 @@ class SerialDispatcher(Dispatcher):
             finished = [item for item in items if item.outcome]
         finally:
             self._put_back_unfinished(running, finished)
+        if finished:  # a suspect runs alone, so it has its outcome
+            self._context.suspect_lock.release()
         is_overrun = self._sizer.is_overrun
         self._sizer.end(items, self._processor.handler_seconds)
         counts = self._settle(finished, clock.monotonic() - self._started)
         if is_overrun and counts and not self._stopping.is_set():  # slow handlers delay the rest, and all other work
-            self._deliveries.release(FETCHED, only=lambda each: self._shares_work or isinstance(each, LeasedRetry))
+            self._release_unstarted()
         self._settle_detached()
         counts += self._detached_counts
         self._detached_counts = Counter()
@@ -65,26 +67,29 @@ class SerialDispatcher(Dispatcher):
     def _fetch(self) -> list[Delivery]:
         """Return the deliveries that may start now: those of an earlier fetch, or else new ones."""
         limits = self._limits
-        fetched = self._deliveries.of(FETCHED)
+        fetched = self._fetcher.in_turn()
         if limits.is_paused() and (not fetched or limits.is_paused_by_operator()):
-            self._wait_paused(fetched)
+            self._wait_paused()
             return []
         if not fetched:
-            fetched = self._fetcher.fetch()
-            self._sizer.record_read(fetched)
+            fetched = self._fetcher.fetch_in_turn()
         if not fetched or self._stopping.is_set() or limits.is_paused_by_operator():
             return []
         return fetched
 
-    def _wait_paused(self, fetched: list[Delivery]) -> None:
+    def _wait_paused(self) -> None:
         """Keep a stream's fetched events, which preserves their order, and release jobs, retries and suspects."""
         self._progress.record_activity()
-        if fetched and (self._shares_work or leased(fetched) or any(each.count > SUSPECT_AFTER for each in fetched)):
+        if any(each.count > SUSPECT_AFTER for each in claimed(self._deliveries.of(FETCHED))):
             self._deliveries.release(FETCHED)
-        elif fetched:
+        self._release_unstarted()
+        if self._deliveries.has(FETCHED):
             self._renewal.start()
         self._deliveries.acknowledge()
         self._stopping.wait(min(self._settings.block_seconds, POLL_SECONDS))
+
+    def _release_unstarted(self) -> None:
+        self._deliveries.release(FETCHED, only=lambda each: self._shares_work or isinstance(each, LeasedRetry))
 
     def _start(self, fetched: list[Delivery]) -> list[Delivery]:
         """Mark as many deliveries as fit in one fetch as running, and read the next ones meanwhile."""
@@ -92,7 +97,7 @@ class SerialDispatcher(Dispatcher):
         size = self._sizer.fetch_size(fetched)
         self._renewal.start()
         self._sizer.begin()
-        self._fetcher.prefetch(size, len(fetched) - size)
+        self._fetcher.prefetch(size, len(self._deliveries.of(FETCHED)) - size)
         return self._deliveries.start(fetched[:size])
 
     def _put_back_unfinished(self, running: list[Delivery], finished: list[Item]) -> None:

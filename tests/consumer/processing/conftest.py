@@ -14,6 +14,7 @@ def _load_independent_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a stall from splitting a group, or from making a handler overdue, which would exit the test process."""
     monkeypatch.setattr(batch_size, "_OVERRUN_SECONDS", math.inf)
     monkeypatch.setattr(batch_size, "_BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr("consumer.worker.fetching.turns._TURN_SECONDS", math.inf)
     monkeypatch.setattr(timeouts, "_GRACE_SECONDS", 45.0)
 
 

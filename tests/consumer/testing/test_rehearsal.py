@@ -181,6 +181,7 @@ def scenario(name: str) -> list[Event]:
 def test_rehearsal_matches_the_worker(
     name: str, database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("consumer.worker.fetching.turns._TURN_SECONDS", 3600)
     for limit in ("_BATCH_SECONDS", "_OVERRUN_SECONDS"):  # a stall must not split the worker's batches
         monkeypatch.setattr(f"consumer.worker.batch_size.{limit}", 3600.0)
     events = scenario(name)

@@ -20,6 +20,7 @@ def _no_time_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the read and group sizes of workers in the test process independent of the machine's speed."""
     monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 3600)
     monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", math.inf)
+    monkeypatch.setattr("consumer.worker.fetching.turns._TURN_SECONDS", math.inf)
     monkeypatch.setattr("consumer.worker.running.serial.RELEASE_SECONDS", 3600)
 
 

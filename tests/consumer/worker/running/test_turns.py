@@ -1,0 +1,138 @@
+"""Topics and retries share a worker's time, and postponed events do not stop its reading."""
+
+import time
+from itertools import product
+from types import SimpleNamespace
+
+import pytest
+
+from consumer import Consumer, Order, Retry, RetryLater
+from consumer.ledger import LeasedRetry
+from consumer.processing.outcomes import Item
+from consumer.worker.fetching.turns import RETRIES, Turns
+from outbox import clock
+from outbox.envelope import uuid7
+from outbox.transport import Delivery
+from tests.support.waiting import eventually
+
+IMPORT = Delivery("imports:3", "1-0", {})
+PAYMENT = Delivery("payments", "1-0", {})
+RETRY = LeasedRetry("payments", "1-0", {})
+each_slow_source = pytest.mark.parametrize(
+    ("source", "order"), list(product(["topic", "retries"], [Order.ANY, Order.KEY]))
+)
+
+
+@pytest.fixture(autouse=True)
+def _no_time_limits():
+    """Replace the fixture that removes the limits, because they are the subject of these tests."""
+
+
+def run(turns, delivery, seconds):
+    turns.charge([Item(delivery, seconds=seconds)])
+
+
+def test_busy_sources_get_equal_time():
+    costs = {"imports": (IMPORT, 0.7), "payments": (PAYMENT, 0.02), RETRIES: (RETRY, 30.0)}
+    turns = Turns()
+    used = dict.fromkeys(costs, 0.0)
+    while used[RETRIES] < 100:
+        for source in costs.keys() - turns.spent:
+            run(turns, *costs[source])
+            used[source] += costs[source][1]
+        if turns.spent == costs.keys():
+            turns.start_round()
+    assert used == pytest.approx({"imports": 90, "payments": 90, RETRIES: 120}, abs=1)
+
+
+def test_source_without_work_saves_no_time():
+    turns = Turns()
+    for _ in range(100):
+        run(turns, IMPORT, 1)
+        turns.start_round()
+    assert turns.spent == set()
+    run(turns, PAYMENT, 1)
+    assert turns.spent == {"payments"}
+
+
+def add(harness, topic, type, numbers):
+    with harness.redis.pipeline() as pipeline:
+        for n in numbers:
+            pipeline.xadd(harness.key(topic), {"id": str(uuid7()), "type": type, "subject": f"{type}{n}", "data": n})
+        pipeline.execute()
+
+
+def start_slow_source(harness, source, order, wait, **options):
+    """Start a worker on 100 slow calls. Return the payloads of the slow and of the quick calls, as they start."""
+    consumer = Consumer("ledger", topics=["imports", "payments"], retry=Retry(first_seconds=600, longest_seconds=600))
+    slow, quick = [], []
+
+    @consumer.on("imported", order=order)
+    def imported(event, session):
+        if source == "retries" and event.attempt == 1:
+            raise TimeoutError
+        slow.append(event.payload)
+        wait()
+
+    consumer.on("paid", order=order)(lambda event, session: quick.append(event.payload))
+    harness.start(consumer, **options)
+    add(harness, "payments", "paid", range(30))  # the worker now expects quick events, and reads many at once
+    eventually(lambda: len(quick) == 30)
+    add(harness, "imports", "imported", range(100))
+    if source == "retries":
+        eventually(lambda: harness.count("SELECT count(*) FROM message_failures") == 100)
+        harness.sql.execute("UPDATE message_failures SET next_attempt_at = now()")
+    eventually(lambda: slow)
+    add(harness, "payments", "paid", range(30, 130))
+    return slow, quick
+
+
+@pytest.mark.long
+@each_slow_source
+def test_quick_topic_gets_as_much_time_as_a_slow_call_took(harness, monkeypatch, source, order):
+    calls = []
+    skewed = SimpleNamespace(monotonic=lambda: clock.monotonic() + 1000 * len(calls))
+    monkeypatch.setattr("consumer.processing.runner.clock", skewed)
+    monkeypatch.setattr("consumer.worker.batch_size.clock", skewed)
+    gate = harness.gate()
+
+    def take_1000_seconds():
+        gate.hold(None)
+        calls.append(harness.outcomes()["applied"])
+
+    slow, quick = start_slow_source(harness, source, order, take_1000_seconds)
+    gate.open()
+    eventually(lambda: len(calls) >= 20)
+    assert calls[1] == 131
+    assert quick == list(range(130))
+    assert source == "retries" or slow[:20] == list(range(20))
+
+
+@pytest.mark.long
+@each_slow_source
+def test_slow_source_does_not_keep_every_handler(harness, source, order):
+    slow, quick = start_slow_source(harness, source, order, lambda: time.sleep(0.4), concurrency=2)
+    eventually(lambda: len(quick) == 130)
+    calls = len(slow)
+    assert calls < 80
+    eventually(lambda: len(slow) > calls + 2)
+
+
+@pytest.mark.long
+def test_postponed_events_do_not_stop_reading(harness, monkeypatch):
+    monkeypatch.setattr("consumer.worker.pausing.limits.LIMITS_SECONDS", 0)
+    consumer = Consumer("ledger", topics=["shop"])
+    customers = []
+
+    @consumer.on("ordered")
+    def ordered(event, session):
+        if not customers:
+            raise RetryLater(0.1)
+
+    consumer.on("registered")(lambda event, session: customers.append(event.key))
+    harness.start(consumer, max_waiting=3)
+    add(harness, "shop", "ordered", range(5))
+    eventually(lambda: harness.outcomes() == {"waiting": 5})
+    add(harness, "shop", "ordered", range(5, 40))
+    add(harness, "shop", "registered", [0])
+    eventually(lambda: harness.outcomes() == {"applied": 41})
