@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -148,3 +149,25 @@ def test_suspects_are_released_with_unchanged_counts(database: Database, start: 
     eventually(lambda: worker.run_once() == {APPLIED: 1})
     worker.close()
     assert [d.count for d in transport.claim("ledger", "next", TOPIC, 60, 10).deliveries] == [3, 3]
+
+
+def test_retries_of_a_dead_worker_do_not_wait_for_the_interval_between_suspects(
+    database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consumer.worker.fetching.retries._SUSPECTS_SECONDS", 3600)
+    transport = MemoryTransport()
+    for _ in range(2):
+        transport.add(TOPIC, entry("bad"))
+    with closing(start(bad(lambda event, session: 1 / 0), transport)) as failed:
+        assert failed.run_once() == {RETRY: 2}
+    database.connection.execute("UPDATE public.message_failures SET starts = 1, next_attempt_at = now()")
+    worker = start(bad(credit), transport)
+
+    def retries_after_other_work() -> int:
+        transport.add(TOPIC, entry())
+        worker.run_once()
+        return len(database.all("SELECT id FROM public.message_failures"))
+
+    assert [retries_after_other_work() for _ in range(3)] == [2, 2, 2]
+    worker._fetcher.expect_suspects()
+    eventually(lambda: retries_after_other_work() == 0)
