@@ -14,6 +14,15 @@ class OutboxError(Exception):
     retryable = False
 
 
+class _FieldError(OutboxError):
+    """Base class of the errors that name a field and the rule that it violates."""
+
+    def __init__(self, field: str, rule: str) -> None:
+        super().__init__(f"{field}: {rule}")
+        self.field = field
+        self.rule = rule
+
+
 class SettingsError(OutboxError):
     """A setting is missing, malformed or conflicts with another. Nothing was started.
 
@@ -29,7 +38,7 @@ class NotStarted(OutboxError):
     """
 
 
-class InvalidEvent(OutboxError, ValueError):
+class InvalidEvent(_FieldError, ValueError):
     """An event failed validation before any SQL ran. The caller's transaction is unaffected.
 
     To do: correct the field in the code that creates the event. Retrying does not help.
@@ -39,13 +48,8 @@ class InvalidEvent(OutboxError, ValueError):
         rule: The violated rule.
     """
 
-    def __init__(self, field: str, rule: str) -> None:
-        super().__init__(f"{field}: {rule}")
-        self.field = field
-        self.rule = rule
 
-
-class InvalidKey(OutboxError, ValueError):
+class InvalidKey(_FieldError, ValueError):
     """A scope or key passed to `consumer.first_time` failed validation before any SQL ran.
 
     To do: shorten, sanitize or hash the key before the call.
@@ -55,11 +59,6 @@ class InvalidKey(OutboxError, ValueError):
         rule: The violated rule.
     """
 
-    def __init__(self, field: str, rule: str) -> None:
-        super().__init__(f"{field}: {rule}")
-        self.field = field
-        self.rule = rule
-
 
 class NoTransaction(OutboxError):
     """The connection is in autocommit mode, so the write would not be part of the business transaction.
@@ -68,7 +67,7 @@ class NoTransaction(OutboxError):
     """
 
 
-class UndecodableEntry(OutboxError):
+class UndecodableEntry(_FieldError):
     """A stream entry has a missing or malformed field. It is dead-lettered with the reason ``undecodable``.
 
     To do: find the client that wrote the entry, and stop it or correct its format. See docs/reference/wire.md.
@@ -78,13 +77,8 @@ class UndecodableEntry(OutboxError):
         rule: The violated rule.
     """
 
-    def __init__(self, field: str, rule: str) -> None:
-        super().__init__(f"{field}: {rule}")
-        self.field = field
-        self.rule = rule
 
-
-class PayloadMismatch(OutboxError):
+class PayloadMismatch(_FieldError):
     """A payload does not match the handler's type annotation. The message never includes the value.
 
     To do: the event is dead-lettered with the reason ``payload``. Correct the annotation and requeue the event, or fix
@@ -94,11 +88,6 @@ class PayloadMismatch(OutboxError):
         field: Path within the payload (``payload.items[2].price``).
         rule: The violated rule.
     """
-
-    def __init__(self, field: str, rule: str) -> None:
-        super().__init__(f"{field}: {rule}")
-        self.field = field
-        self.rule = rule
 
 
 class TransportError(OutboxError):

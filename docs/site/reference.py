@@ -192,14 +192,14 @@ def tables(module: Any) -> Iterator[str]:
 def errors() -> Iterator[str]:
     """Render each error with its meaning, retryability and remedy."""
     for name, kind in vars(outbox.errors).items():
-        if not isinstance(kind, type) or kind is outbox.errors.OutboxError:
+        if not isinstance(kind, type) or kind is outbox.errors.OutboxError or name.startswith("_"):
             continue
         text = inspect.getdoc(kind) or ""
         text, _, attributes = text.partition("\n\nAttributes:\n")
         meaning, _, remedy = text.partition("\n\nTo do: ")
         assert remedy, f"{name} has no 'To do:' paragraph in its docstring"
         retryable = " Retryable." * kind.retryable
-        parent = kind.__bases__[0]
+        parent = next(base for base in kind.__mro__[1:] if not base.__name__.startswith("_"))
         inheritance = f" Subclass of [{parent.__name__}](#{parent.__name__.lower()})." * (
             parent is not outbox.errors.OutboxError
         )

@@ -69,7 +69,8 @@ def test_exported_and_documented_names_are_listed():
     """The API reference declares every name internal that `api.txt` omits."""
     modules = ("outbox", "outbox.testing", "consumer", "consumer.background", "consumer.flask", "consumer.testing")
     names = {f"{module}:{name}" for module in modules for name in pkgutil.resolve_name(module).__all__}
-    names |= {f"outbox.errors:{name}" for name, value in vars(outbox.errors).items() if inspect.isclass(value)}
+    errors = [name for name, value in vars(outbox.errors).items() if inspect.isclass(value)]
+    names |= {f"outbox.errors:{name}" for name in errors if not name.startswith("_")}
     methods = ("on", "on_batch", "job", "on_dead", "around", "lifespan", "ignore")
     names |= {f"consumer:Consumer.{name}" for name in methods}
     manual = "".join(page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
