@@ -158,10 +158,7 @@ class _TimedCall:
     def _expire(self) -> None:
         if self._ended:
             return
-        remaining = self._deadline - clock.monotonic()
-        if remaining > 0:
-            deadlines.schedule(self._expire, remaining)
-        elif self._winner.setdefault("first", "time") == "time":
+        if self._winner.setdefault("first", "time") == "time":
             deadlines.in_thread("handler watchdog", self._enforce)
 
     # --- watchdog thread ---
