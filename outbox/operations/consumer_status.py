@@ -6,7 +6,7 @@ Both sources cover all outboxes and use qualified stream names (see `outbox.tran
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -25,6 +25,8 @@ from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
 from outbox.transport.workers import WorkerReport
 
 Counts = Mapping[tuple[str, str], int]  # by stream and consumer
+#: Returns the name that a qualified stream has in a status, or None to omit the stream.
+Rename = Callable[[str], str | None]
 
 
 def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerStatus]:
@@ -199,22 +201,20 @@ def ungrouped_failures(found: Overview) -> list[UngroupedFailures]:
     return ungrouped
 
 
-def localize_consumer(consumer: ConsumerStatus, namespace: Namespace) -> ConsumerStatus:
-    """Keep the failures and gaps in one outbox's streams, under their local names."""
+def rename_streams(consumer: ConsumerStatus, rename: Rename) -> ConsumerStatus:
+    """Rename the streams of a consumer's failures and gaps."""
     return replace(
         consumer,
-        failures=[
-            replace(each, stream=name) for each in consumer.failures if (name := namespace.localize(each.stream))
-        ],
-        gaps=[replace(each, stream=name) for each in consumer.gaps if (name := namespace.localize(each.stream))],
+        failures=[replace(each, stream=name) for each in consumer.failures if (name := rename(each.stream))],
+        gaps=[replace(each, stream=name) for each in consumer.gaps if (name := rename(each.stream))],
     )
 
 
-def localize_counts(counts: Counts | None, namespace: Namespace) -> Counts | None:
-    """Keep the counts of one outbox's streams, under their local names."""
+def rename_counts(counts: Counts | None, rename: Rename) -> Counts | None:
+    """Rename the streams of counts by stream and consumer."""
     if counts is None:
         return None
-    return {(name, group): count for (stream, group), count in counts.items() if (name := namespace.localize(stream))}
+    return {(name, group): count for (stream, group), count in counts.items() if (name := rename(stream))}
 
 
 def published_topics(transport: Router, topics: Collection[str], identity: str) -> dict[str, bool]:

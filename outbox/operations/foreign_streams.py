@@ -12,12 +12,11 @@ from typing import Final
 
 from outbox.envelope import is_queue
 from outbox.errors import StreamUnusable, TransportError
-from outbox.operations.consumer_status import Counts, first_streams, unnamed_streams
+from outbox.operations.consumer_status import first_streams, unnamed_streams
 from outbox.operations.models import GroupStatus, QueueBacklog, ReplayStreamStatus, StreamStatus
 from outbox.relay.streams import is_other_outbox
 from outbox.transport import Marker, Router, StreamState, streams_of, topic_of
 from outbox.transport.naming import Namespace, outbox_of, qualified, replay_stream_of
-from outbox.transport.reports import ConsumerStatus
 from outbox.transport.stream.backlogs import GroupBacklog, StreamBacklog
 
 #: How many lanes are searched for an unnamed outbox's topic whose lane 0 has had no event. Only a lane with events
@@ -55,20 +54,6 @@ class LocalOutbox:
         if outbox_of(stream) is None and topic_of(stream) in self.topics:
             return f"{stream}:outbox="
         return stream
-
-    def rename_streams(self, consumer: ConsumerStatus) -> ConsumerStatus:
-        """Apply `status_name` to a consumer's failures and gaps."""
-        return replace(
-            consumer,
-            failures=[replace(each, stream=self.status_name(each.stream)) for each in consumer.failures],
-            gaps=[replace(each, stream=self.status_name(each.stream)) for each in consumer.gaps],
-        )
-
-    def rename_counts(self, counts: Counts | None) -> Counts | None:
-        """Apply `status_name` to counts by stream and consumer."""
-        if counts is None:
-            return None
-        return {(self.status_name(stream), consumer): count for (stream, consumer), count in counts.items()}
 
 
 @dataclass(frozen=True, slots=True)

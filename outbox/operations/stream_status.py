@@ -15,11 +15,11 @@ from outbox.operations.consumer_status import (
     Counts,
     count_workers,
     listed_workers,
-    localize_consumer,
-    localize_counts,
     merge_consumers,
     outdated_consumers,
     published_topics,
+    rename_counts,
+    rename_streams,
     reported_counts,
     shared_names,
     stored_consumers,
@@ -264,16 +264,14 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
     local = LocalOutbox(outbox, namespace, recorded)
     foreign_topics = {topic for topic, is_foreign in other_topics.items() if is_foreign}
     merged = merge_consumers(consumers, reports, foreign_topics - unsealed.keys())
-    merged = [
-        local.rename_streams(each) if each.is_local and with_foreign else localize_consumer(each, namespace)
-        for each in merged
-    ]
+    rename = local.status_name if with_foreign else namespace.localize
+    merged = [rename_streams(each, rename if each.is_local else namespace.localize) for each in merged]
     merged = [replace(each, workers=workers.get(each.name)) for each in merged]
     stored = replace(
         stored,
         outbox=local,
-        dead=local.rename_counts(dead) if with_foreign else localize_counts(dead, namespace),
-        waiting=local.rename_counts(waiting) if with_foreign else localize_counts(waiting, namespace),
+        dead=rename_counts(dead, rename),
+        waiting=rename_counts(waiting, rename),
         reported={each.name: each for each in merged if not each.is_local},
     )
     subscribed = {topic for consumer in merged for topic in consumer.topics}
