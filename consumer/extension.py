@@ -18,6 +18,8 @@ from consumer.ledger.operator.inspection import (
     table_sizes,
 )
 from outbox.settings import DashboardSettings
+from outbox.store import Connection
+from outbox.transport.reports import ConsumerStatus
 
 __all__ = [
     "consumers_with_writers",
@@ -25,15 +27,37 @@ __all__ = [
     "count_waiting_events",
     "event_records",
     "failed_events",
-    "failure_summaries",
-    "gap_summaries",
     "load_dashboard",
-    "pauses",
-    "reuse_summaries",
-    "schedules",
+    "stored_consumers",
     "subscriptions",
     "table_sizes",
 ]
+
+
+def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerStatus]:
+    """Return the consumers whose tables are readable in this database."""
+    failures = failure_summaries(connection, schema)
+    if failures is None:
+        return {}
+    gaps = gap_summaries(connection, schema) or {}
+    paused = pauses(connection, schema) or {}
+    scheduled = schedules(connection, schema) or {}
+    reused_versions = reuse_summaries(connection, schema) or {}
+    topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *paused)}
+    for name, topic, _ in subscriptions(connection, schema) or ():
+        topics.setdefault(name, []).append(topic)
+    return {
+        name: ConsumerStatus(
+            name,
+            topics[name],
+            failures.get(name, []),
+            gaps=gaps.get(name, []),
+            reused_versions=reused_versions.get(name, []),
+            is_local=True,
+            schedules=scheduled.get(name, []) if topics[name] else [],  # `consumer forget` leaves their rows
+        ).with_pause(paused.get(name))
+        for name in topics
+    }
 
 
 def load_dashboard() -> Callable[[DashboardSettings, str], None]:

@@ -19,7 +19,7 @@ from psycopg import Connection
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
-from outbox.transport.reports import FailureSummary, GapSummary, Pause, ReuseSummary, ScheduleSummary
+from outbox.transport.reports import ConsumerStatus
 
 _log = Logger("outbox")
 _loading = threading.Lock()
@@ -149,20 +149,8 @@ class ConsumerExtension(Protocol):
     ) -> dict[tuple[str, str], int] | None:
         """Count retrying and parked events by stream and consumer, up to `limit` per consumer."""
 
-    def failure_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
-        """Summarize waiting events and dead letters by consumer. Reads a bounded number of rows per consumer."""
-
-    def gap_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[GapSummary]] | None:
-        """Return the ranges of events that each consumer may lack. Scans a table that is usually empty."""
-
-    def reuse_summaries(self, connection: Connection[Any], schema: str) -> dict[str, list[ReuseSummary]] | None:
-        """Return the keys with reused versions by consumer. Reads a bounded number of rows per consumer."""
-
-    def pauses(self, connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
-        """Return the operators' pauses by consumer."""
-
-    def schedules(self, connection: Connection[Any], schema: str) -> dict[str, list[ScheduleSummary]] | None:
-        """Return the periodic jobs by consumer."""
+    def stored_consumers(self, connection: Connection[Any], schema: str) -> dict[str, ConsumerStatus] | None:
+        """Return each consumer's status by name. Reads a bounded number of failures and reused versions for each."""
 
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
@@ -192,8 +180,8 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    consumers_with_writers = event_records = failed_events = pauses = reuse_summaries = schedules = _unreadable
-    count_dead_letters = count_waiting_events = failure_summaries = gap_summaries = subscriptions = _unreadable
+    consumers_with_writers = event_records = failed_events = _unreadable
+    count_dead_letters = count_waiting_events = stored_consumers = subscriptions = _unreadable
 
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
         return {}

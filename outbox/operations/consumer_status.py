@@ -31,29 +31,7 @@ Rename = Callable[[str], str | None]
 
 def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerStatus]:
     """Return the consumers whose tables are readable in this database."""
-    extension = consumer_extension()
-    failures = extension.failure_summaries(connection, schema)
-    if failures is None:
-        return {}
-    gaps = extension.gap_summaries(connection, schema) or {}
-    pauses = extension.pauses(connection, schema) or {}
-    schedules = extension.schedules(connection, schema) or {}
-    reused_versions = extension.reuse_summaries(connection, schema) or {}
-    topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *pauses)}
-    for name, topic, _ in extension.subscriptions(connection, schema) or ():
-        topics.setdefault(name, []).append(topic)
-    return {
-        name: ConsumerStatus(
-            name,
-            topics[name],
-            failures.get(name, []),
-            gaps=gaps.get(name, []),
-            reused_versions=reused_versions.get(name, []),
-            is_local=True,
-            schedules=schedules.get(name, []) if topics[name] else [],  # `consumer forget` leaves their rows
-        ).with_pause(pauses.get(name))
-        for name in topics
-    }
+    return consumer_extension().stored_consumers(connection, schema) or {}
 
 
 def merge_consumers(
