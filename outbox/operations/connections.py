@@ -4,16 +4,36 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
 
 from outbox.errors import SchemaError
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
-from outbox.settings import RelaySettings
+from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, Store
 from outbox.transport import Router
 
 #: Per-request timeouts of `status`. After a Redis timeout it skips Redis; after a PostgreSQL timeout it fails.
 REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS = 0.4, 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """The servers that a status or trace is read from.
+
+    Attributes:
+        store: None if the database has only consumer tables.
+        seconds: Timeout for each PostgreSQL request.
+    """
+
+    store: Store | None
+    connection: Connection
+    transport: Router
+    consumer_schema: str
+    seconds: float
+
+    def timeout(self) -> AbstractContextManager[None]:
+        return connections.response_timeout(self.connection, self.seconds)
 
 
 @contextmanager
@@ -40,8 +60,8 @@ def opened(
 @contextmanager
 def opened_site(
     settings: RelaySettings, consumer_schema: str, redis_seconds: float, database_seconds: float
-) -> Iterator[tuple[Store | None, Connection, Router]]:
-    """Like `opened`, but yield no store if the database has only consumer tables (see `has_only_consumers`).
+) -> Iterator[Site]:
+    """Like `opened`, but the site has no store if the database has only consumer tables (see `has_only_consumers`).
 
     The transport then takes qualified stream names.
 
@@ -57,18 +77,22 @@ def opened_site(
                     raise
                 schemas.check_revision(connection, "consumer", consumer_schema)
                 store = None
-        yield store, connection, transport
+        yield Site(store, connection, transport, consumer_schema, database_seconds)
+
+
+def open_transport(settings: Settings, seconds: float) -> closing[Router]:
+    """Return a context manager for a transport with the given Redis timeout. It connects on first use."""
+    url = settings.redis_url.get_secret_value()
+    return closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=seconds))
 
 
 @contextmanager
 def _connected(settings: RelaySettings, redis_seconds: float | None) -> Iterator[tuple[Connection, Router]]:
-    transport = Router.from_url(
-        settings.redis_url.get_secret_value(),
-        prefix=settings.key_prefix,
-        timeout_seconds=redis_seconds or settings.redis_timeout_seconds,
-    )
     url = settings.database_url.get_secret_value()
-    with closing(transport), connections.connect(url, "outbox operations", autocommit=True) as connection:
+    with (
+        open_transport(settings, redis_seconds or settings.redis_timeout_seconds) as transport,
+        connections.connect(url, "outbox operations", autocommit=True) as connection,
+    ):
         yield connection, transport
 
 

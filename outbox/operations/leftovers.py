@@ -14,13 +14,12 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Iterable
-from contextlib import closing
 from dataclasses import replace
 from typing import TypeVar
 
 from outbox.errors import TransportError
 from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, consumer_extension
-from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
+from outbox.operations.connections import REDIS_TIMEOUT_SECONDS, open_transport
 from outbox.operations.consumer_status import Counts, first_streams
 from outbox.settings import Settings
 from outbox.store import Connection
@@ -55,8 +54,7 @@ def read_leftover_consumers(
     connection: Connection, schema: str, settings: Settings, names: Collection[str]
 ) -> set[str]:
     """Return `leftover_consumers` for a caller that has no connection to Redis."""
-    url = settings.redis_url.get_secret_value()
-    with closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
+    with open_transport(settings, REDIS_TIMEOUT_SECONDS) as transport:
         return leftover_consumers(connection, schema, transport, names)
 
 

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
-from types import MappingProxyType
 
 import psycopg
 
 from outbox.errors import SchemaError, TransportError
 from outbox.extension import consumer_extension
-from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened, opened_site
+from outbox.operations.connections import (
+    DATABASE_TIMEOUT_SECONDS,
+    REDIS_TIMEOUT_SECONDS,
+    Site,
+    open_transport,
+    opened,
+    opened_site,
+)
 from outbox.operations.consumer_status import count_workers, listed_workers, merge_consumers
 from outbox.operations.leftovers import current_counts, leftover_consumers, read_leftover_consumers
 from outbox.operations.models import FailureCounts, Overview
@@ -22,12 +28,10 @@ from outbox.operations.stream_status import (
     collect_status,
     count_failures,
     status,
-    with_replay_streams,
 )
 from outbox.postgres import connections
 from outbox.settings import RelaySettings, Settings
-from outbox.store import Connection, Store, open_transactions, prepared_transactions
-from outbox.transport import Router
+from outbox.store import Connection, open_transactions, prepared_transactions
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -59,20 +63,15 @@ def _subscriptions(connection: Connection, schema: str, leftovers: Collection[st
 
 def redis_memory(settings: Settings) -> tuple[bool, float | None]:
     """Return whether Redis responds in time, and its memory usage from 0 to 1 (None without a limit)."""
-    transport = Router.from_url(settings.redis_url.get_secret_value(), timeout_seconds=REDIS_TIMEOUT_SECONDS)
-    try:
-        return True, transport.memory_share()
-    except TransportError:
-        return False, None
-    finally:
-        transport.close()
+    with open_transport(settings, REDIS_TIMEOUT_SECONDS) as transport:
+        try:
+            return True, transport.memory_share()
+        except TransportError:
+            return False, None
 
 
 def overview(
-    settings: RelaySettings,
-    consumer_schema: str = "public",
-    seconds: float = DATABASE_TIMEOUT_SECONDS,
-    since: Mapping[str, int] = MappingProxyType({}),
+    settings: RelaySettings, consumer_schema: str = "public", seconds: float = DATABASE_TIMEOUT_SECONDS
 ) -> Overview:
     """Return a monitoring snapshot of the outbox. Read-only and cheap enough to poll.
 
@@ -81,39 +80,33 @@ def overview(
     Args:
         consumer_schema: See `status`.
         seconds: Timeout for each PostgreSQL request.
-        since: Batch number per stream after which `Overview.sealed` counts.
 
     Raises:
         SchemaError: The outbox's tables are missing or have an incompatible revision.
         psycopg.Error: See `status`.
     """
-    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as site:
-        return _overview(*site, consumer_schema, seconds, since, with_foreign=False)
+    with opened(settings, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
+        return _overview(Site(store, connection, transport, consumer_schema, seconds), {}, with_foreign=False)
 
 
 def site_overview(settings: RelaySettings, consumer_schema: str, seconds: float, since: Mapping[str, int]) -> Overview:
-    """Return `overview` with the foreign streams, for live views. The database need not have an outbox."""
+    """Return `overview` with the foreign streams, for live views. The database need not have an outbox.
+
+    Args:
+        since: Batch number per stream after which `Overview.sealed` counts.
+    """
     with opened_site(settings, consumer_schema, REDIS_TIMEOUT_SECONDS, seconds) as site:
-        return _overview(*site, consumer_schema, seconds, since, with_foreign=True)
+        return _overview(site, since, with_foreign=True)
 
 
-def _overview(
-    store: Store | None,
-    connection: Connection,
-    transport: Router,
-    consumer_schema: str,
-    seconds: float,
-    since: Mapping[str, int],
-    *,
-    with_foreign: bool,
-) -> Overview:
-    found, known = collect_status(
-        store, connection, transport, consumer_schema, seconds, MONITORING_COUNT_LIMIT, with_foreign=with_foreign
-    )
-    with connections.response_timeout(connection, seconds):
+def _overview(site: Site, since: Mapping[str, int], *, with_foreign: bool) -> Overview:
+    store = site.store
+    connection = site.connection
+    found, known = collect_status(site, MONITORING_COUNT_LIMIT, with_foreign=with_foreign)
+    with site.timeout():
         sizes = store.status.sizes(connection) if store else {}
-        sizes |= consumer_extension().table_sizes(connection, consumer_schema)
-        readers = _subscriptions(connection, consumer_schema, known.leftovers)
+        sizes |= consumer_extension().table_sizes(connection, site.consumer_schema)
+        readers = _subscriptions(connection, site.consumer_schema, known.leftovers)
         failures = FailureCounts(readers, known.dead, known.waiting)
         oldest = _oldest_transaction_seconds(connection)
         own = [each for each in found.streams if each.stream in since and not each.is_foreign]
@@ -134,14 +127,12 @@ def detailed_overview(
     Raises:
         SchemaError, psycopg.Error: See `status`.
     """
-    seconds = DATABASE_TIMEOUT_SECONDS
-    with opened_site(settings, consumer_schema, redis_seconds, seconds) as (store, connection, transport):
-        found, known = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
-        with connections.response_timeout(connection, seconds):
-            readers = _subscriptions(connection, consumer_schema, known.leftovers)
-            failures = FailureCounts(readers, known.dead, known.waiting)
-            oldest = _oldest_transaction_seconds(connection)
-        return Overview(with_replay_streams(found, transport, known), failures, {}, oldest)
+    with opened_site(settings, consumer_schema, redis_seconds, DATABASE_TIMEOUT_SECONDS) as site:
+        found, known = collect_status(site, STATUS_COUNT_LIMIT, with_replays=True)
+        with site.timeout():
+            readers = _subscriptions(site.connection, consumer_schema, known.leftovers)
+            oldest = _oldest_transaction_seconds(site.connection)
+    return Overview(found, FailureCounts(readers, known.dead, known.waiting), {}, oldest)
 
 
 def stored_consumer_states(
@@ -152,13 +143,11 @@ def stored_consumer_states(
     Raises:
         TransportError, psycopg.Error: A server failed.
     """
-    url, prefix = settings.redis_url.get_secret_value(), settings.key_prefix
-    with closing(Router.from_url(url, prefix=prefix, timeout_seconds=REDIS_TIMEOUT_SECONDS)) as transport:
+    url = settings.database_url.get_secret_value()
+    with open_transport(settings, REDIS_TIMEOUT_SECONDS) as transport:
         reports = transport.reports.read() if transport.reports else {}
         with (
-            connections.connect(
-                settings.database_url.get_secret_value(), "consumer status", autocommit=True
-            ) as connection,
+            connections.connect(url, "consumer status", autocommit=True) as connection,
             connections.response_timeout(connection, DATABASE_TIMEOUT_SECONDS),
         ):
             leftovers = leftover_consumers(connection, consumer_schema, transport, stored.keys() & reports.keys())

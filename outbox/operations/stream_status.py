@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import StreamUnusable, TransportError
 from outbox.extension import consumer_extension
-from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, opened_site
+from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, REDIS_TIMEOUT_SECONDS, Site, opened_site
 from outbox.operations.consumer_status import (
     Counts,
     count_workers,
@@ -28,7 +27,6 @@ from outbox.operations.foreign_streams import ForeignStreams, LocalOutbox, Reade
 from outbox.operations.leftovers import current_counts, leftover_consumers
 from outbox.operations.losses import redis_losses
 from outbox.operations.models import GroupStatus, QueueBacklog, RedisLoss, ReplayStreamStatus, Status, StreamStatus
-from outbox.postgres import connections
 from outbox.relay.recovery.lease import Candidate
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
@@ -39,7 +37,6 @@ from outbox.transport.reports import ConsumerStatus
 from outbox.transport.types import or_raise
 from outbox.transport.workers import WorkerReport
 
-T = TypeVar("T")
 _BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
 
 #: Counting limits for unsealed and waiting events on demand and in monitoring, and for replay stream entries. Counting
@@ -60,50 +57,42 @@ def status(settings: RelaySettings, consumer_schema: str = "public") -> Status:
         SchemaError: The database has neither outbox nor consumer tables, or they have an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable. Redis failures are reported in `Status.redis_error` instead.
     """
-    seconds = DATABASE_TIMEOUT_SECONDS
-    with opened_site(settings, consumer_schema, REDIS_TIMEOUT_SECONDS, seconds) as (store, connection, transport):
-        found, stored = collect_status(store, connection, transport, consumer_schema, seconds, STATUS_COUNT_LIMIT)
-        return with_replay_streams(found, transport, stored)
-
-
-def with_replay_streams(found: Status, transport: Router, stored: _StoredState) -> Status:
-    """Add the replay streams to a result of `collect_status`."""
-    topics = {topic_of(stream.stream) for stream in found.streams if not stream.is_foreign}
-    own = _replay_streams(None if found.redis_error else transport, topics, stored)
-    return replace(found, side_streams=[*own, *stored.foreign_replay_streams])
+    with opened_site(settings, consumer_schema, REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS) as site:
+        found, _ = collect_status(site, STATUS_COUNT_LIMIT, with_replays=True)
+        return found
 
 
 def collect_status(
-    store: Store | None,
-    connection: Connection,
-    transport: Router,
-    consumer_schema: str,
-    seconds: float,
-    counted: int,
-    *,
-    with_foreign: bool = True,
+    site: Site, counted: int, *, with_foreign: bool = True, with_replays: bool = False
 ) -> tuple[Status, _StoredState]:
-    """Return `status` without replay streams. The number of round trips is independent of the number of streams.
+    """Return `status`. Without replay streams, the number of round trips is independent of the number of streams.
 
     Args:
-        store: None if the database has only consumer tables.
+        counted: The limit for counting unsealed and waiting events.
         with_foreign: If False, omit the foreign streams, and the failures and gaps in other outboxes' namespaces.
     """
-    site = _Site(connection, transport, consumer_schema, seconds, counted)
-    found, stored = _outbox_status(site, store, with_foreign) if store else _status_without_outbox(site)
-    if found.redis_error or not with_foreign:
-        return found, stored
-    # Without an outbox, the status has only the consumers that have tables here.
-    readers = [
-        Reader(each.name, each.topics, stored.registered_topics.get(each.name, ()))
-        for each in found.consumers
-        if each.is_local or store is None
-    ]
-    try:
-        foreign = read_foreign_streams(transport, stored.outbox, readers, stored.failure_counts)
-    except TransportError as error:
-        return replace(found, redis_error=str(error), unknown_topics=[], queues=None), stored
-    return _add_foreign(found, foreign), replace(stored, foreign_replay_streams=foreign.replay_streams)
+    if site.store:
+        found, stored = _outbox_status(site, site.store, counted, with_foreign)
+    else:
+        found, stored = _status_without_outbox(site, counted)
+    foreign = ForeignStreams()
+    if with_foreign and not found.redis_error:
+        # Without an outbox, the status has only the consumers that have tables here.
+        readers = [
+            Reader(each.name, each.topics, stored.registered_topics.get(each.name, ()))
+            for each in found.consumers
+            if each.is_local or site.store is None
+        ]
+        try:
+            foreign = read_foreign_streams(site.transport, stored.outbox, readers, stored.failure_counts)
+            found = _add_foreign(found, foreign)
+        except TransportError as error:
+            found = replace(found, redis_error=str(error), unknown_topics=[], queues=None)
+    if with_replays:
+        topics = {topic_of(stream.stream) for stream in found.streams if not stream.is_foreign}
+        own = _replay_streams(None if found.redis_error else site.transport, topics, stored)
+        found = replace(found, side_streams=[*own, *foreign.replay_streams])
+    return found, stored
 
 
 def _add_foreign(found: Status, foreign: ForeignStreams) -> Status:
@@ -115,59 +104,41 @@ def _add_foreign(found: Status, foreign: ForeignStreams) -> Status:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _Site:
-    """The servers that a status is read from.
+def _current_failures(site: Site, counted: int, leftovers: Collection[str]) -> tuple[Counts | None, Counts | None]:
+    """Count dead letters and waiting events by qualified stream and consumer."""
+    with site.timeout():
+        dead, waiting = count_failures(site.connection, site.consumer_schema, counted)
+    return current_counts(dead, leftovers), current_counts(waiting, leftovers)
 
-    Attributes:
-        seconds: Timeout for each PostgreSQL request.
-        counted: The limit for counting unsealed and waiting events.
+
+def _read_reports(
+    site: Site, stored: Collection[str]
+) -> tuple[dict[str, ConsumerStatus], set[str], list[WorkerReport]]:
+    """Return the consumers' reports, those of `stored` whose rows are left over, and the listed workers.
+
+    Raises:
+        TransportError: Redis failed.
     """
-
-    connection: Connection
-    transport: Router
-    consumer_schema: str
-    seconds: float
-    counted: int
-
-    def with_timeout(self, query: Callable[[], T]) -> T:
-        with connections.response_timeout(self.connection, self.seconds):
-            return query()
-
-    def stored_consumers(self) -> dict[str, ConsumerStatus]:
-        return self.with_timeout(lambda: stored_consumers(self.connection, self.consumer_schema))
-
-    def count_failures(self, leftovers: Collection[str]) -> tuple[Counts | None, Counts | None]:
-        """Count dead letters and waiting events by qualified stream and consumer."""
-        dead, waiting = self.with_timeout(lambda: count_failures(self.connection, self.consumer_schema, self.counted))
-        return current_counts(dead, leftovers), current_counts(waiting, leftovers)
-
-    def read_reports(self, stored: Collection[str]) -> tuple[dict[str, ConsumerStatus], set[str], list[WorkerReport]]:
-        """Return the consumers' reports, those of `stored` whose rows are left over, and the listed workers.
-
-        Raises:
-            TransportError: Redis failed.
-        """
-        transport = self.transport
-        reports = transport.reports.read() if transport.reports else {}
-        in_both = reports.keys() & stored
-        leftovers = self.with_timeout(
-            lambda: leftover_consumers(self.connection, self.consumer_schema, transport, in_both)
-        )
-        listed = listed_workers(transport)
-        for worker in listed:
-            if worker.running and worker.consumer not in stored:  # it replaces a lost report only after its call
-                reports.setdefault(worker.consumer, ConsumerStatus(worker.consumer, worker.topics))
-        for name, topics in shared_names(listed).items():
-            if name in reports:
-                reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
-        return reports, leftovers, listed
+    transport = site.transport
+    reports = transport.reports.read() if transport.reports else {}
+    in_both = reports.keys() & stored
+    with site.timeout():
+        leftovers = leftover_consumers(site.connection, site.consumer_schema, transport, in_both)
+    listed = listed_workers(transport)
+    for worker in listed:
+        if worker.running and worker.consumer not in stored:  # it replaces a lost report only after its call
+            reports.setdefault(worker.consumer, ConsumerStatus(worker.consumer, worker.topics))
+    for name, topics in shared_names(listed).items():
+        if name in reports:
+            reports[name] = replace(reports[name], topics=topics, is_name_shared=True)
+    return reports, leftovers, listed
 
 
-def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
+def _status_without_outbox(site: Site, counted: int) -> tuple[Status, _StoredState]:
     """Return the status of the consumers that have tables in this database, without their streams."""
     transport = site.transport
-    registered = site.stored_consumers()
+    with site.timeout():
+        registered = stored_consumers(site.connection, site.consumer_schema)
     consumers = merge_consumers(registered, {}, ())
     leftovers: set[str] = set()
     unknown: set[str] = set()
@@ -175,7 +146,7 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
     share, redis_error = None, None
     try:
         share = transport.memory_share()
-        reports, leftovers, listed = site.read_reports(registered)
+        reports, leftovers, listed = _read_reports(site, registered)
         current = {name: each for name, each in registered.items() if name not in leftovers}
         consumers = merge_consumers(current, {name: reports[name] for name in reports.keys() & registered}, ())
         workers = count_workers(transport, consumers, listed)
@@ -185,7 +156,7 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
         losses = redis_losses(transport, subscribed)
     except TransportError as error:
         redis_error = str(error)
-    dead, waiting = site.count_failures(leftovers)
+    dead, waiting = _current_failures(site, counted, leftovers)
     stored = _StoredState(
         dead=dead,
         waiting=waiting,
@@ -211,13 +182,16 @@ def _status_without_outbox(site: _Site) -> tuple[Status, _StoredState]:
     return found, stored
 
 
-def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Status, _StoredState]:
+def _outbox_status(site: Site, store: Store, counted: int, with_foreign: bool) -> tuple[Status, _StoredState]:
     """Return the status of an outbox, its streams and their consumers."""
-    connection, transport, with_timeout = site.connection, site.transport, site.with_timeout
-    newest, heads, outbox = with_timeout(
-        lambda: (store.batches.newest(connection), store.batches.heads(connection), store.epochs.identity(connection))
-    )
-    consumers = site.stored_consumers()
+    connection = site.connection
+    transport = site.transport
+    with site.timeout():
+        newest = store.batches.newest(connection)
+        heads = store.batches.heads(connection)
+        outbox = store.epochs.identity(connection)
+    with site.timeout():
+        consumers = stored_consumers(connection, site.consumer_schema)
     recorded = {topic_of(head.stream) for head in heads}
     share, retention, redis_error = None, None, None
     reports: dict[str, ConsumerStatus] = {}
@@ -235,7 +209,7 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
         states = transport.look([name for name, found in markers.items() if not isinstance(found, TransportError)])
         usable = [name for name, found in markers.items() if isinstance(found, Marker)]
         retention = transport.info(usable[0]).keep_seconds if usable else None
-        reports, leftovers, listed = site.read_reports(consumers)
+        reports, leftovers, listed = _read_reports(site, consumers)
         consumers = {name: each for name, each in consumers.items() if name not in leftovers}
         subscribed = {topic for consumer in (*consumers.values(), *reports.values()) for topic in consumer.topics}
         other_topics = published_topics(transport, subscribed - recorded, outbox)
@@ -245,9 +219,9 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
     except TransportError as error:
         redis_error = error
     namespace = transport.namespace
-    dead, waiting = site.count_failures(leftovers)
-    stored = with_timeout(
-        lambda: _StoredState(
+    dead, waiting = _current_failures(site, counted, leftovers)
+    with site.timeout():
+        stored = _StoredState(
             groups=groups_by_stream(store.groups.all(connection)),
             ages=store.groups.ages(connection),
             backfill_ages=store.groups.backfill_ages(connection),
@@ -255,11 +229,12 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
             leftovers=leftovers,
             registered_topics={name: each.topics for name, each in consumers.items()},
         )
-    )
-    relays, epoch = with_timeout(lambda: (store.status.relay_count(connection), store.epochs.current(connection)))
-    location, unsealed = with_timeout(
-        lambda: (moves.locate(connection, store.schema), store.status.unsealed(connection, site.counted))
-    )
+    with site.timeout():
+        relays = store.status.relay_count(connection)
+        epoch = store.epochs.current(connection)
+    with site.timeout():
+        location = moves.locate(connection, store.schema)
+        unsealed = store.status.unsealed(connection, counted)
     recorded |= {*unsealed, *map(topic_of, stored.groups)}
     local = LocalOutbox(outbox, namespace, recorded)
     foreign_topics = {topic for topic, is_foreign in other_topics.items() if is_foreign}
@@ -284,12 +259,13 @@ def _outbox_status(site: _Site, store: Store, with_foreign: bool) -> tuple[Statu
         if isinstance(found, TransportError) and not isinstance(found, StreamUnusable):
             redis_error = found
         observed.append(_ObservedStream(head, found, state, stored.groups.get(head.stream, {})))
-    shares = with_timeout(
-        lambda: store.batches.range_totals(connection, {part for each in observed for part in each.parts()})
-    )
-    candidate = None if redis_error else with_timeout(lambda: Candidate.read(store, connection))
+    with site.timeout():
+        shares = store.batches.range_totals(connection, {part for each in observed for part in each.parts()})
+    with site.timeout():
+        candidate = None if redis_error else Candidate.read(store, connection)
     refused = candidate.refusal(transport) if candidate else None
-    tables = with_timeout(lambda: recorded_tables(connection, store.schema))
+    with site.timeout():
+        tables = recorded_tables(connection, store.schema)
     result = Status(
         relays=relays,
         epoch=epoch,
@@ -355,7 +331,6 @@ class _StoredState:
     reported: Mapping[str, ConsumerStatus] = field(default_factory=dict)  # consumers whose tables are elsewhere
     leftovers: Collection[str] = ()  # consumers whose rows in this database are ignored
     registered_topics: Mapping[str, Sequence[str]] = field(default_factory=dict)  # by consumer, with earlier ones
-    foreign_replay_streams: Sequence[ReplayStreamStatus] = ()  # read together with the foreign streams
 
     def failure_counts(self, stream: str, consumer: str) -> tuple[int | None, int | None]:
         """Return the consumer's number of dead letters and of waiting events in a stream."""

@@ -20,7 +20,7 @@ from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, StreamUnusable, TransportError
 from outbox.extension import EventRecords, KeyVersion, consumer_extension
 from outbox.operations import Status
-from outbox.operations.connections import opened_site
+from outbox.operations.connections import Site, opened_site
 from outbox.operations.foreign_streams import LocalOutbox, find_foreign_streams
 from outbox.operations.leftovers import current_records, leftover_consumers
 from outbox.operations.reported_outcomes import ReportedOutcomes
@@ -78,13 +78,13 @@ def trace(
         SchemaError: The tables are missing or at an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable. Redis errors are returned in `Trace.redis_error`.
     """
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        event, searched = _find(store, connection, event_id, before, search_seconds) if store else (None, True)
-        tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
+        event, searched = _find(site, event_id, before, search_seconds)
+        tracer = _Tracer(settings, site, databases, cached_status)
         [found] = tracer.trace({event_id: event}, event.key if event else None, searched).traces
-        if store and event and payload:
-            with connections.response_timeout(connection, _DATABASE_SECONDS):
-                found = replace(found, payload=store.events.payload(connection, event.position))
+        if site.store and event and payload:
+            with site.timeout():
+                found = replace(found, payload=site.store.events.payload(site.connection, event.position))
         return found
 
 
@@ -126,16 +126,16 @@ def trace_key(
     cached_status: Callable[[], Status | None] = lambda: None,
 ) -> KeyTrace:
     """Trace a page of a key's events. Failed ones are found even if the outbox no longer has them. See `trace`."""
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        newest = _newest(store, connection, None, key, before, search_seconds)
-        tracer = _Tracer(settings, store, connection, transport, consumer_schema, databases, cached_status)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
+        newest = _newest(site, None, key, before, search_seconds)
+        tracer = _Tracer(settings, site, databases, cached_status)
         events: dict[uuid.UUID, OutboxRow | None] = {event.id: event for event in newest.events}
         limit = len(events) + MAX_LISTED
         failed, errors = tracer.failed_events(key, limit) if before is None else ([], [])
         events |= {event_id: None for event_id in failed if event_id not in events}
         page = tracer.trace(events, key, searched=newest.next_before is None)
-        with connections.response_timeout(connection, _DATABASE_SECONDS):
-            searched_since = store.events.time_at(connection, newest.next_before or 0) if store else None
+        with site.timeout():
+            searched_since = site.store.events.time_at(site.connection, newest.next_before or 0) if site.store else None
         return replace(
             page,
             traces=[each for each in page.traces if each.known],  # a failure may have been a leftover row
@@ -154,15 +154,27 @@ def trace_foreign_key(settings: RelaySettings, key: str, consumer_schema: str, o
     Args:
         own: Events of the key that were found in this outbox.
     """
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, transport):
-        tracer = _Tracer(settings, store, connection, transport, consumer_schema)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
+        tracer = _Tracer(settings, site)
         failed, _ = tracer.failed_events(key, len(own) + MAX_LISTED)
         unlisted = [event_id for event_id in failed if event_id not in own]
-        if store and not unlisted and not tracer.has_foreign_streams(store):
+        if site.store and not unlisted and not _has_foreign_streams(site, site.store):
             return KeyTrace()
         page = tracer.trace(dict.fromkeys(unlisted), key, searched=False)
-    versions = [each for each in page.versions if store is None or each.topic in page.foreign_topics]
+    versions = [each for each in page.versions if site.store is None or each.topic in page.foreign_topics]
     return KeyTrace([each for each in page.traces if each.is_foreign], versions=versions)
+
+
+def _has_foreign_streams(site: Site, store: Store) -> bool:
+    """Return whether Redis shows that a consumer of this database reads another outbox. Cheaper than a status."""
+    with site.timeout():
+        subscriptions = consumer_extension().subscriptions(site.connection, site.consumer_schema) or ()
+        recorded = {topic_of(head.stream) for head in store.batches.heads(site.connection)}
+        outbox = LocalOutbox(store.epochs.identity(site.connection), site.transport.namespace, recorded)
+    try:
+        return bool(find_foreign_streams(site.transport, outbox, {topic for _, topic, _ in subscriptions}))
+    except TransportError:
+        return False
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,23 +182,9 @@ class _Tracer:
     """Traces several events together, so that each consumer table and the status are read once."""
 
     settings: RelaySettings
-    store: Store | None
-    connection: Connection
-    transport: Router
-    consumer_schema: str
+    site: Site
     databases: QueryDatabases | None = None
     cached_status: Callable[[], Status | None] = lambda: None
-
-    def has_foreign_streams(self, store: Store) -> bool:
-        """Return whether Redis shows that a consumer of this database reads another outbox. Cheaper than a status."""
-        with connections.response_timeout(self.connection, _DATABASE_SECONDS):
-            subscriptions = consumer_extension().subscriptions(self.connection, self.consumer_schema) or ()
-            recorded = {topic_of(head.stream) for head in store.batches.heads(self.connection)}
-            outbox = LocalOutbox(store.epochs.identity(self.connection), self.transport.namespace, recorded)
-        try:
-            return bool(find_foreign_streams(self.transport, outbox, {topic for _, topic, _ in subscriptions}))
-        except TransportError:
-            return False
 
     def failed_events(self, key: str, limit: int) -> tuple[list[uuid.UUID], list[str]]:
         """Return up to `limit` failed events of a key per database, newest first, and the database errors."""
@@ -197,8 +195,8 @@ class _Tracer:
 
     def trace(self, events: Mapping[uuid.UUID, OutboxRow | None], key: str | None, searched: bool) -> KeyTrace:
         """Trace events of one key, given their outbox rows. `searched` says whether the missing rows were sought."""
-        store, connection = self.store, self.connection
-        with connections.response_timeout(connection, _DATABASE_SECONDS):
+        store, connection = self.site.store, self.site.connection
+        with self.site.timeout():
             traces = self._read_outbox(events, searched)
             groups = store.groups.all(connection) if store else []
             pauses = store.pauses.all(connection) if store else {}
@@ -209,15 +207,13 @@ class _Tracer:
             if stored is None:
                 return None
             consumers = names.union(stored.consumers, (each.consumer for each in stored.versions))
-            leftovers = leftover_consumers(database, schema, self.transport, consumers)
+            leftovers = leftover_consumers(database, schema, self.site.transport, consumers)
             return current_records(stored, leftovers)
 
         records, errors = self._query_databases(read_records)
         status = self.cached_status()
         if status is None:
-            status, _ = collect_status(
-                store, connection, self.transport, self.consumer_schema, _DATABASE_SECONDS, MONITORING_COUNT_LIMIT
-            )
+            status, _ = collect_status(self.site, MONITORING_COUNT_LIMIT)
         states = consumer_states(status)
         foreign_topics = {topic_of(each.stream) for each in status.streams if each.is_foreign}
         readable = {name for each in records for name in each.consumers}
@@ -230,7 +226,7 @@ class _Tracer:
             found = replace(found, groups=_groups_from_progress(found, groups), redis_error=redis_error)
             if not redis_error:  # every further request would wait for its timeout
                 try:
-                    found = _add_redis_state(self.transport, found)
+                    found = _add_redis_state(self.site.transport, found)
                 except StreamUnusable as error:
                     found = replace(found, redis_error=str(error))
                 except TransportError as error:
@@ -253,11 +249,11 @@ class _Tracer:
 
     def _add_reported_outcomes(self, traces: list[Trace]) -> list[Trace]:
         """Add what the consumers whose databases were not read have reported."""
-        if self.store is None or not any(found.unreadable for found in traces):
+        if self.site.store is None or not any(found.unreadable for found in traces):
             return traces
         try:
-            with connections.response_timeout(self.connection, _DATABASE_SECONDS):
-                outcomes = ReportedOutcomes(self.store, self.connection, self.transport)
+            with self.site.timeout():
+                outcomes = ReportedOutcomes(self.site.store, self.site.connection, self.site.transport)
         except TransportError:
             return traces
         return [_with_outcomes(found, outcomes) for found in traces]
@@ -270,13 +266,13 @@ class _Tracer:
             except DatabaseUnavailable as error:  # the outbox and Redis still show how far the event got
                 return [], [str(error)]
         else:
-            with connections.response_timeout(self.connection, _DATABASE_SECONDS):
-                results, errors = [function(self.connection, self.consumer_schema)], []
+            with self.site.timeout():
+                results, errors = [function(self.site.connection, self.site.consumer_schema)], []
         return [result for result in results if result is not None], errors
 
     def _read_outbox(self, events: Mapping[uuid.UUID, OutboxRow | None], searched: bool) -> list[Trace]:
-        store = self.store
-        connection = self.connection
+        store = self.site.store
+        connection = self.site.connection
         if store is None:
             [(now,)] = connection.execute("SELECT clock_timestamp()", binary=True)
             return [Trace(event_id, now, self.settings.schema_name, has_outbox=False) for event_id in events]
@@ -301,7 +297,7 @@ class _Tracer:
                 kept_since=kept_since,
                 stream=copy.topic if copy else None,
                 delayed=copy,
-                outbox=self.transport.namespace.outbox,
+                outbox=self.site.transport.namespace.outbox,
             )
             if event:
                 found = replace(
@@ -328,7 +324,7 @@ class _Tracer:
             history=rows(each.history for each in records),
         )
         if found.stream is None and (failure := found.failure):
-            stream = self.transport.namespace.localize(failure.stream)
+            stream = self.site.transport.namespace.localize(failure.stream)
             return replace(found, stream=stream, foreign_stream=None if stream else failure.stream)
         return found
 
@@ -404,24 +400,23 @@ def newest_events(
         SchemaError: The tables are missing or at an incompatible revision.
         psycopg.Error: PostgreSQL is unavailable.
     """
-    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as (store, connection, _):
-        return _newest(store, connection, topic, key, None, search_seconds)
+    with opened_site(settings, consumer_schema, _REDIS_SECONDS, _DATABASE_SECONDS) as site:
+        return _newest(site, topic, key, None, search_seconds)
 
 
-def _newest(
-    store: Store | None, connection: Connection, topic: str | None, key: str | None, before: int | None, seconds: float
-) -> Newest:
+def _newest(site: Site, topic: str | None, key: str | None, before: int | None, seconds: float) -> Newest:
+    store = site.store
     if store is None:
         return Newest(has_outbox=False)
     events: list[OutboxRow] = []
     deadline = clock.monotonic() + seconds
-    unread = _positions_before(store, connection, before)
+    unread = _positions_before(store, site.connection, before)
     next_before = unread.stop
     try:
-        with read_only_transaction(connection, max(seconds, 1.0)):
+        with read_only_transaction(site.connection, max(seconds, 1.0)):
             for last in _pages_newest_first(unread, deadline):
                 limit = MAX_LISTED + 1 - len(events)  # one more shows where the next page starts
-                events += store.events.newest(connection, topic, key, last - _PAGE, last, limit)
+                events += store.events.newest(site.connection, topic, key, last - _PAGE, last, limit)
                 if len(events) > MAX_LISTED:
                     return Newest(events[:-1], next_before=events[-1].position + 1)
                 next_before = last - _PAGE + 1
@@ -430,21 +425,22 @@ def _newest(
     return Newest(events)
 
 
-def _find(
-    store: Store, connection: Connection, event_id: uuid.UUID, before: int | None, seconds: float
-) -> tuple[OutboxRow | None, bool]:
+def _find(site: Site, event_id: uuid.UUID, before: int | None, seconds: float) -> tuple[OutboxRow | None, bool]:
     """Return the event's row, if any, and whether the search finished in time."""
+    store = site.store
+    if store is None:
+        return None, True
     deadline = clock.monotonic() + seconds
-    unread = _positions_before(store, connection, before)
+    unread = _positions_before(store, site.connection, before)
     try:
-        with read_only_transaction(connection, max(seconds, 1.0)):
+        with read_only_transaction(site.connection, max(seconds, 1.0)):
             if created := creation_time(event_id):
-                first = store.events.position_at(connection, created - _BEFORE)
-                last = store.events.position_at(connection, created + _AFTER)
-                if row := store.events.find(connection, event_id, first - 1, last):
+                first = store.events.position_at(site.connection, created - _BEFORE)
+                last = store.events.position_at(site.connection, created + _AFTER)
+                if row := store.events.find(site.connection, event_id, first - 1, last):
                     return row, True
             for last in _pages_newest_first(unread, deadline):
-                if row := store.events.find(connection, event_id, last - _PAGE, last):
+                if row := store.events.find(site.connection, event_id, last - _PAGE, last):
                     return row, True
     except _TIMEOUT_ERRORS:
         return None, False
