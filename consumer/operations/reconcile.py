@@ -310,13 +310,22 @@ def _unapplied(
     """Yield the events that are stale or not in the ledger, with their outcomes.
 
     Counts all events in `report`, and adds the ledger rows that match no event to `unknown`.
+    Both inputs are in ID order. The ledger is read first, so a concurrent event may appear late but never extra.
     """
-    for event, outcome, at in _merged(recorded, processed):
-        if not isinstance(event, Recorded):
-            assert at is not None
-            if outcome != "dead":  # otherwise it had no effect, and its dead letter reports it
-                unknown.add(event, _recorded_by(event, at))
-            continue
+    last: uuid.UUID | None = None
+
+    def add_unless_matched(event_id: uuid.UUID, outcome: str, processed_at: datetime) -> None:
+        if event_id != last and outcome != "dead":  # a dead event had no effect, and its dead letter reports it
+            unknown.add(event_id, _recorded_by(event_id, processed_at))
+
+    rows = iter(processed)
+    row = next(rows, None)
+    for event in recorded:
+        while row is not None and row[0] < event.id:
+            add_unless_matched(*row)
+            row = next(rows, None)
+        last = event.id
+        outcome = row[1] if row is not None and row[0] == event.id else None
         report.compared += 1
         if outcome == "dead":
             report.dead += 1
@@ -324,6 +333,9 @@ def _unapplied(
             report.waiting += 1
         elif outcome in (None, "stale"):
             yield event, outcome
+    while row is not None:
+        add_unless_matched(*row)
+        row = next(rows, None)
 
 
 def _start_seconds(
@@ -379,27 +391,3 @@ def _recorded_by(event_id: uuid.UUID, processed_at: datetime) -> int:
 
 def _milliseconds(instant: datetime) -> int:
     return (instant - _EPOCH) // timedelta(milliseconds=1)
-
-
-def _merged(
-    recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]]
-) -> Iterator[tuple[Recorded, str | None, None] | tuple[uuid.UUID, str, datetime]]:
-    """Merge by ID, yielding (event, outcome or None, None), or the ledger row if no event matches.
-
-    The ledger is read first, so a concurrent event may appear late but never extra.
-    """
-    rows = iter(processed)
-    row = next(rows, None)
-    last: uuid.UUID | None = None
-    for event in recorded:
-        while row is not None and row[0] < event.id:
-            if row[0] != last:
-                yield row
-            row = next(rows, None)
-        found = row is not None and row[0] == event.id
-        yield event, row[1] if row is not None and found else None, None
-        last = event.id
-    while row is not None:
-        if row[0] != last:
-            yield row
-        row = next(rows, None)
