@@ -49,7 +49,6 @@ from consumer.operations.filters import parse_selection
 from consumer.operations.views import dead_letter_lines, dead_letter_record
 from outbox.cli.commands import Json, confirmed, reject_json_prompt, report_elapsed
 from outbox.errors import SettingsError
-from outbox.retry import Stop
 
 app = typer.Typer(
     name="dead",
@@ -134,17 +133,10 @@ def requeue(
         print_selection(connection, operations, selection, chosen, as_json, waiting=False)
         if chosen and not dry_run and not yes and not confirmed("Requeue these dead letters?"):
             raise typer.Exit(1)
-        stopping = Stop()
         steps = requeue_chosen(
-            connection,
-            operations,
-            chosen,
-            past_gap=past_gap,
-            restart_sequence=restart_sequence,
-            dry_run=dry_run,
-            stopping=stopping,
+            connection, operations, chosen, past_gap=past_gap, restart_sequence=restart_sequence, dry_run=dry_run
         )
-        run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
+        run_steps(steps, chosen, "would be requeued" if dry_run else "requeued", as_json)
 
 
 @app.command()
@@ -179,13 +171,12 @@ def discard(
             )
         if chosen and not dry_run and not yes and not confirmed("Discard these dead letters?"):
             raise typer.Exit(1)
-        stopping = Stop()
         steps: Iterable[Progress] = (
             [Progress(len(chosen), len(chosen))]
             if dry_run
-            else discard_chosen(connection, operations, chosen, forget=forget, stopping=stopping)
+            else discard_chosen(connection, operations, chosen, forget=forget)
         )
-        run_steps(steps, stopping, chosen, "would be discarded" if dry_run else "discarded", as_json)
+        run_steps(steps, chosen, "would be discarded" if dry_run else "discarded", as_json)
 
 
 @app.command()

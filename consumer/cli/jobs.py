@@ -217,12 +217,12 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
         others = [job for job in found if not job.dead]
         for job in others:
             typer.echo(f"{job.id}  {status_of(job)}: not a failed job", err=True)
-        operations, stopping = Operations(consumer, admin.schema), Stop()
+        operations = Operations(consumer, admin.schema)
         selection = Selection(events=tuple(job.id for job in found if job.dead))
         if selection.events or as_json:
             chosen = choose(admin.connection, operations, selection) if selection.events else SelectedDeadLetters([], 0)
-            steps = requeue_chosen(admin.connection, operations, chosen, dry_run=dry_run, stopping=stopping)
-            run_steps(steps, stopping, chosen, "would be requeued" if dry_run else "requeued", as_json)
+            steps = requeue_chosen(admin.connection, operations, chosen, dry_run=dry_run)
+            run_steps(steps, chosen, "would be requeued" if dry_run else "requeued", as_json)
     if others:
         raise typer.Exit(3)
 

@@ -120,25 +120,25 @@ def print_list(records: Iterable[dict[str, Any]]) -> bool:
     return opening == ","
 
 
-def run_steps(
-    steps: Iterable[Progress], stopping: Stop, chosen: SelectedDeadLetters, label: str, as_json: bool
-) -> None:
+def run_steps(steps: Iterable[Progress], chosen: SelectedDeadLetters, label: str, as_json: bool) -> None:
     """Run a paged action with a progress display, and print a summary even if a page fails.
 
     Args:
-        steps: Processes one page per iteration, and yields the running totals.
-        stopping: The flag that `steps` checks between pages. SIGINT and SIGTERM set it.
+        steps: Processes one page per iteration, and yields the running totals. SIGINT and SIGTERM end the iteration.
         chosen: The rows that `steps` processes.
         label: The action, such as "requeued". With underscores for spaces, it is also the JSON field of the count.
 
     Raises:
         typer.Exit: With code 1 if the run stopped early, or 3 if it finished but skipped rows.
     """
+    stopping = Stop()
     stop_on_signals(stopping.set)
     progress = Progress()
     try:
         for step in with_progress(steps, label, len(chosen), lambda step: step.seen):
             progress = step
+            if stopping.is_set():
+                break
     finally:
         _print_summary(progress, chosen, label, as_json)
     if progress.seen < len(chosen):

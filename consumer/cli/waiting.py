@@ -34,7 +34,6 @@ from consumer.operations.dead_letters import SelectedDeadLetters, choose
 from consumer.operations.filters import parse_selection
 from consumer.operations.jobs import open_queues
 from outbox.cli.commands import Json, confirmed, reject_json_prompt
-from outbox.retry import Stop
 
 
 def waiting(
@@ -74,9 +73,8 @@ def retry(
         )
         if chosen and list_pauses(connection, operations.schema, name):
             typer.echo(f"consumer {name} is paused; the events run after: consumer resume {name}", err=True)
-        stopping = Stop()
-        steps = actions.retry(connection, operations, chosen, dry_run=dry_run, stopping=stopping)
-        run_steps(steps, stopping, chosen, "would be made due" if dry_run else "made due", as_json)
+        steps = actions.retry(connection, operations, chosen, dry_run=dry_run)
+        run_steps(steps, chosen, "would be made due" if dry_run else "made due", as_json)
 
 
 def give_up(
@@ -102,9 +100,8 @@ def give_up(
             chosen = _confirm(connection, operations, selection, question, as_json)
             if chosen and operations.waiting_actions.may_have_callback(connection):
                 typer.echo("the dead letters appear when a worker has run the on_dead callback, if any", err=True)
-            stopping = Stop()
-            steps = actions.give_up(connection, operations, chosen, queues=queues, dry_run=dry_run, stopping=stopping)
-            run_steps(steps, stopping, chosen, "would be given up" if dry_run else "given up", as_json)
+            steps = actions.give_up(connection, operations, chosen, queues=queues, dry_run=dry_run)
+            run_steps(steps, chosen, "would be given up" if dry_run else "given up", as_json)
 
 
 def _confirm(

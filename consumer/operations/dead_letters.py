@@ -268,7 +268,7 @@ def run_pages(
     operations: Operations,
     chosen: SelectedDeadLetters,
     step: Callable[[Sequence[int], Sequence[int]], Results],
-    stopping: Stop | None,
+    stopping: Stop | None = None,
 ) -> Iterator[Progress]:
     """Run `step` in one transaction per page. After a lock conflict, retry the page row by row.
 

@@ -18,7 +18,6 @@ from consumer.operations.dead_letters import Progress, Results, SelectedDeadLett
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.loggers import Logger
-from outbox.retry import Stop
 from outbox.transport import Settled, Transport
 
 _log = Logger("consumer.jobs")
@@ -30,12 +29,7 @@ def without_blocked(selection: Selection) -> Selection:
 
 
 def retry(
-    connection: Connection,
-    operations: Operations,
-    chosen: SelectedDeadLetters,
-    *,
-    dry_run: bool = False,
-    stopping: Stop | None = None,
+    connection: Connection, operations: Operations, chosen: SelectedDeadLetters, *, dry_run: bool = False
 ) -> Iterator[Progress]:
     """Make waiting events due now. Their attempts are not reset. Runs lazily, yielding after each page.
 
@@ -51,7 +45,7 @@ def retry(
             operations.waiting_actions.make_due(connection, not_skipped(results))
         return results
 
-    return run_pages(connection, operations, chosen, step, stopping)
+    return run_pages(connection, operations, chosen, step)
 
 
 def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDeadLetters) -> Iterator[Progress]:
@@ -63,7 +57,7 @@ def skip_gap(connection: Connection, operations: Operations, chosen: SelectedDea
         released = operations.waiting_actions.skip_gap(connection, ready)
         return results | dict.fromkeys(set(ready) - released, SkipReason.BLOCKED)
 
-    return run_pages(connection, operations, chosen, step, None)
+    return run_pages(connection, operations, chosen, step)
 
 
 def give_up(
@@ -73,7 +67,6 @@ def give_up(
     *,
     queues: Transport | None = None,
     dry_run: bool = False,
-    stopping: Stop | None = None,
 ) -> Iterator[Progress]:
     """Dead-letter waiting events with the reason ``given_up``. Otherwise like `retry`.
 
@@ -95,7 +88,7 @@ def give_up(
                 failed[stream][event_id] = Settled("failed", error=error)
         return results
 
-    for progress in run_pages(connection, operations, chosen, step, stopping):
+    for progress in run_pages(connection, operations, chosen, step):
         try:
             while queues and failed:
                 queues.settle(*failed.popitem())
