@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from outbox import clock
+from outbox.cli.other_program import Program
 from outbox.errors import NotStarted, OutboxError, SettingsError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.settings import check_schema
@@ -99,6 +100,20 @@ TransactionSeconds = Annotated[
 ]
 Rate = Annotated[float, typer.Option("--rate", min=0, help="Maximum events per second; 0 for no limit.")]
 LogLevel = Annotated[str, typer.Option("--log-level", help="debug, info, warning or error.")]
+
+
+def create_app(name: str, help: str, sections: Mapping[str, Sequence[Callable[..., None]]]) -> typer.Typer:
+    """Return the ``outbox`` or ``consumer`` program. `sections` has its commands by ``--help`` title, in order."""
+    app = typer.Typer(name=name, cls=Program, help=help, no_args_is_help=True, pretty_exceptions_enable=False)
+
+    @app.callback()
+    def _options(version: Version = False, env_file: EnvFiles = None) -> None:
+        pass
+
+    for title, commands in sections.items():
+        for command in commands:
+            app.command(rich_help_panel=title)(command)
+    return app
 
 
 def create_metrics(settings: Settings, consumer_schema: str | None = None) -> Metrics | None:
