@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import argparse
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from django.core.management import BaseCommand, CommandError, CommandParser
@@ -16,10 +18,11 @@ from outbox.cli.interpreter import python_command
 from outbox.errors import SettingsError
 
 
-def checked_environment() -> dict[str, str]:
-    """Return `configuration.command_environment`, or raise CommandError."""
+@contextmanager
+def as_command_error() -> Iterator[None]:
+    """Translate SettingsError, so that ``manage.py`` prints it without a traceback."""
     try:
-        return configuration.command_environment()
+        yield
     except SettingsError as error:
         raise CommandError(error) from None
 
@@ -39,9 +42,10 @@ class ForwardingCommand(BaseCommand):
         applied.add_argument("--pythonpath")
         super().run_from_argv([*argv[:2], "--", *applied.parse_known_args(argv[2:])[1]])
 
+    @as_command_error()
     def handle(self, *arguments: str, **_: Any) -> None:
         arguments = arguments[1:] if arguments[:1] == ("--",) else arguments
-        command = python_command(self.package, *arguments, variables=checked_environment())
+        command = python_command(self.package, *arguments, variables=configuration.command_environment())
         if self._is_command_line:
             command.replace_process()
         done = subprocess.run(command.arguments, env=command.environment, stdout=subprocess.PIPE, text=True)

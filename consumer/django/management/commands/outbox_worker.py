@@ -11,11 +11,11 @@ from django.conf import settings
 from django.core.management import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
-from consumer.django.management.forwarding import checked_environment
+from consumer.django import configuration
+from consumer.django.management.forwarding import as_command_error
 from outbox.cli.children import ChildCommand, start_relay, wait_for_exit
 from outbox.cli.commands import stop_on_signals
 from outbox.cli.development import take_over_dropped_database
-from outbox.errors import SettingsError
 from outbox.retry import Stop
 from outbox.settings.environment import is_address_set
 from outbox.settings.values import clean
@@ -35,8 +35,9 @@ class Command(BaseCommand):
         parser.add_argument("--concurrency", type=int, help="Handlers at once, per process and consumer.")
         parser.add_argument("--reload", action="store_true", help="Restart the consumers when a Python file changes.")
 
+    @as_command_error()
     def handle(self, *_: str, names: list[str], **options: Any) -> None:
-        os.environ.update(checked_environment())
+        os.environ.update(configuration.command_environment())
         if clean(os.environ.get("CONSUMER_LOG_FORMAT", "")) == LogFormat.JSON:
             install_console_handler(LogFormat.JSON)
         targets = self._targets(names)
@@ -65,16 +66,11 @@ class Command(BaseCommand):
 
         # The queues of other consumers may belong to another service's outbox.
         queues = [each.topics[0] for name, each in by_name.items() if name.startswith("tasks.") and each.has_queues]
-        try:
-            take_over_dropped_database(queues)
-        except SettingsError as error:
-            raise CommandError(error) from None
+        take_over_dropped_database(queues)
 
     def _targets(self, names: list[str]) -> list[str]:
-        try:
-            from consumer.django.site_consumers import by_name
-        except SettingsError as error:
-            raise CommandError(error) from None
+        from consumer.django.site_consumers import by_name
+
         found = ", ".join(by_name) or "none"
         if unknown := [name for name in names if name not in by_name]:
             raise CommandError(f"There is no consumer {unknown[0]!r}. Found: {found}")
