@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, check_queue
 from outbox.errors import InvalidEvent
@@ -65,10 +65,7 @@ def state(redis: str | ListTransport | Router, queue: str, job_id: uuid.UUID, *,
 @contextmanager
 def _lists(redis: str | ListTransport | Router, prefix: str) -> Iterator[ListTransport]:
     if isinstance(redis, str):
-        opened = ListTransport.from_url(redis_address(redis), prefix=check_prefix(prefix))
-        try:
+        with closing(ListTransport.from_url(redis_address(redis), prefix=check_prefix(prefix))) as opened:
             yield opened
-        finally:
-            opened.close()
     else:
         yield redis.lists if isinstance(redis, Router) else redis
