@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any, LiteralString, cast
 
 from outbox.store.batches import BatchQueries
-from outbox.store.statements import Connection, Row, Statements, fetch_rows
+from outbox.store.statements import Connection, Row, Statements, fetch_rows, stream_rows
 from outbox.store.windows import BEGINNING, INITIAL_WINDOW, Window
 
 
@@ -127,18 +127,13 @@ class EventQueries:
 
     def recorded(self, connection: Connection, topics: Sequence[str], since: datetime) -> Iterator[Recorded]:
         """Stream the events recorded since `since`, by ID and position. Needs a transaction; sorts the outbox."""
-        with connection.cursor(name="recorded", binary=True) as cursor:
-            cursor.itersize = 5000
-            cursor.execute(
-                self._sql("""
-                SELECT event_id, position, type, created_at,
-                       CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END FROM {outbox}
-                WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id, position
-                """),
-                (since, list(topics)),
-            )
-            for row in cursor:
-                yield Recorded(*row)
+        query = self._sql("""
+            SELECT event_id, position, type, created_at,
+                   CASE WHEN starts_with(topic, 'queue/') THEN headers ->> 'runat' END FROM {outbox}
+            WHERE created_at >= %s AND topic = ANY (%s) ORDER BY event_id, position
+        """)
+        for row in stream_rows(connection, "recorded", query, (since, list(topics))):
+            yield Recorded(*row)
 
     def versions_of(
         self, connection: Connection, keys: Collection[tuple[str, str]]
@@ -147,17 +142,13 @@ class EventQueries:
 
         The highest version comes first, and among equal ones the earliest. Needs a transaction; scans the outbox.
         """
-        with connection.cursor(name="versions", binary=True) as cursor:
-            cursor.itersize = 5000
-            cursor.execute(
-                self._sql("""
-                SELECT event_id, position, topic, type, key, version FROM {outbox}
-                WHERE (topic, key) IN (SELECT * FROM unnest(%s::text[], %s::text[])) AND version IS NOT NULL
-                ORDER BY version DESC, position
-                """),
-                ([topic for topic, _ in keys], [key for _, key in keys]),
-            )
-            yield from cursor
+        query = self._sql("""
+            SELECT event_id, position, topic, type, key, version FROM {outbox}
+            WHERE (topic, key) IN (SELECT * FROM unnest(%s::text[], %s::text[])) AND version IS NOT NULL
+            ORDER BY version DESC, position
+        """)
+        parameters = ([topic for topic, _ in keys], [key for _, key in keys])
+        return stream_rows(connection, "versions", query, parameters)
 
     def existing_ids(self, connection: Connection, ids: Sequence[uuid.UUID], after: str = BEGINNING) -> set[uuid.UUID]:
         """Return the subset of `ids` in the outbox. Scans the whole table, or the rows that follow snapshot `after`."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
-from outbox.store.statements import Connection, Queries
+from outbox.store.statements import Connection, Queries, stream_rows
 
 
 class VersionedEvent(NamedTuple):
@@ -62,11 +62,8 @@ class ReconciliationQueries(Queries):
             WHERE copies > 1 AND last_recorded_at >= %(since)s
             ORDER BY event_id
         """)
-        with connection.cursor(name="repeated", binary=True) as cursor:
-            cursor.itersize = 5000
-            cursor.execute(query, {"topics": list(topics), "since": since})
-            for row in cursor:
-                yield RepeatedEvent(*row)
+        for row in stream_rows(connection, "repeated", query, {"topics": list(topics), "since": since}):
+            yield RepeatedEvent(*row)
 
     def versioned(self, connection: Connection, positions: Sequence[int]) -> list[VersionedEvent]:
         """Return those of the events that have a key and a version. Uses the primary key."""

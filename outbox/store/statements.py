@@ -6,10 +6,12 @@ search_path.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 import psycopg
 from psycopg import sql
+from psycopg.abc import Params
 
 from outbox.envelope import ROW
 from outbox.postgres.schema import COLUMNS
@@ -111,3 +113,10 @@ class Queries:
 def fetch_rows(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
     with connection.cursor(binary=True) as cursor:
         return cursor.execute(statement, parameters).fetchall()
+
+
+def stream_rows(connection: Connection, name: str, statement: sql.SQL, parameters: Params) -> Iterator[Row]:
+    """Yield the rows through a server-side cursor with this name, which needs a transaction."""
+    with connection.cursor(name=name, binary=True) as cursor:
+        cursor.itersize = 5000
+        yield from cursor.execute(statement, parameters)
