@@ -44,12 +44,12 @@ class Action:
         queue: The queue that the request selects, if any. Its rows are called jobs.
     """
 
-    name: str
     verb: str
     past_tense: str
     description: str
     job_description: str = ""
     waiting: bool = False
+    name: str = ""
     queue: str | None = None
 
     @property
@@ -68,7 +68,6 @@ class Action:
 
 _ACTIONS: Final = {
     "requeue": Action(
-        "requeue",
         "Requeue",
         "requeued",
         "The handler runs again immediately, with the same event ID and a reset attempt count. "
@@ -76,7 +75,6 @@ _ACTIONS: Final = {
         "The job runs again immediately, with the same ID and a reset attempt count.",
     ),
     "discard": Action(
-        "discard",
         "Discard",
         "discarded",
         "Discarding permanently deletes a dead letter and its payload. "
@@ -84,14 +82,12 @@ _ACTIONS: Final = {
         "Discarding permanently deletes a failed job and its arguments. The job never runs again.",
     ),
     "retry": Action(
-        "retry",
         "Retry",
         "due now",
         "The handler runs again without waiting for the backoff. A failure counts as an attempt.",
         waiting=True,
     ),
     "give-up": Action(
-        "give-up",
         "Give up",
         "given up",
         "The events become dead letters. In an ordered handler, each blocks its key until you requeue or discard it.",
@@ -99,7 +95,6 @@ _ACTIONS: Final = {
         waiting=True,
     ),
     "skip-gap": Action(
-        "skip-gap",
         "Release",
         "released",
         "The event is applied without the missing versions of its key, and the later versions follow. "
@@ -199,7 +194,7 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
 
 def _requested(action: str) -> Action:
     topic = _filters().get("topic", "")
-    return replace(_ACTIONS[action], queue=queue_of(topic) if is_queue(topic) else None)
+    return replace(_ACTIONS[action], name=action, queue=queue_of(topic) if is_queue(topic) else None)
 
 
 def _flash_skipped(progress: Progress, action: Action) -> None:
