@@ -160,7 +160,7 @@ class ConsumerExtension(Protocol):
     ) -> set[str] | None:
         """Return the consumers of those (consumer, writer) pairs that have a checkpoint here. Uses the primary key."""
 
-    def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
+    def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int] | None:
         """Return the size in bytes of each existing consumer table, including indexes and partitions."""
 
     def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
@@ -180,11 +180,8 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    consumers_with_writers = event_records = failed_events = _unreadable
+    consumers_with_writers = event_records = failed_events = table_sizes = _unreadable
     count_dead_letters = count_waiting_events = stored_consumers = subscriptions = _unreadable
-
-    def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int]:
-        return {}
 
     def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
         raise SettingsError(f"cannot start the dashboard: {self._reason}")

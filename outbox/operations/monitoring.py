@@ -105,7 +105,7 @@ def _overview(site: Site, since: Mapping[str, int], *, with_foreign: bool) -> Ov
     found, known = collect_status(site, MONITORING_COUNT_LIMIT, with_foreign=with_foreign)
     with site.timeout():
         sizes = store.status.sizes(connection) if store else {}
-        sizes |= consumer_extension().table_sizes(connection, site.consumer_schema)
+        sizes |= consumer_extension().table_sizes(connection, site.consumer_schema) or {}
         readers = _subscriptions(connection, site.consumer_schema, known.leftovers)
         failures = FailureCounts(readers, known.dead, known.waiting)
         oldest = _oldest_transaction_seconds(connection)
