@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping
-
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations.connections import DATABASE_TIMEOUT_SECONDS, opened
-from outbox.operations.consumer_status import reported_counts, stored_consumers
+from outbox.operations.consumer_status import Counts, reported_counts, stored_consumers
 from outbox.operations.leftovers import current_counts, leftover_consumers
 from outbox.operations.models import QueueStatus
 from outbox.operations.stream_status import count_failures
@@ -32,11 +29,11 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
         with connections.response_timeout(connection, DATABASE_TIMEOUT_SECONDS):
             recorded = [head.stream for head in store.batches.heads(connection) if is_queue(head.stream)]
             groups = groups_by_stream(store.groups.all(connection))
-            counts = count_failures(connection, consumer_schema)
+            all_counts = count_failures(connection, consumer_schema)
             stored = stored_consumers(connection, consumer_schema)
             leftovers = leftover_consumers(connection, consumer_schema, transport, stored)
         local = stored.keys() - leftovers
-        dead, waiting = (_by_queue(current_counts(each, leftovers)) for each in counts)
+        counts = [current_counts(each, leftovers) for each in all_counts]
         markers = transport.markers(recorded)
         reports = transport.reports.read() if transport.reports else {}
         statuses = []
@@ -46,9 +43,9 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
             kept.pop("waiting", None)  # PostgreSQL is authoritative for this count
             consumer = state.group or min(groups.get(stream, ()), default=None)
             source = transport.namespace.qualify(stream)  # as consumers name it
-            failures = None if dead is None else dead[source], None if waiting is None else waiting[source]
+            dead, waiting = (_total(each, source) for each in counts)
             if consumer in reports and consumer not in local:
-                failures = reported_counts(reports[consumer], source)
+                dead, waiting = reported_counts(reports[consumer], source)
             statuses.append(
                 QueueStatus(
                     state.queue,
@@ -60,19 +57,16 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
                     state.next_due,
                     running,
                     state.orphaned,
-                    failures[1],
-                    failures[0],
+                    waiting,
+                    dead,
                     kept,
                 )
             )
         return statuses
 
 
-def _by_queue(numbers: Mapping[tuple[str, str], int] | None) -> Counter[str] | None:
-    """Sum the counts per stream across consumers."""
-    if numbers is None:
+def _total(counts: Counts | None, stream: str) -> int | None:
+    """Sum a stream's counts across consumers."""
+    if counts is None:
         return None
-    found = Counter[str]()
-    for (stream, _), number in numbers.items():
-        found[stream] += number
-    return found
+    return sum(count for (source, _), count in counts.items() if source == stream)
