@@ -35,9 +35,8 @@ from consumer.operations.views import (
     job_summary,
 )
 from outbox.cli import completion
-from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, stop_on_signals, with_progress
+from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, signal_flag, with_progress
 from outbox.errors import SettingsError
-from outbox.retry import Stop
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 
@@ -252,8 +251,7 @@ def _cancel_selections(
     if not dry_run:
         if total and not yes and not confirmed(f"Cancel {format_count(total, 'job')}?"):
             raise typer.Exit(1)
-        stopping = Stop()
-        stop_on_signals(stopping.set)  # an interrupted batch could leave Redis before the ledger has recorded it
+        stopping = signal_flag()  # an interrupted batch could leave Redis before the ledger has recorded it
         batches = (batch for each in selections for batch in cancel_selected(admin, each))
         for batch in with_progress(batches, "cancelled", total, lambda _: results.total()):
             results.update(batch)

@@ -15,9 +15,8 @@ from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
 from consumer.operations.views import SKIP_EXPLANATIONS, describe_reason, failure_line, failure_record, format_time
-from outbox.cli.commands import stop_on_signals, with_progress
+from outbox.cli.commands import signal_flag, with_progress
 from outbox.errors import SettingsError
-from outbox.retry import Stop
 from outbox.text.formatting import plain
 
 #: Rows listed as text without --limit.
@@ -131,8 +130,7 @@ def run_steps(steps: Iterable[Progress], chosen: SelectedDeadLetters, label: str
     Raises:
         typer.Exit: With code 1 if the run stopped early, or 3 if it finished but skipped rows.
     """
-    stopping = Stop()
-    stop_on_signals(stopping.set)
+    stopping = signal_flag()
     progress = Progress()
     try:
         for step in with_progress(steps, label, len(chosen), lambda step: step.seen):

@@ -34,14 +34,13 @@ from outbox.cli.commands import (
     confirmed,
     reject_json_prompt,
     report_elapsed,
-    stop_on_signals,
+    signal_flag,
     with_progress,
 )
 from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
-from outbox.retry import Stop
 from outbox.settings import RelaySettings, address_from_environment, database_address
 from outbox.store import Connection, Store
 from outbox.text.formatting import format_duration, plain
@@ -157,8 +156,7 @@ def reconcile(
             for event_id, position in chain(suppressed.items(), repairable(report)):
                 missing.add(event_id, position)
         if missing:
-            stopping = Stop()
-            stop_on_signals(stopping.set)
+            stopping = signal_flag()
             steps = replay_positions(
                 store,
                 outbox,

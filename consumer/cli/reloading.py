@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from outbox.cli.children import ChildCommand
-from outbox.cli.commands import stop_on_signals
+from outbox.cli.commands import signal_flag
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.retry import Stop
@@ -34,8 +34,7 @@ def run_with_reload(arguments: Sequence[str], directories: Sequence[Path], drain
     Raises:
         SettingsError: The `reload` extra is not installed, or the directories cannot be watched.
     """
-    stopping = Stop()
-    stop_on_signals(stopping.set)
+    stopping = signal_flag()
     changes = _changed_files(directories, stopping)
     next(changes, None)  # start watching first, so that no save is missed
     while not stopping.is_set():

@@ -33,13 +33,12 @@ from outbox.cli.commands import (
     create_metrics,
     preflight_exit_code,
     service_lifecycle,
-    stop_on_signals,
+    signal_flag,
 )
 from outbox.cli.interpreter import python_command
 from outbox.cli.targets import split_target
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
-from outbox.retry import Stop
 from outbox.telemetry.endpoint import monitored
 from outbox.telemetry.health import Health, Heartbeat
 from outbox.telemetry.logs import LogFormat, anonymous_file, configure_logging, install_console_handler
@@ -196,8 +195,8 @@ def _run_with_relay(arguments: Sequence[str], relay_options: Sequence[str]) -> N
     """Run ``consumer run ARGUMENTS`` and a relay until either exits. The relay stops last, after the drain."""
     if (port := os.environ.get("OUTBOX_HTTP_PORT")) and port == os.environ.get("CONSUMER_HTTP_PORT"):
         raise SettingsError("OUTBOX_HTTP_PORT and CONSUMER_HTTP_PORT are the same port: change or unset the first")
-    stopping, file = Stop(), anonymous_file()
-    stop_on_signals(stopping.set)
+    file = anonymous_file()
+    stopping = signal_flag()
     with (
         start_relay(*relay_options, heartbeat_file=file) as relay,
         ChildCommand("consumer", "run", *arguments, heartbeat_file=file) as consumers,

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from outbox.metrics import Metrics
     from outbox.postgres import schema as schemas
     from outbox.postgres.roles import Role
+    from outbox.retry import Stop
     from outbox.settings import Settings
 
 _log = Logger("outbox")
@@ -280,6 +281,15 @@ def stop_on_signals(stop: Callable[[], None]) -> None:
 
     signal.signal(signal.SIGTERM, first)
     signal.signal(signal.SIGINT, first)
+
+
+def signal_flag() -> Stop:
+    """Return a flag that the first SIGTERM or SIGINT sets. See `stop_on_signals`."""
+    from outbox.retry import Stop
+
+    stopping = Stop()
+    stop_on_signals(stopping.set)
+    return stopping
 
 
 def preflight_exit_code(check: Callable[[], list[Finding]], *, strict: bool) -> int:

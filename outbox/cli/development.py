@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from outbox.cli.commands import stop_on_signals
+from outbox.cli.commands import signal_flag
 from outbox.cli.options import consumer_schema_name
 from outbox.cli.targets import split_target
 from outbox.errors import SchemaError, SettingsError, TransportError
@@ -58,13 +58,11 @@ def dev(
     """
     from outbox.cli.children import wait_for_exit
     from outbox.embedded import EmbeddedServerError
-    from outbox.retry import Stop
     from outbox.settings.environment import is_address_set
 
     for target in targets or ():
         split_target(target)
-    stopping = Stop()
-    stop_on_signals(stopping.set)
+    stopping = signal_flag()
     # A new database cannot adopt the streams of an existing Redis, so REDIS_URL counts only with DATABASE_URL.
     has_database = bool(targets) and not embedded and data is None and is_address_set("DATABASE_URL")
     external = [name for name in ("DATABASE_URL", "REDIS_URL") if has_database and is_address_set(name)]

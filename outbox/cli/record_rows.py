@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from outbox.cli.commands import Rate, WrongCommandLine, confirmed, report_elapsed, stop_on_signals, with_progress
+from outbox.cli.commands import Rate, WrongCommandLine, confirmed, report_elapsed, signal_flag, with_progress
 from outbox.cli.options import Schema, outbox_schema_name
 from outbox.defaults import EVENTS_PER_SECOND
 from outbox.text.counts import format_count
@@ -40,7 +40,6 @@ def record_rows(
     """
     from outbox.operations.record_rows import RowRecorder, open_table
     from outbox.postgres import connections
-    from outbox.retry import Stop
     from outbox.settings import check_schema, database_url_from_environment
     from outbox.store import Store
 
@@ -51,8 +50,7 @@ def record_rows(
         typer.echo(f"{format_count(total, 'row')} of {rows.table.name} selected for topic {rows.topic}")
         if not (yes or confirmed("Record them?")):
             return
-        stopping = Stop()
-        stop_on_signals(stopping.set)
+        stopping = signal_flag()
         if not after:
             typer.echo(f"each row gets a version above {rows.next_version()}")
         recorder = RowRecorder(store, connection, rows, rate, stopping)

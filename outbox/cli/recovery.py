@@ -20,7 +20,7 @@ from outbox.cli.commands import (
     confirmed,
     reject_json_prompt,
     report_elapsed,
-    stop_on_signals,
+    signal_flag,
     with_progress,
 )
 from outbox.cli.options import Schema, relay_settings
@@ -139,7 +139,6 @@ def replay(
     """
     from outbox import operations
     from outbox.operations import replay as replays
-    from outbox.retry import Stop
     from outbox.transport import replay_stream, streams_of
 
     reject_json_prompt(as_json and not yes)
@@ -186,8 +185,8 @@ def replay(
             return
         # Exclude newer events: they were not confirmed, and busy producers would keep the replay from finishing.
         selection = replace(selection, up_to_position=max(found.last for found in chosen))
-        stopping, last = Stop(), replays.Step(0, after)
-        stop_on_signals(stopping.set)
+        last = replays.Step(0, after)
+        stopping = signal_flag()
         steps = replays.replay(
             store, connection, transport, settings, selection, consumer=group, events_per_second=rate, stopping=stopping
         )

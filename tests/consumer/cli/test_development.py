@@ -39,7 +39,7 @@ def tag() -> Iterator[dict[str, str]]:
 
 def test_reload_without_watchfiles_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "watchfiles", None)
-    monkeypatch.setattr(reloading, "stop_on_signals", lambda stop: None)
+    monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda stop: None)
     with pytest.raises(SettingsError, match=r"\[reload\]"):
         reloading.run_with_reload(["shop:wallet"], [], 1)
 

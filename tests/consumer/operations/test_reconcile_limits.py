@@ -32,7 +32,7 @@ def scenes(database_url, redis_url, prefix, other_databases):
 
 @pytest.fixture
 def reconcile(services, monkeypatch):
-    monkeypatch.setattr("consumer.cli.recovery.stop_on_signals", lambda _: None)
+    monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda _: None)
     monkeypatch.setattr("consumer.operations.reconcile._UNAPPLIED_BATCH", 2)
     environment = {
         "DATABASE_URL": services.database.url,

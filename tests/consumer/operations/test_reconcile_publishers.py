@@ -67,7 +67,7 @@ def teams(empty_databases, redis_url, prefix):
 @pytest.fixture
 def define(monkeypatch):
     """Define the consumer that the command loads."""
-    monkeypatch.setattr("consumer.cli.recovery.stop_on_signals", lambda _: None)
+    monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda _: None)
 
     def define(*topics, queues=()):
         consumer = Consumer("billing", topics=topics, queues=queues, start=None if queues else "earliest")

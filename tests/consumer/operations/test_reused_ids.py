@@ -35,7 +35,7 @@ def shop():
 
 @pytest.fixture
 def reconcile(harness, monkeypatch):
-    monkeypatch.setattr("consumer.cli.recovery.stop_on_signals", lambda _: None)
+    monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda _: None)
     monkeypatch.setattr("consumer.operations.reconcile._UNAPPLIED_BATCH", 1)
     environment = {
         "DATABASE_URL": harness.database_url,

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.long
 def _small_pages(monkeypatch):
     monkeypatch.setattr(record_rows, "_PAGE_ROWS", 3)
     monkeypatch.setattr(record_rows, "_QUIET_SECONDS", 0)
-    monkeypatch.setattr("outbox.cli.record_rows.stop_on_signals", lambda _: None)
+    monkeypatch.setattr("outbox.cli.commands.stop_on_signals", lambda _: None)
 
 
 @pytest.fixture

@@ -14,9 +14,8 @@ from django.db import connections
 from consumer.django import configuration
 from consumer.django.management.forwarding import as_command_error
 from outbox.cli.children import ChildCommand, start_relay, wait_for_exit
-from outbox.cli.commands import stop_on_signals
+from outbox.cli.commands import signal_flag
 from outbox.cli.development import take_over_dropped_database
-from outbox.retry import Stop
 from outbox.settings.environment import is_address_set
 from outbox.settings.values import clean
 from outbox.telemetry.logs import LogFormat, install_console_handler
@@ -50,8 +49,7 @@ class Command(BaseCommand):
         if settings.DEBUG:
             self._take_over_dropped_database()
         connections.close_all()
-        stopping = Stop()
-        stop_on_signals(stopping.set)
+        stopping = signal_flag()
         with ExitStack() as stack:
             children = [stack.enter_context(start_relay())]
             if targets:
