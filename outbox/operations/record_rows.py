@@ -72,21 +72,19 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
     return ExistingRows(connection, schema, table)
 
 
+@dataclass(frozen=True, slots=True)
 class RowRecorder:
     """One run over a table. Repeating any part of it is harmless, because each event has a new version.
 
-    Args:
+    Attributes:
         rows_per_second: 0 for no limit.
     """
 
-    def __init__(
-        self, store: Store, connection: Connection, rows: ExistingRows, rows_per_second: float, stopping: Stop
-    ) -> None:
-        self._store = store
-        self._connection = connection
-        self._rows = rows
-        self._rate = rows_per_second
-        self._stopping = stopping
+    store: Store
+    connection: Connection
+    rows: ExistingRows
+    rows_per_second: float
+    stopping: Stop
 
     def run(self, after: PrimaryKey | None) -> Iterator[Progress]:
         """Record the rows after a key, and yield after each page.
@@ -97,16 +95,16 @@ class RowRecorder:
         if after is None:
             self._wait_for_writers()
         # Rows that are added later have their own events, and could keep the run from finishing.
-        up_to = self._rows.last_key()
+        up_to = self.rows.last_key()
         progress = Progress(after=after)
-        limit = max(1, int(min(_PAGE_ROWS, self._rate or _PAGE_ROWS)))
+        limit = max(1, int(min(_PAGE_ROWS, self.rows_per_second or _PAGE_ROWS)))
         due = clock.monotonic()
         while up_to is not None:
-            if self._stopping.wait(max(0.0, due - clock.monotonic())):
+            if self.stopping.wait(max(0.0, due - clock.monotonic())):
                 raise Stopped
             self._wait_for_relay()
-            if self._rate:
-                due = clock.monotonic() + limit / self._rate
+            if self.rows_per_second:
+                due = clock.monotonic() + limit / self.rows_per_second
             advanced = self._record_page(progress, up_to, limit)
             if advanced is None:
                 return
@@ -118,7 +116,7 @@ class RowRecorder:
     def _record_page(self, progress: Progress, up_to: PrimaryKey, limit: int) -> Progress | None:
         """Record the next page, and then each row that it has skipped. Return None if no rows are left."""
         after = progress.after
-        page = self._repeat_while_locked(lambda: self._rows.record_page(after, up_to, limit), "a table lock")
+        page = self._repeat_while_locked(lambda: self.rows.record_page(after, up_to, limit), "a table lock")
         if page.last is None:
             return None
         progress = replace(progress, recorded=progress.recorded + page.recorded, after=page.last)
@@ -129,14 +127,14 @@ class RowRecorder:
     def _record_one(self, progress: Progress, key: PrimaryKey) -> Progress:
         shown = ", ".join(map(repr, key))
         try:
-            recorded = self._repeat_while_locked(lambda: self._rows.record_one(key), f"the lock on row {shown}")
+            recorded = self._repeat_while_locked(lambda: self.rows.record_one(key), f"the lock on row {shown}")
         except psycopg.errors.CheckViolation as error:
             _log.error("cannot record row %s: %s", shown, error.diag.message_primary, extra={"action": "row_refused"})
             return replace(progress, refused=progress.refused + 1)
         return replace(progress, recorded=progress.recorded + recorded)
 
     def _repeat_while_locked(self, call: Callable[[], _T], lock: str) -> _T:
-        pause = _Pause(self._stopping)
+        pause = _Pause(self.stopping)
         while True:
             try:
                 return call()
@@ -149,22 +147,22 @@ class RowRecorder:
         The rows that they insert are not visible yet, and would keep versions that are older than this run. A copy
         would then take those rows for deleted ones.
         """
-        earlier = self._rows.writers()
-        pause = _Pause(self._stopping)
-        while remaining := earlier & self._rows.writers():
+        earlier = self.rows.writers()
+        pause = _Pause(self.stopping)
+        while remaining := earlier & self.rows.writers():
             pause.wait(f"transaction {min(remaining)}, which has written to the table")
 
     def _wait_for_relay(self) -> None:
-        pause = _Pause(self._stopping)
+        pause = _Pause(self.stopping)
         while reason := self._relay_delay():
             pause.wait(reason)
 
     def _relay_delay(self) -> str | None:
         """Return what the run must wait for, if anything. The relay's pauses protect Redis."""
-        for stream, stored in self._store.pauses.all(self._connection).items():
-            if topic_of(stream) == self._rows.topic:
+        for stream, stored in self.store.pauses.all(self.connection).items():
+            if topic_of(stream) == self.rows.topic:
                 return f"the consumers of stream {stream}, which the relay has paused ({stored.reason})"
-        unsealed = self._store.status.unsealed(self._connection, _MAX_UNSEALED)
+        unsealed = self.store.status.unsealed(self.connection, _MAX_UNSEALED)
         if sum(count for count, _ in unsealed.values()) >= _MAX_UNSEALED:
             return "the relay to publish earlier events; check that it is running"
         return None
