@@ -27,7 +27,6 @@ from outbox.operations.reported_outcomes import ReportedOutcomes
 from outbox.operations.states import ConsumerState, consumer_states
 from outbox.operations.stream_status import MONITORING_COUNT_LIMIT, collect_status
 from outbox.operations.trace_report import DeliveryState, GroupTrace, Trace, creation_time
-from outbox.postgres import connections
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Group, OutboxRow, Store, read_only_transaction
 from outbox.transport import JobState, Marker, Router, queue_of, stream_of, topic_of
@@ -410,7 +409,7 @@ def _newest(site: Site, topic: str | None, key: str | None, before: int | None, 
         return Newest(has_outbox=False)
     events: list[OutboxRow] = []
     deadline = clock.monotonic() + seconds
-    unread = _positions_before(store, site.connection, before)
+    unread = _positions_before(site, store, before)
     next_before = unread.stop
     try:
         with read_only_transaction(site.connection, max(seconds, 1.0)):
@@ -431,7 +430,7 @@ def _find(site: Site, event_id: uuid.UUID, before: int | None, seconds: float) -
     if store is None:
         return None, True
     deadline = clock.monotonic() + seconds
-    unread = _positions_before(store, site.connection, before)
+    unread = _positions_before(site, store, before)
     try:
         with read_only_transaction(site.connection, max(seconds, 1.0)):
             if created := creation_time(event_id):
@@ -450,9 +449,9 @@ def _find(site: Site, event_id: uuid.UUID, before: int | None, seconds: float) -
 _TIMEOUT_ERRORS: Final = (TimeoutError, psycopg.errors.QueryCanceled)
 
 
-def _positions_before(store: Store, connection: Connection, before: int | None) -> range:
-    with connections.response_timeout(connection, _DATABASE_SECONDS):
-        lowest, highest = store.events.positions(connection)
+def _positions_before(site: Site, store: Store, before: int | None) -> range:
+    with site.timeout():
+        lowest, highest = store.events.positions(site.connection)
     if before is not None:
         highest = min(highest, before - 1)
     return range(max(lowest, 1), highest + 1)
