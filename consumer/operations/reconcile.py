@@ -64,20 +64,18 @@ class Found:
         return self._number
 
     def __iter__(self) -> Iterator[uuid.UUID]:
-        return (uuid.UUID(bytes=event_id) for event_id, _ in self._entries())
+        return (event_id for event_id, _ in self.numbered())
 
     def positions(self) -> Iterator[int]:
         """Yield the positions in insertion order."""
-        return (position for _, position in self._entries())
+        return (position for _, position in self.numbered())
 
     def numbered(self) -> Iterator[tuple[uuid.UUID, int]]:
         """Yield (ID, number) pairs."""
-        return ((uuid.UUID(bytes=event_id), number) for event_id, number in self._entries())
-
-    def _entries(self) -> Iterator[tuple[bytes, int]]:
         for start in range(0, self._number, _READ_BATCH):
             self._file.seek(start * self._ENTRY.size)
-            yield from self._ENTRY.iter_unpack(self._file.read(_READ_BATCH * self._ENTRY.size))
+            for event_id, number in self._ENTRY.iter_unpack(self._file.read(_READ_BATCH * self._ENTRY.size)):
+                yield uuid.UUID(bytes=event_id), number
 
 
 @dataclass(slots=True)
