@@ -155,7 +155,7 @@ class _Commits:
     def _run(self, owner: object) -> None:
         """Make the owner's committed calls in order, even if one of them raises."""
         calls = self._calls.get(owner, [])
-        committed = {id(job) for job in self._capture.committed()} if calls else set()
+        committed = {id(job) for job in self._capture.events("committed")} if calls else set()
         with ExitStack() as due:
             for entry in reversed(calls.copy()):
                 if id(entry[0]) in committed:

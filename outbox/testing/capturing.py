@@ -62,13 +62,13 @@ class CapturedEvents(Sequence[Event]):
     def __getitem__(self, index: slice) -> list[Event]: ...
 
     def __getitem__(self, index: int | slice) -> Event | list[Event]:
-        return self._source.committed()[index]
+        return self._source.events("committed")[index]
 
     def __iter__(self) -> Iterator[Event]:
-        return iter(self._source.committed())
+        return iter(self._source.events("committed"))
 
     def __len__(self) -> int:
-        return len(self._source.committed())
+        return len(self._source.events("committed"))
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, list | tuple | CapturedEvents) else NotImplemented
@@ -105,9 +105,6 @@ class Capture:
                 return False
             self._track(session, connection, Write(key=key))
             return True
-
-    def committed(self) -> list[Event]:
-        return self.events("committed")
 
     def events(self, state: State) -> list[Event]:
         with self._lock:
