@@ -21,8 +21,7 @@ from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import TRANSACTION_SECONDS, Finding, Limits, dangerous, error, ok, warning
 from outbox.doctor.function_checks import check_functions
-from outbox.doctor.postgres_checks import check_grants, database
-from outbox.doctor.redis_checks import check_acl, check_scripts, redis
+from outbox.doctor.postgres_checks import check_grants
 from outbox.doctor.relay import examine
 
 __all__ = [
@@ -30,18 +29,14 @@ __all__ = [
     "Examination",
     "Finding",
     "Limits",
-    "check_acl",
     "check_functions",
     "check_grants",
-    "check_scripts",
     "clocks",
     "connect",
     "dangerous",
-    "database",
     "error",
     "examine",
     "ok",
-    "redis",
     "transport",
     "warning",
 ]

@@ -12,6 +12,7 @@ import pytest
 from outbox import doctor
 from outbox.cli.commands import report
 from outbox.cli.monitoring import DOCTOR_NOTE
+from outbox.doctor import redis_checks
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer
 from outbox.operations.problems import gap_problem, operator_pause, unknown_topic
@@ -48,7 +49,7 @@ def test_every_finding_is_explained() -> None:
 def test_sample_matches_the_report(own_valkey: Callable[..., ValkeyServer], capsys: pytest.CaptureFixture[str]) -> None:
     server = own_valkey(settings={"maxmemory": "100mb", "maxmemory-policy": "allkeys-lru"})
     limits = doctor.Limits()
-    eviction = single(list(doctor.redis(redis_facts(server), limits, 0.8)), "redis-eviction")
+    eviction = single(list(redis_checks.redis(redis_facts(server), limits, 0.8)), "redis-eviction")
     snapshot = _oldest_snapshot([OpenTransaction(4711, "psql", "admin", 5 * 3600, 1, True)], limits)
     passed = [doctor.ok("other", "passed")] * 32
     with pytest.raises(SystemExit):

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from consumer.worker import Worker
 from outbox import Job, doctor, record
+from outbox.doctor import redis_checks
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.relay import Relay
@@ -138,7 +139,10 @@ def test_relay_that_cannot_inspect_streams_publishes_but_is_not_ready(site: Back
 def redis_findings(url: str, stream: str, **settings: Any) -> list[doctor.Finding]:
     relay = RelaySettings(database_url="postgresql://127.0.0.1:1/d", redis_url=url, **settings)
     with closing(Router.from_url(url)) as router:
-        return [*doctor.check_scripts(router, [stream], relay), *doctor.check_acl(router, [stream], "consumer")]
+        return [
+            *redis_checks.check_scripts(router, [stream], relay),
+            *redis_checks.check_acl(router, [stream], "consumer"),
+        ]
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import pytest
 from consumer.operations.doctor import examine as examine_consumer
 from consumer.settings import ConsumerSettings
 from outbox import doctor
-from outbox.doctor import Finding, Limits, examine
+from outbox.doctor import Finding, Limits, examine, postgres_checks
 from outbox.embedded import PostgresServer, ValkeyServer
 from outbox.extension import consumer_extension
 from outbox.operations import status
@@ -200,13 +200,13 @@ def test_detects_a_pooler(harness: RelayHarness) -> None:
     )
     facts = database_facts(pooled)  # type: ignore[arg-type]  # as through a pooler, which has ids of its own
     assert facts.pooled
-    assert "through a pooler" in single(list(doctor.database(facts)), "database-pooler").what
+    assert "through a pooler" in single(list(postgres_checks.database(facts)), "database-pooler").what
 
 
 @pytest.mark.parametrize(("version", "level"), [(130009, "error"), (140001, "ok"), (180001, "ok"), (190000, "warning")])
 def test_reports_unsupported_postgresql_versions(harness: RelayHarness, version: int, level: str) -> None:
     facts = replace(database_facts_of(harness), version=version)
-    assert single(list(doctor.database(facts)), "database-version").level == level
+    assert single(list(postgres_checks.database(facts)), "database-version").level == level
 
 
 def test_reports_clock_skew(harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]) -> None:
@@ -243,7 +243,7 @@ def test_fsync_may_be_off_only_if_commits_wait_for_neon_storage(
     with psycopg.connect(own_postgres(settings=settings).url, autocommit=True) as connection:
         for mode, level in zip(("on", "local"), expected, strict=True):
             connection.execute(f"SET synchronous_commit = {mode}")
-            assert single(list(doctor.database(database_facts(connection))), "database-fsync").level == level
+            assert single(list(postgres_checks.database(database_facts(connection))), "database-fsync").level == level
 
 
 @pytest.mark.long

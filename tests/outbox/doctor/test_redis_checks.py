@@ -13,7 +13,8 @@ import pytest
 import redis as redis_py
 
 from outbox import doctor
-from outbox.doctor import Finding, Limits, check_acl, examine
+from outbox.doctor import Finding, Limits, examine, redis_checks
+from outbox.doctor.redis_checks import check_acl
 from outbox.embedded import ValkeyServer
 from outbox.embedded.system import random_free_port
 from outbox.transport import Router, ServerFacts, StreamTransport
@@ -26,7 +27,7 @@ from tests.support.waiting import eventually
 
 def redis_finding(server: ValkeyServer | ServerFacts, code: str) -> Finding:
     facts = server if isinstance(server, ServerFacts) else redis_facts(server)
-    return single(list(doctor.redis(facts, Limits(), 0.8)), code)
+    return single(list(redis_checks.redis(facts, Limits(), 0.8)), code)
 
 
 @pytest.mark.long
