@@ -96,7 +96,7 @@ screenshots: $(READY)  ## retake the dashboard screenshots with Chromium
 bench: $(READY)  ## compare speed with hand-written code and other outboxes; writes benchmarks/results.json (30 minutes)
 	@$(BIN)/python -m benchmarks $(ARGS)
 
-bench-full: $(READY)  ## also compare job queues, and use tables of up to 50 million rows (an hour)
+bench-full: $(READY)  ## also compare job queues, time recovery, and use tables of up to 50 million rows (80 minutes)
 	@$(BIN)/python -m benchmarks --full $(ARGS)
 
 bench-failures: $(READY)  ## compare failure behavior with other outbox libraries (10 minutes)

@@ -26,7 +26,7 @@ from benchmarks.reporting.report import describe_environment, serialize, summary
 #: These take about 30 minutes together. `steady` and `outboxes` install other libraries.
 DEFAULT_SUITES = ("steady", "idle", "consumer", "writer", "flushes", "tables", "relay", "outboxes")
 #: Modules of `benchmarks.suites`. Each has a `run(bench)` function that measures one round.
-SUITES = (*DEFAULT_SUITES, "jobs", "growth")
+SUITES = (*DEFAULT_SUITES, "jobs", "growth", "recovery")
 
 
 def main() -> int:

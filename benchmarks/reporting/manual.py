@@ -34,12 +34,14 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         return
     found = results["suites"][suite]
     variants = [_with_one_range(variant) for variant in found["sides"]]
-    extent = "One run" if suite == "idle" else _extent(found)
+    extent = "One run" if suite in ("idle", "recovery") else _extent(found)
     if suite == "flushes":
         yield from _format(_three_way_table(found["sides"], baseline="no relay", peer="control", ours="relay"))
     elif suite == "tables":
         yield from _recorded_tables(found["sides"])
         extent = f"{found['rounds']} rounds of the writes and one seed"
+    elif suite == "recovery":
+        yield from _format(_delay_table(found["sides"]))
     elif suite in _CROSS_TABULATED:
         yield from _format(_cross_table(variants))
     else:
@@ -78,6 +80,18 @@ def _cross_table(variants: list[dict[str, Any]]) -> list[list[str]]:
     tasks = list(dict.fromkeys(task for task, _ in cells))
     libraries = dict.fromkeys(library for _, library in cells)
     return [["", *tasks], *([library, *(cells.get((task, library), "") for task in tasks)] for library in libraries)]
+
+
+def _delay_table(variants: list[dict[str, Any]]) -> list[list[str]]:
+    """Return one row per fault and one column per topology. The faults that apply to all topologies come first."""
+    delays: dict[str, dict[str, str]] = {}
+    for variant in variants:
+        topology, _, fault = variant["what"].partition(": ")
+        delays.setdefault(fault, {})[topology] = f"{variant['longest_delay_ms'] / 1000:.1f} s"
+    topologies = list(dict.fromkeys(topology for cells in delays.values() for topology in cells))
+    faults = sorted(delays, key=lambda fault: len(delays[fault]), reverse=True)
+    rows = [[fault, *(delays[fault].get(topology, "") for topology in topologies)] for fault in faults]
+    return [["", *topologies], *rows]
 
 
 def _three_way_table(variants: list[dict[str, Any]], *, baseline: str, peer: str, ours: str) -> list[list[str]]:

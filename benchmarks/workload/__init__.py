@@ -2,4 +2,5 @@
 
 The adapters share `wallet`, `service` and `cli`, and the variants of the ``consumer`` suite share `handlers`.
 `with_ours` and `jobs_ours` are this project's adapters, and `store` is the consumer of the ``tables`` suite.
+`flow` has the producer and the consumers of the ``recovery`` suite.
 """
