@@ -91,7 +91,7 @@ class Fetcher:
         fetched = self._deliveries.of(FETCHED)
         if spent := self._turns.spent:
             fetched = [delivery for delivery in fetched if source_of(delivery) not in spent]
-        return leased(fetched) or fetched
+        return [*leased(fetched)] or fetched
 
     def fetch_in_turn(self) -> list[Delivery]:
         """Fetch until `in_turn` has deliveries or no source has work. Those of a spent source wait, in their order."""
