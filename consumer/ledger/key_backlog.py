@@ -20,14 +20,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from consumer.ledger.retries import LEASED_BYTES, LeasedRetry, leased_from_row
+from consumer.ledger.retries import LeasedRetry, leased_from_row
 from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, unsorted_uuid_array, with_lock_timeout
-from outbox.transport.types import bytes_of
 
 #: A topic and a key.
 OrderingKey = tuple[str, str]
 #: The reason of an event that is parked behind an earlier event of its key.
 KEY_BLOCKED: Final = "key_blocked"
+#: Approximate limit on the size of the events that are read ahead. A concurrent worker decodes them all at once.
+READ_AHEAD_BYTES = 4 << 20
 
 
 def lock_id(schema: str, consumer: str, key: OrderingKey) -> int:
@@ -106,7 +107,7 @@ class KeyBacklog(ConsumerQueries):
         self._run(connection, statement, parameters)
 
     def read_ahead(self, connection: Connection, leased: Sequence[LeasedRetry], per_key: int) -> list[LeasedRetry]:
-        """Return the events parked behind those of one lease, each key in order, in the rest of its `LEASED_BYTES`.
+        """Return the events parked behind those of one lease, each key in order, up to about `READ_AHEAD_BYTES`.
 
         They get the lease's token but stay parked until `finish` passes the lease on, so a failure or crash
         leaves nothing to undo. Uses the indexes of consumer_key_backlog, and skips locked rows.
@@ -139,8 +140,7 @@ class KeyBacklog(ConsumerQueries):
         """
         token = leased[0].lease
         seconds = leased[0].lease_seconds
-        room = LEASED_BYTES - bytes_of(leased)
-        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": room}
+        parameters = {"ids": [row.id for row in leased], "lease": token, "per_key": per_key, "bytes": READ_AHEAD_BYTES}
         rows = self._run(connection, statement, parameters, binary=True)
         return [replace(leased_from_row(row, token, seconds), read_ahead_of=(topic, key)) for *row, topic, key in rows]
 

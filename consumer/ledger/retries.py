@@ -31,8 +31,7 @@ from consumer.ledger.statements import (
 from outbox.envelope import Envelope
 from outbox.transport import Delivery, topic_of
 
-#: Approximate limit on the uncompressed size of the events in one lease, including those that are read ahead. At least
-#: one event is leased.
+#: Approximate limit on the uncompressed size of the events in one lease. At least one event is leased.
 LEASED_BYTES = 16 << 20
 #: Limit on the size of the events in one statement. Each connection copies them several times to send it.
 PARKED_BYTES = 256 << 10

@@ -19,7 +19,7 @@ from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.loggers import Logger
 from outbox.transport import Delivery
-from outbox.transport.types import READ_BYTES, bytes_of
+from outbox.transport.types import bytes_of
 
 _log = Logger("consumer.worker")
 
@@ -123,7 +123,7 @@ class ConcurrentDispatcher(Dispatcher):
         ahead = self._prefetch_seconds() / max(self._pool.item_seconds, 1e-6)
         room = min(slots + min(int(ahead), batch_size) - load, batch_size)  # deliveries that could start soon
         # Items that wait for their key are not part of the load, but they take memory.
-        is_large = len(owned) > slots and bytes_of(owned) >= READ_BYTES
+        is_large = len(owned) > slots and bytes_of(owned) >= 2 * FETCH_BYTES
         memory_room = 0 if is_large else slots + 2 * batch_size - len(owned)
         if self._consumer.has_key_order and load < slots:  # look further ahead, for other keys
             room = min(max(room, 2 * self._last_read), batch_size)

@@ -55,9 +55,9 @@ def test_payloads_are_stored_intact_and_bypass_the_statement_cache(bank, monkeyp
     assert max(queried, default=0) < len(BODY)
 
 
-def test_read_ahead_shares_the_size_of_its_lease(bank, monkeypatch):
+def test_read_ahead_stops_at_a_size(bank, monkeypatch):
     events = [delivery("e", BODY) for _ in range(8)]
-    monkeypatch.setattr("consumer.ledger.key_backlog.LEASED_BYTES", bytes_of(events[:3]) - 1000)
+    monkeypatch.setattr("consumer.ledger.key_backlog.READ_AHEAD_BYTES", bytes_of(events[:2]) - 1000)
     ledger = Ledger("bank")
     ledger.retries.schedule(bank.connection, [ScheduledRetry(events[0], events[0].event(), "failed", 0)])
     ledger.retries.park(bank.connection, events[1:])
