@@ -41,6 +41,8 @@ POSTPONED = "RetryLater"
 UNREADABLE = "PayloadMismatch"
 #: Interval at which a worker that rejected such a payload checks that the workers which may read it still run.
 _RECHECK_SECONDS = 20.0
+#: Bounds the cost of counting the retries, because the number of postponed events has no limit.
+_UNCOUNTED_ROWS = 100_000
 _NO_LEASE = uuid.UUID(int=0)
 #: The priority that each of 16 consecutive leased events prefers, as in queue_claim.lua: 1 is high, 2 normal and 3 low.
 #: If it has no due event, the nearest priority is taken.
@@ -394,18 +396,21 @@ class Retries(ConsumerQueries):
         """Count this consumer's scheduled retries by type, up to `limit` in total. Can use message_failures_failed.
 
         Postponed events and replaced unique calls do not count: they may wait for an event that a paused consumer would
-        not read.
+        not read. The scan passes over at most `_UNCOUNTED_ROWS` of them, so the result is a lower bound.
         """
         statement = """
             SELECT type, count(*) FROM (
-                SELECT type FROM {message_failures} f
-                WHERE consumer = %s AND reason = 'failed' AND error_class IS DISTINCT FROM %s AND (
+                SELECT type FROM (
+                    SELECT consumer, event_id, type, error_class FROM {message_failures}
+                    WHERE consumer = %(consumer)s AND reason = 'failed' LIMIT %(rows)s) AS f
+                WHERE error_class IS DISTINCT FROM %(postponed)s AND (
                     SELECT bool_or(state = 'superseded') FROM {consumer_unique_calls} c
                     WHERE c.consumer = f.consumer AND job_id = f.event_id) IS NOT TRUE
-                LIMIT %s
+                LIMIT %(limit)s
             ) AS scheduled GROUP BY type
         """
-        return Counter(dict(self._run(connection, statement, (self.consumer, POSTPONED, limit)).fetchall()))
+        values = {"consumer": self.consumer, "rows": limit + _UNCOUNTED_ROWS, "postponed": POSTPONED, "limit": limit}
+        return Counter(dict(self._run(connection, statement, values).fetchall()))
 
 
 def rejection(digest: str) -> str:

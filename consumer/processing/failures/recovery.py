@@ -113,9 +113,21 @@ def _probe_or_postpone(unit: Unit, running: Unit, error: Exception) -> list[Unit
     """
     if len(running) == 1:
         return _postponed(unit, error)
-    probe = choice(running)
+    probe = choice(_possible_probes(running))
     others = _halves([item for item in unit if item is not probe], follows_probe=True)
     return [Part([probe], probed=others), *others]
+
+
+def _possible_probes(running: Unit) -> Unit:
+    """Return the items that overtake no earlier event of their key. Retries have lost their order already."""
+    keys: set[str | None] = set()
+    possible = []
+    for item in running:
+        key = item.event.key if item.event else None
+        if key is None or key not in keys or item.leased_retry:
+            possible.append(item)
+        keys.add(key)
+    return possible
 
 
 def _postponed(unit: Unit, error: Exception) -> list[Unit]:

@@ -32,7 +32,7 @@ _STOP_SECONDS = 1.0
 
 
 class Fetcher:
-    """Alternates between new deliveries, reclaimed deliveries and retries, and adds them to `Deliveries`."""
+    """Adds new deliveries, reclaimed deliveries and retries to `Deliveries`, as their sources take `Turns`."""
 
     def __init__(
         self,
@@ -97,12 +97,14 @@ class Fetcher:
         """Fetch until `in_turn` has deliveries or no source has work. Those of a spent source wait, in their order."""
         while True:
             is_last = not self._turns.spent
-            if bytes_of(self._deliveries.of(FETCHED)) >= READ_BYTES:
+            waiting = self._deliveries.of(FETCHED)
+            if bytes_of(waiting) >= READ_BYTES:
                 self._turns.start_round()
             else:
                 found = self.fetch()
                 self._sizer.record_read(found)
-                if found and self._suspect_lock.is_held:  # a suspect runs at once, and alone
+                # A suspect runs at once. The lock may outlast its suspect, so check that nothing is overtaken.
+                if found and self._suspect_lock.is_held and not waiting:
                     return found
             fetched = self.in_turn()
             if fetched or is_last:
@@ -167,7 +169,9 @@ class Fetcher:
         if counts[LOCKED] and any(item.leased_retry and item.outcome is LOCKED for item in items):
             self._retries.postpone()  # avoids a busy loop
         if counts[RETRY] or counts[PARKED]:
-            self._limits.check_within(self._retries.poll_soon(self._idle))
+            delay = self._retries.poll_soon(self._idle)
+            if any(item.failure and item.failure.requested_delay is None for item in items):  # others do not count
+                self._limits.check_within(delay)
         if counts[DEAD]:
             self._limits.check_within(0)
         if not self._sequencer:

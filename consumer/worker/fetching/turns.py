@@ -18,6 +18,8 @@ from outbox.transport import Delivery, topic_of
 RETRIES: Final = ":retries"
 #: The processing time after which a source lets the others go first.
 _TURN_SECONDS = 0.25
+#: The longest that a source sits out for one overdraft, so that a long job does not stop its queue for as long again.
+_MAX_SECONDS = 30.0
 
 
 def source_of(delivery: Delivery) -> str:
@@ -39,7 +41,8 @@ class Turns:
 
     def charge(self, items: Iterable[Item]) -> None:
         for item in items:
-            self._seconds[source_of(item.delivery)] += item.seconds
+            source = source_of(item.delivery)
+            self._seconds[source] = min(self._seconds[source] + item.seconds, _MAX_SECONDS)
 
     def start_round(self) -> None:
         """Call when only the spent sources may have work. At least one of them gets a new turn.

@@ -83,6 +83,7 @@ class SerialDispatcher(Dispatcher):
         if any(each.count > SUSPECT_AFTER for each in claimed(self._deliveries.of(FETCHED))):
             self._deliveries.release(FETCHED)
         self._release_unstarted()
+        self._context.suspect_lock.release()
         if self._deliveries.has(FETCHED):
             self._renewal.start()
         self._deliveries.acknowledge()

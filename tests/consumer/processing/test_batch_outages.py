@@ -58,6 +58,20 @@ def batch(size):
     return [delivery("e", n, key=f"k{n:02}") for n in range(size)]
 
 
+def test_probe_keeps_the_order_of_a_key(bank, build, monkeypatch):
+    monkeypatch.setattr("consumer.processing.failures.recovery.choice", lambda items: items[-1])
+    calls = []
+
+    def fail_once(events, session):
+        calls.append([event.payload for event in events])
+        if len(calls) == 1:
+            raise TimeoutError
+
+    events = [delivery("e", n, key=key) for n, key in enumerate("aabb")]
+    assert build(fail_once).process(events) == [APPLIED] * 4
+    assert calls == [[0, 1, 2, 3], [2], [0], [1, 3]]
+
+
 def test_batch_stays_whole_through_an_outage(bank, build):
     lookup = Lookup(is_down=True)
     started = build(lookup)

@@ -9,10 +9,12 @@ import pytest
 from consumer import Consumer, Order, Retry, RetryLater
 from consumer.ledger import LeasedRetry
 from consumer.processing.outcomes import Item
+from consumer.worker.deliveries import FETCHED, PREFETCHED
 from consumer.worker.fetching.turns import RETRIES, Turns
 from outbox import clock
 from outbox.envelope import uuid7
 from outbox.transport import Delivery
+from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
 
 IMPORT = Delivery("imports:3", "1-0", {})
@@ -55,6 +57,16 @@ def test_source_without_work_saves_no_time():
     assert turns.spent == {"payments"}
 
 
+def test_long_job_does_not_stop_its_source_for_as_long_again():
+    turns = Turns()
+    run(turns, RETRY, 3600)
+    for _ in range(30):
+        assert RETRIES in turns.spent
+        run(turns, PAYMENT, 1)
+        turns.start_round()
+    assert turns.spent == set()
+
+
 def add(harness, topic, type, numbers):
     with harness.redis.pipeline() as pipeline:
         for n in numbers:
@@ -94,6 +106,7 @@ def test_quick_topic_gets_as_much_time_as_a_slow_call_took(harness, monkeypatch,
     skewed = SimpleNamespace(monotonic=lambda: clock.monotonic() + 1000 * len(calls))
     monkeypatch.setattr("consumer.processing.runner.clock", skewed)
     monkeypatch.setattr("consumer.worker.batch_size.clock", skewed)
+    monkeypatch.setattr("consumer.worker.fetching.turns._MAX_SECONDS", 1000)
     gate = harness.gate()
 
     def take_1000_seconds():
@@ -116,6 +129,25 @@ def test_slow_source_does_not_keep_every_handler(harness, source, order):
     calls = len(slow)
     assert calls < 80
     eventually(lambda: len(slow) > calls + 2)
+
+
+@pytest.mark.long
+def test_suspect_lock_lets_no_event_overtake_one_that_waits_for_its_turn(harness, monkeypatch):
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.fetching.turns._TURN_SECONDS", 1e-9)
+    monkeypatch.setattr("consumer.worker.fetching.reader._PREFETCH_ABOVE", 1)
+    consumer = Consumer("ledger", topics=["imports", "payments"])
+    applied = []
+    consumer.on("imported")(lambda event, session: applied.append(event.payload))
+    add(harness, "imports", "imported", range(8))
+    worker = harness.worker(consumer, batch_size=4, claim_seconds=600)
+    eventually(worker.run_once)
+    worker._fetcher.wait_for_prefetch()
+    assert worker._deliveries.has(FETCHED)
+    assert worker._deliveries.has(PREFETCHED)
+    worker._suspect_lock.acquire()  # as when an outage interrupts a poll for suspects
+    drain(worker, 7)
+    assert applied == list(range(8))
 
 
 @pytest.mark.long
