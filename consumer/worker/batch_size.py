@@ -117,6 +117,8 @@ class BatchSizer:
         single_calls = sum(item.is_single for item in finished)
         if single_calls:
             self.timed_size = max(1, int(single_calls * _BATCH_SECONDS / max(handler_seconds, 1e-6)))
+        elif finished:  # the time of earlier single events must not keep batches small
+            self.timed_size = min(4 * self.timed_size, self._maximum)
         if finished and finished[0].leased_retry:
             self._retry_limit = 4 * self.timed_size if single_calls else self._maximum
         if self._jobs:

@@ -290,7 +290,7 @@ def check_presence(router: Router, consumer: str) -> Iterator[Finding]:
             presence.probe()
     except TransportError as refusal:  # a proxy may refuse by closing the connection, which must not stop a start
         what = f"a dead worker's events wait for CONSUMER_CLAIM_SECONDS ({one_line(refusal)})"
-        do = "Apply the output of `outbox acl` again, or allow INFO, SUBSCRIBE, PUBLISH and PUBSUB NUMSUB."
+        do = "Apply the output of `outbox acl` again. Running workers use the new rules within 20 seconds."
         yield warning("redis-takeover", what, do)
     else:
         yield ok("redis-takeover", "workers can detect a dead worker at once")

@@ -21,6 +21,7 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.posix import register_at_fork
 from outbox.scheduler import Timer
+from outbox.telemetry.repeats import Throttle
 from outbox.transport.presence import Announcement, Presence
 
 _log = Logger("consumer.worker")
@@ -33,8 +34,8 @@ _MISSES = 3
 _SUPERVISED_MISSES = 30
 #: Interval for reading the announcements without a notification. It reveals a connection that was lost silently.
 _READ_SECONDS = 60.0
-#: Delay after Redis has refused a command. The server logs each denial.
-_REFUSED_SECONDS = 300.0
+#: Delay after Redis has refused a command. The server logs each denial, but a corrected ACL should take effect soon.
+_REFUSED_SECONDS = 20.0
 
 
 class PeerWatch:
@@ -63,6 +64,7 @@ class PeerWatch:
         self._dead: list[Announcement] = []
         self._next_check = Timer()
         self._next_read = Timer()
+        self._refusal_log = Throttle()
         self._closed = threading.Event()
         self._announcing = threading.Lock()  # prevents an announcement after `close` has deleted it
         self._thread: threading.Thread | None = None
@@ -120,7 +122,8 @@ class PeerWatch:
         """Log a failure, and return the seconds until the next attempt."""
         if isinstance(error, StreamUnusable):
             text = "a dead worker's events will wait for CONSUMER_CLAIM_SECONDS: %s; run `consumer doctor`"
-            _log.info(text, error, extra={"action": "presence_refused"})
+            if self._refusal_log.allows():
+                _log.info(text, error, extra={"action": "presence_refused"})
             return _REFUSED_SECONDS
         _log.debug("cannot check the other workers: %s", error)  # the worker's loop reports outages
         return _CHECK_SECONDS

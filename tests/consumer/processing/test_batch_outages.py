@@ -3,7 +3,7 @@
 import pytest
 
 from consumer import Consumer, Order, Retry
-from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY, STALE
+from consumer.processing.outcomes import APPLIED, DUPLICATE, RETRY, STALE, Item
 from consumer.worker.batch_size import BatchSizer
 from tests.consumer.processing.application import Application, processor
 from tests.support.bank import delivery
@@ -70,6 +70,18 @@ def test_probe_keeps_the_order_of_a_key(bank, build, monkeypatch):
     events = [delivery("e", n, key=key) for n, key in enumerate("aabb")]
     assert build(fail_once).process(events) == [APPLIED] * 4
     assert calls == [[0, 1, 2, 3], [2], [0], [1, 3]]
+
+
+def test_slow_single_event_does_not_keep_batches_small():
+    consumer = Consumer("bank", topics=["bank"])
+    consumer.on("single")(lambda event, session: None)
+    consumer.on_batch("e")(lambda events, session: None)
+    sizer = BatchSizer(60, lambda: 1, after_crash=False, jobs=False)
+    sizes = []
+    for type, seconds in [("single", 5), ("e", 0), ("e", 0), ("e", 0)]:
+        sizer.end([Item(delivery(type, 1), handler=consumer.handler(type), outcome=APPLIED)], seconds)
+        sizes.append(sizer.batch)
+    assert sizes == [1, 4, 16, 60]
 
 
 def test_batch_stays_whole_through_an_outage(bank, build):
