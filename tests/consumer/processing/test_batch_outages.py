@@ -78,7 +78,7 @@ def test_slow_single_event_does_not_keep_batches_small():
     consumer.on_batch("e")(lambda events, session: None)
     sizer = BatchSizer(60, lambda: 1, after_crash=False, jobs=False)
     sizes = []
-    for type, seconds in [("single", 5), ("e", 0), ("e", 0), ("e", 0)]:
+    for type, seconds in [("single", 86_400), ("e", 0), ("e", 0), ("e", 0)]:
         sizer.end([Item(delivery(type, 1), handler=consumer.handler(type), outcome=APPLIED)], seconds)
         sizes.append(sizer.batch)
     assert sizes == [1, 4, 16, 60]
