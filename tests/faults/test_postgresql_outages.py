@@ -83,6 +83,7 @@ def test_status_and_doctor_time_out_when_postgresql_hangs(
     assert operations.status(harness.settings()).relays == 0
 
 
+@pytest.mark.core
 @pytest.mark.long
 def test_delivery_survives_postgresql_restarts_and_terminated_backends(
     stack: ExitStack, postgres: PostgresServer, own_valkey: Callable[..., ValkeyServer], tmp_path: Path

@@ -36,6 +36,7 @@ def start_blocked(site: ConsumerHarness, **environment: str):
     return start(site, GATE=str(site.folder / "gate"), **environment)
 
 
+@pytest.mark.core
 @both
 def test_replacement_with_the_same_name_takes_the_claims(site):
     victim = start_blocked(site, CONSUMER_PROCESS_NAME="pod-0")
@@ -47,6 +48,21 @@ def test_replacement_with_the_same_name_takes_the_claims(site):
     replacement.terminate()
     assert replacement.wait(60) == 0
     assert not site.redis.exists(PRESENCE)
+
+
+def test_frozen_worker_keeps_its_claims(site):
+    """A stopped process runs no code, like one whose handler holds the GIL."""
+    frozen = start_blocked(site, CONSUMER_PROCESS_NAME="frozen")
+    site.add(1)
+    eventually(lambda: start_counts(site))
+    frozen.send_signal(signal.SIGSTOP)
+    start(site)
+    start(site).kill()
+    eventually(lambda: site.redis.hlen(PRESENCE) < 3)  # the later death was detected
+    assert site.redis.hlen(PRESENCE) == 2
+    assert site.owners() == {b"frozen": 1}
+    frozen.kill()
+    site.settled(1)
 
 
 def test_standby_takes_the_lane_although_a_forked_child_survives(site):

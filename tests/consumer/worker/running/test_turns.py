@@ -99,6 +99,7 @@ def start_slow_source(harness, source, order, wait, **options):
     return slow, quick
 
 
+@pytest.mark.core
 @pytest.mark.long
 @each_slow_source
 def test_quick_topic_gets_as_much_time_as_a_slow_call_took(harness, monkeypatch, source, order):
