@@ -361,6 +361,7 @@ def pages() -> list[Path]:
         "docs/explanation/comparison.md",
         "docs/explanation/evidence.md",
         "docs/operations/scaling-out.md",
+        "tests/results.md",
     )
     return [*sorted(PAGES.glob("*.md")), *map(ROOT.joinpath, others)]
 

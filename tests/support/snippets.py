@@ -9,10 +9,11 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-_CONTRIBUTOR_PAGES = ("CONTRIBUTING.md", "INTERNALS.md", "tests/README.md", "benchmarks/README.md")
+_CONTRIBUTOR_PAGES = ("CONTRIBUTING.md", "INTERNALS.md", "tests/README.md", "tests/results.md", "benchmarks/README.md")
 PAGES = [
     ROOT / "README.md",
     ROOT / "SECURITY.md",
+    ROOT / "examples/README.md",
     *(ROOT / name for name in _CONTRIBUTOR_PAGES),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
