@@ -9,7 +9,14 @@ from pathlib import Path
 
 from tests.support.paths import ROOT
 
-_CONTRIBUTOR_PAGES = ("CONTRIBUTING.md", "INTERNALS.md", "tests/README.md", "tests/results.md", "benchmarks/README.md")
+_CONTRIBUTOR_PAGES = (
+    "CONTRIBUTING.md",
+    "INTERNALS.md",
+    "tests/README.md",
+    "tests/results.md",
+    "tests/security.md",
+    "benchmarks/README.md",
+)
 PAGES = [
     ROOT / "README.md",
     ROOT / "SECURITY.md",
