@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import queue
 import random
+import threading
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -32,16 +32,19 @@ class Stop:
     """A signal-safe stop flag for a single waiting thread.
 
     `threading.Event` is unsafe in a signal handler, because the interrupted thread may hold its lock.
+    `queue.SimpleQueue` is unsafe with a timeout: on Python 3.11, `get` never returns if the time ends before it blocks.
     """
 
     def __init__(self) -> None:
         self._stopped = False
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._wake = threading.Lock()  # held until a stop is requested
+        self._wake.acquire()
 
     def set(self) -> None:
         """Request a stop."""
         self._stopped = True
-        self._wake.put(None)  # documented as reentrant
+        with contextlib.suppress(RuntimeError):  # an earlier request has released it
+            self._wake.release()
 
     def is_set(self) -> bool:
         """Return whether a stop was requested."""
@@ -50,8 +53,7 @@ class Stop:
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds` for a stop request, and return whether there is one."""
         if not self._stopped:
-            with contextlib.suppress(queue.Empty):
-                self._wake.get(timeout=seconds)
+            self._wake.acquire(timeout=seconds)
         return self._stopped
 
 

@@ -70,7 +70,7 @@ class WorkerPool:
         if len(self.workers) == 1:
             self.workers[0].run()
             return
-        results: queue.SimpleQueue[BaseException | None] = queue.SimpleQueue()
+        results = queue.Queue[BaseException | None]()
 
         def work(name: str, worker: Worker) -> None:
             try:

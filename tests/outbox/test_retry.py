@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from functools import partial
 
 import psycopg
@@ -91,3 +92,18 @@ def test_stop_during_an_outage_does_not_log_recovery(caplog: pytest.LogCaptureFi
         )
         actions = [vars(record)["action"] for record in caplog.records]
         assert actions == (["test_waits"] if stops else ["test_waits", "test_goes_on"])
+
+
+def test_wait_returns_although_its_time_has_passed_before_it_blocks():
+    results = []
+    thread = threading.Thread(target=lambda: results.extend(Stop().wait(1e-6) for _ in range(5000)), daemon=True)
+    thread.start()
+    thread.join(20)
+    assert results == [False] * 5000
+
+
+def test_repeated_stop_requests_end_every_wait():
+    stopping = Stop()
+    threading.Timer(0.01, lambda: (stopping.set(), stopping.set(), stopping.set())).start()
+    assert stopping.wait(3600)
+    assert stopping.wait(3600)

@@ -24,7 +24,6 @@ import gc
 import logging
 import math
 import os
-import queue
 import selectors
 import sys
 import threading
@@ -48,6 +47,7 @@ from outbox.errors import HandlerTimeout
 from outbox.posix import register_at_fork
 from outbox.postgres import traffic
 from outbox.postgres import watchdog as connection_watchdog
+from outbox.retry import Stop
 
 T = TypeVar("T")
 
@@ -105,7 +105,7 @@ class _TimedCall:
         self._worker = threading.get_ident()
         self._winner: dict[str, str] = {}  # its key "first" holds the winner of the race: "end" or "time"
         self._ended = False  # the call has finished
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # tells the watchdog so at once
+        self._wake = Stop()  # tells the watchdog so at once
         self._released = False  # the watchdog has stopped interrupting
 
     @property
@@ -141,7 +141,7 @@ class _TimedCall:
         _thread.call = None
         deadlines.cancel(self._expire)
         if self._winner.setdefault("first", "end") == "time":
-            self._wake.put(None)
+            self._wake.set()
             while not self._released:
                 time.sleep(_RELEASE_POLL_SECONDS)
             discard_interrupt()
@@ -176,8 +176,7 @@ class _TimedCall:
                     has_killed = True
                     self.processes.kill()
                 cancel_statement(self._raw)
-                with suppress(queue.Empty):
-                    self._wake.get(timeout=TICK_SECONDS)
+                self._wake.wait(TICK_SECONDS)
                 if clock.monotonic() >= overdue_at and not self._ended:
                     overdue_at = math.inf
                     deadlines.call_logging_errors(self._overdue)
