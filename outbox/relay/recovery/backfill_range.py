@@ -93,7 +93,8 @@ class BackfillRange:
         if request.mode == "count":
             if request.through is None:
                 others = [seq for name, seq in stream.acked.items() if name != self.consumer]
-                self.through = min(others, default=0)
+                # Batches that await republication will still reach the group.
+                self.through = min(min(others, default=0), max(finished, published))
             else:
                 self.through = request.through
         elif request.through is not None and self._position and self._position == request.after:

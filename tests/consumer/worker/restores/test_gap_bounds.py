@@ -221,6 +221,27 @@ def test_oversized_batch_label_does_not_stop_acknowledgements(scene):
     assert scene.redis.xpending(scene.outbox.key(), "ledger")["pending"] == 0
 
 
+def test_events_that_await_republication_are_not_reported_as_skipped(scene, caplog):
+    first = Consumer("first", topics=[TOPIC])
+    first.ignore("credited")
+    workers = [scene.worker(scene.database(), first), scene.worker()]
+    for worker in workers:
+        worker.run_once()
+    ids = scene.outbox.write(3)
+    acknowledged = "SELECT coalesce(max(acked), 0) FROM outbox_group WHERE name = 'first'"
+    run_until(scene, workers[:1], lambda: scene.outbox.one(acknowledged))
+    flush_redis(scene)
+
+    def is_counted():  # the relay replies before it has noticed the loss
+        workers[1].run_once()
+        scene.relay._backfills.run_due()
+        return all(gap.events for gap in gaps(scene) if gap.state == "skipped")
+
+    eventually(is_counted, 60)
+    run_until(scene, workers, lambda: scene.production.effects() == sorted(ids))
+    assert "gap_skipped" not in actions(caplog)
+
+
 def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(scene):
     workers, _ = start_late(scene)
     dismiss(scene, "skipped")
