@@ -68,7 +68,7 @@ class Fetcher:
             context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
         )
         self._scanner = self._sequencer or self._reclaimer
-        self._turns = Turns()
+        self._turns = Turns(context.settings.concurrency)
         self._reclaimed_from: set[str] = set()  # the sources of the last reclaimed page
         self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next

@@ -18,7 +18,7 @@ from outbox.transport import Delivery, topic_of
 RETRIES: Final = ":retries"
 #: The processing time after which a source lets the others go first.
 _TURN_SECONDS = 0.25
-#: The longest that a source sits out for one overdraft, so that a long job does not stop its queue for as long again.
+#: The most that one call is charged, so that a long job does not stop its queue for as long again.
 _MAX_SECONDS = 30.0
 
 
@@ -31,7 +31,8 @@ def source_of(delivery: Delivery) -> str:
 class Turns:
     """The time that each source has used in the current round."""
 
-    def __init__(self) -> None:
+    def __init__(self, concurrency: int) -> None:
+        self._max_seconds = concurrency * _MAX_SECONDS  # the items of a batch are charged one by one
         self._seconds = defaultdict[str, float](float)
 
     @property
@@ -42,7 +43,8 @@ class Turns:
     def charge(self, items: Iterable[Item]) -> None:
         for item in items:
             source = source_of(item.delivery)
-            self._seconds[source] = min(self._seconds[source] + item.seconds, _MAX_SECONDS)
+            used = self._seconds[source] + min(item.seconds, _MAX_SECONDS)
+            self._seconds[source] = min(used, self._max_seconds)
 
     def start_round(self) -> None:
         """Call when only the spent sources may have work. At least one of them gets a new turn.

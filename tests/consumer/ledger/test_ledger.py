@@ -10,7 +10,17 @@ from typing import Any
 
 import pytest
 
-from consumer.ledger import Connection, DeadLetter, Entity, Ledger, Operations, ScheduledRetry, Selection, statements
+from consumer.ledger import (
+    Connection,
+    DeadLetter,
+    Entity,
+    Ledger,
+    Operations,
+    ScheduledRetry,
+    Selection,
+    retries,
+    statements,
+)
 from consumer.ledger.origins import Origin
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope, uuid7
@@ -75,6 +85,16 @@ def test_the_requirement_of_an_unsubscribed_topic_expires(connect: Callable[[], 
     assert OURS.retention.register(connection, 3600, {TOPIC: (None, 0)}) == []
     rows = connection.execute("SELECT consumer, topic FROM public.consumer_retention ORDER BY consumer").fetchall()
     assert rows == [("ours", TOPIC), ("theirs", other)]
+
+
+def test_count_of_retries_passes_over_a_bounded_number_of_postponed_events(connect, monkeypatch):
+    connection = connect()
+    schedule(OURS, connection, "failed", 60, *map(event, range(1, 6)))
+    connection.execute("UPDATE public.message_failures SET error_class = %s", [retries.POSTPONED])
+    schedule(OURS, connection, "failed", 120, event(6))
+    assert OURS.retries.count(connection, 1).total() == 1
+    monkeypatch.setattr(retries, "_UNCOUNTED_ROWS", 2)
+    assert OURS.retries.count(connection, 1).total() == 0
 
 
 def test_consumers_sharing_tables_are_isolated(connect: Callable[[], Connection]) -> None:

@@ -172,3 +172,6 @@ def test_worker_with_an_earlier_acl_works_unannounced_and_the_doctor_warns(site)
     site.settled(1)
     eventually(lambda: "will wait for CONSUMER_CLAIM_SECONDS" in site.output())
     assert not site.redis.exists(PRESENCE)
+
+    site.redis.execute_command(*command)  # takes effect without a restart
+    eventually(lambda: site.redis.exists(PRESENCE), 60)

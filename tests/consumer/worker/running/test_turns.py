@@ -1,6 +1,7 @@
 """Topics and retries share a worker's time, and postponed events do not stop its reading."""
 
 import time
+from contextlib import suppress
 from itertools import product
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from consumer.worker.deliveries import FETCHED, PREFETCHED
 from consumer.worker.fetching.turns import RETRIES, Turns
 from outbox import clock
 from outbox.envelope import uuid7
+from outbox.errors import DatabaseUnavailable
 from outbox.transport import Delivery
 from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
@@ -36,7 +38,7 @@ def run(turns, delivery, seconds):
 
 def test_busy_sources_get_equal_time():
     costs = {"imports": (IMPORT, 0.7), "payments": (PAYMENT, 0.02), RETRIES: (RETRY, 30.0)}
-    turns = Turns()
+    turns = Turns(1)
     used = dict.fromkeys(costs, 0.0)
     while used[RETRIES] < 100:
         for source in costs.keys() - turns.spent:
@@ -48,7 +50,7 @@ def test_busy_sources_get_equal_time():
 
 
 def test_source_without_work_saves_no_time():
-    turns = Turns()
+    turns = Turns(1)
     for _ in range(100):
         run(turns, IMPORT, 1)
         turns.start_round()
@@ -57,10 +59,16 @@ def test_source_without_work_saves_no_time():
     assert turns.spent == {"payments"}
 
 
-def test_long_job_does_not_stop_its_source_for_as_long_again():
-    turns = Turns()
-    run(turns, RETRY, 3600)
-    for _ in range(30):
+@pytest.mark.parametrize(
+    ("concurrency", "durations", "absence"),
+    [(1, [3600], 30), (20, [3600], 30), (1, [9] * 400, 30), (20, [10] * 20, 200)],
+    ids=["long job", "long job beside free handlers", "long batch", "concurrent calls"],
+)
+def test_source_sits_out_for_at_most_30_seconds_per_call(concurrency, durations, absence):
+    turns = Turns(concurrency)
+    for seconds in durations:
+        run(turns, RETRY, seconds)
+    for _ in range(absence):
         assert RETRIES in turns.spent
         run(turns, PAYMENT, 1)
         turns.start_round()
@@ -149,6 +157,43 @@ def test_suspect_lock_lets_no_event_overtake_one_that_waits_for_its_turn(harness
     worker._suspect_lock.acquire()  # as when an outage interrupts a poll for suspects
     drain(worker, 7)
     assert applied == list(range(8))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("order", [Order.ANY, Order.KEY])
+@pytest.mark.parametrize("fault", ["stop", "death", "lost connections"])
+def test_events_that_wait_for_their_turn_survive_a_fault(harness, monkeypatch, order, fault):
+    monkeypatch.setattr("consumer.worker.batch_size._OVERRUN_SECONDS", 0)
+    monkeypatch.setattr("consumer.worker.fetching.turns._TURN_SECONDS", 1e-9)
+    consumer = Consumer("ledger", topics=["imports", "payments"])
+    applied = []
+    for type in ("imported", "paid"):
+        consumer.on(type, order=order)(lambda event, session: applied.append(event.payload))
+    add(harness, "imports", "imported", range(8))
+    add(harness, "payments", "paid", range(8, 16))
+    worker = harness.worker(consumer, batch_size=8, claim_seconds=1)
+    eventually(worker.run_once)
+    worker._fetcher.wait_for_prefetch()
+    assert len(worker._fetcher.in_turn()) < len(worker._deliveries.of(FETCHED))
+    if fault == "lost connections":
+        harness.sql.execute(
+            "SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+    else:
+        if fault == "death":  # nothing is handed back
+            monkeypatch.setattr(worker, "_leave_groups", lambda: None)
+        worker.close()
+        worker = harness.worker(consumer, claim_seconds=1)
+
+    def is_finished():
+        with suppress(DatabaseUnavailable):
+            worker.run_once()
+        return len(applied) >= 16 and not (harness.pending(stream="imports") or harness.pending(stream="payments"))
+
+    eventually(is_finished)
+    assert sorted(applied) == list(range(16))
+    assert harness.outcomes() == {"applied": 16}
 
 
 @pytest.mark.long
