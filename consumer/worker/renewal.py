@@ -23,6 +23,8 @@ _log = Logger("consumer.claims")
 _RENEWALS = 3
 #: Delay after a failure.
 _RETRY_SECONDS = 1.0
+#: A thread ends after this long without deliveries, so that it does not keep alive a worker that was never closed.
+_IDLE_SECONDS = 60.0
 _OUTAGES = TransportError, DatabaseUnavailable, StaleConsumer
 
 
@@ -49,10 +51,9 @@ class Renewal:
         self._is_stalled = is_stalled
         self._was_suspended = False  # at the last renewal of the claims
         self._lost: set[tuple[str, str]] = set()  # stream and receipt of the lost claims that were already logged
-        self._closed = threading.Event()
-        self._redis = _Tasks("renew-claims", deliveries, self._closed)
-        self._postgres = _Tasks("renew-leases", deliveries, self._closed)
-        self._checkpoints = _Tasks("renew-checkpoints", deliveries, self._closed)
+        self._redis = _Tasks("renew-claims", deliveries)
+        self._postgres = _Tasks("renew-leases", deliveries)
+        self._checkpoints = _Tasks("renew-checkpoints", deliveries)
         seconds = context.settings.claim_seconds / _RENEWALS
         self._redis.every(seconds, "renew claims", self._renew_claims)
         self._checkpoints.every(
@@ -73,7 +74,7 @@ class Renewal:
 
     def start(self) -> None:
         """Call after fetching deliveries."""
-        if self._was_suspended and not self._is_stalled():  # the thread may have ended before it saw the progress
+        if self._was_suspended and not self._is_stalled():  # the thread may be idle, and so miss the progress
             self._was_suspended = False
         self._redis.start()
         self._postgres.start()
@@ -81,7 +82,9 @@ class Renewal:
 
     def close(self) -> None:
         """Stop permanently. A task in progress is not awaited."""
-        self._closed.set()
+        self._redis.close()
+        self._postgres.close()
+        self._checkpoints.close()
 
     def _touch_checkpoints(self) -> None:
         if self._deliveries.has(RUNNING):
@@ -116,15 +119,19 @@ class Renewal:
 
 
 class _Tasks:
-    """Periodic tasks in a thread that exists only while deliveries are owned."""
+    """Periodic tasks that run in a thread while deliveries are owned.
 
-    def __init__(self, name: str, deliveries: Deliveries, closed: threading.Event) -> None:
+    Without deliveries, the thread blocks until `start`. Starting a new one would delay each event that arrives singly.
+    """
+
+    def __init__(self, name: str, deliveries: Deliveries) -> None:
         self._name = name
         self._deliveries = deliveries
         self._scheduler = Scheduler()
-        self._thread: threading.Thread | None = None
-        self._lock = threading.Lock()
-        self._closed = closed
+        self._changed = threading.Condition()  # guards the next three
+        self._has_thread = False
+        self._is_active = False  # deliveries were owned at the last check, or have been fetched since
+        self._is_closed = False
 
     def every(self, seconds: float, purpose: str, task: Callable[[], None]) -> None:
         def attempt() -> float | None:
@@ -132,7 +139,7 @@ class _Tasks:
                 task()
             except Exception as error:
                 text = "cannot %s; will retry: %s"
-                if self._closed.is_set() or isinstance(error, _OUTAGES):
+                if self._is_closed or isinstance(error, _OUTAGES):
                     _log.debug(text, purpose, error, extra={"action": "not_renewed"})
                 else:
                     _log.error(text, purpose, error, extra={"action": "not_renewed"}, exc_info=error)
@@ -142,17 +149,36 @@ class _Tasks:
         self._scheduler.every(seconds, attempt)
 
     def start(self) -> None:
-        with self._lock:
-            if self._thread is None:
-                self._scheduler.postpone()
-                thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-                thread.start()
-                self._thread = thread
+        with self._changed:
+            if self._is_active or self._is_closed:
+                return
+            self._scheduler.postpone()
+            if not self._has_thread:
+                threading.Thread(target=self._run, name=self._name, daemon=True).start()
+                self._has_thread = True
+            self._is_active = True
+            self._changed.notify()
+
+    def close(self) -> None:
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
 
     def _run(self) -> None:
-        while not self._closed.wait(self._scheduler.due_at - clock.monotonic()):
-            with self._lock:
-                if not self._deliveries.has(RUNNING, *UNSTARTED):
-                    self._thread = None
-                    return
+        while self._wait_until_due():
             self._scheduler.run_due()
+
+    def _wait_until_due(self) -> bool:
+        """Wait until a task is due while deliveries are owned. Return False if the thread must end instead."""
+        with self._changed:
+            while not self._is_closed:
+                if not self._is_active:
+                    self._changed.wait(_IDLE_SECONDS)
+                if not self._is_active or self._is_closed:
+                    break
+                self._changed.wait(self._scheduler.due_at - clock.monotonic())  # only `close` ends it early
+                self._is_active = not self._is_closed and self._deliveries.has(RUNNING, *UNSTARTED)
+                if self._is_active:
+                    return True
+            self._has_thread = False
+            return False

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from consumer import Consumer
+from consumer.worker.deliveries import Deliveries
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Claim, MemoryTransport
 from tests.support.clocks import advance_clock, clock_ahead
@@ -86,11 +87,41 @@ def one_per_fetch(monkeypatch):
     monkeypatch.setattr("consumer.worker.batch_size.FETCH_BYTES", 0)
 
 
+@pytest.fixture
+def no_idle_threads(monkeypatch):
+    monkeypatch.setattr("consumer.worker.renewal._IDLE_SECONDS", 0)
+
+
 def logged_losses(caplog):
     return [record.lost for record in caplog.records if getattr(record, "action", None) == "claim_lost"]
 
 
-def test_renewal_thread_runs_only_while_deliveries_are_owned(busy):
+def test_idle_renewal_thread_blocks_and_serves_the_next_deliveries(busy, monkeypatch):
+    def has(deliveries, *states):
+        is_owned = original(deliveries, *states)
+        if threading.current_thread() in threads:
+            checks.append(is_owned)
+        return is_owned
+
+    checks, original = [], Deliveries.has
+    monkeypatch.setattr("consumer.worker.renewal._IDLE_SECONDS", 3600)
+    busy.begin()
+    threads = busy.threads()
+    monkeypatch.setattr(Deliveries, "has", has)
+    for idle_periods in range(1, 4):
+        assert busy.finish() == {"applied": 3}
+        eventually(lambda count=idle_periods: checks.count(False) == count)
+        owned = busy.begin()
+        assert busy.next_renewal() == [delivery.receipt for delivery in owned]
+        assert busy.threads() == threads
+    assert checks.count(False) == 3
+    busy.finish()
+    eventually(lambda: checks.count(False) == 4)
+    busy.worker.close()
+    eventually(lambda: not busy.threads())
+
+
+def test_renewal_thread_ends_after_a_long_idle_time_and_starts_again(busy, no_idle_threads):
     for _ in range(3):
         owned = busy.begin()
         assert busy.next_renewal() == [delivery.receipt for delivery in owned]
@@ -144,7 +175,7 @@ def test_lost_claims_are_logged_once_and_not_retaken(busy, caplog):
     eventually(lambda: logged_losses(caplog) == [1, 2, 1])
 
 
-def test_delivery_acknowledged_during_a_renewal_is_no_lost_claim(busy, caplog, monkeypatch):
+def test_delivery_acknowledged_during_a_renewal_is_no_lost_claim(busy, caplog, monkeypatch, no_idle_threads):
     def finish_first(*_):
         finished.append(busy.finish())
         return []

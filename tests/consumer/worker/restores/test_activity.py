@@ -68,6 +68,7 @@ def slow_handler(scene, *, is_async=False, database=None, **settings):
 @pytest.mark.parametrize("mode", ["serial", "concurrent", "async", "joined", "pooled"])
 def test_worker_stays_active_during_a_slow_handler(scene, monkeypatch, mode):
     touches, url = count_calls(monkeypatch, CheckpointStore, "touch"), scene.production.url
+    earlier = set(threading.enumerate())
     with ExitStack() as stack:
         options = {"concurrency": 2 if mode == "concurrent" else 1, "is_async": mode == "async"}
         if mode == "joined":
@@ -86,7 +87,7 @@ def test_worker_stays_active_during_a_slow_handler(scene, monkeypatch, mode):
         before = touches()
         eventually(lambda: touches() > before + 1)
         assert refusal(staging).is_copy
-    eventually(lambda: "renew-checkpoints" not in {thread.name for thread in threading.enumerate()})
+    eventually(lambda: "renew-checkpoints" not in {thread.name for thread in set(threading.enumerate()) - earlier})
 
 
 @pytest.mark.long
