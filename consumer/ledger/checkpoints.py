@@ -4,7 +4,7 @@ Invariants:
 
 * A writer's ``seq`` only grows, and only in a database that has the writer's previous checkpoint.
 * A position is stored only in a database that has the checkpoint which was committed after the position was verified.
-* Each function is one transaction and one round trip, so a frozen worker holds no lock. Connections use autocommit.
+* Each write is one transaction and one round trip, so a frozen worker locks no row. Connections use autocommit.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -80,7 +80,7 @@ class Checkpoints(ConsumerQueries):
             extract(epoch FROM now() - max(refused_until))::float8
             FROM {{consumer_positions}} WHERE consumer = %(consumer)s
         """
-        [row] = self._transact(connection, statement, writers=uuid_array(writers))
+        [row] = self._run(connection, statement, {"consumer": self.consumer, "writers": uuid_array(writers)})
         server, seqs, elsewhere, positions, lasted_seconds, quiet_seconds = row
         refusal = None
         if lasted_seconds is not None:
@@ -132,7 +132,7 @@ class Checkpoints(ConsumerQueries):
                 SELECT coalesce(jsonb_object_agg(key, value), jsonb_build_object()) FROM jsonb_each(%(batches)s)
                 WHERE value > coalesce(newest_batches -> key, '-1')
             )
-            WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(previous)s RETURNING {_SERVER}
+            WHERE consumer = %(consumer)s AND writer = %(writer)s AND seq >= %(previous)s RETURNING server
         """
         rows = self._transact(
             connection, statement, writer=writer, previous=previous, seq=seq, batches=json.dumps(batches)
