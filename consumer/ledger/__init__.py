@@ -13,6 +13,7 @@
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).
+* `polls`: whether a worker's periodic statements can find anything.
 * `schedules`: the progress of periodic jobs (``consumer_schedules``).
 * `admission`: tasks that are unique or expire (``consumer_unique_calls``).
 * `session`: settings and identity of the database session.

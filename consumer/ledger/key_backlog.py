@@ -153,7 +153,7 @@ class KeyBacklog(ConsumerQueries):
             connection: In autocommit mode.
 
         Returns:
-            Whether any key is blocked.
+            Whether an event was made due.
         """
         statement = """
             WITH RECURSIVE heads AS (
@@ -177,6 +177,7 @@ class KeyBacklog(ConsumerQueries):
                     SELECT id FROM {message_failures}
                     WHERE id = ANY (ARRAY(SELECT id FROM states WHERE is_parked)) AND next_attempt_at IS NULL
                     FOR UPDATE SKIP LOCKED))
+                RETURNING 1
             ), removed AS (
                 DELETE FROM {consumer_key_backlog} WHERE ctid = ANY (ARRAY(
                     SELECT gone.ctid FROM states, LATERAL (
@@ -190,12 +191,14 @@ class KeyBacklog(ConsumerQueries):
                     WHERE is_gone))
                 RETURNING 1
             )
-            SELECT EXISTS (SELECT FROM states), EXISTS (SELECT FROM removed)
+            SELECT EXISTS (SELECT FROM woken), EXISTS (SELECT FROM removed)
         """
+        has_woken = False
         while True:  # a removal exposes a new first event
-            [(any_blocked, any_removed)] = self._run(connection, statement, {"consumer": self.consumer})
+            [(any_woken, any_removed)] = self._run(connection, statement, {"consumer": self.consumer})
+            has_woken |= bool(any_woken)
             if not any_removed:
-                return bool(any_blocked)
+                return has_woken
 
     def _parameters(self, ordering_key: OrderingKey) -> dict[str, object]:
         topic, key = ordering_key

@@ -40,6 +40,7 @@ from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
 from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.pausing.status_report import StatusReporter
+from consumer.worker.polling import Poller
 from consumer.worker.relay_watch import WATCH_SECONDS, RelayWatch, log_unpublished_topics
 from consumer.worker.renewal import Renewal
 from consumer.worker.restores.checkpoints import CHECKS_PER_TAKEOVER, Checkpointer
@@ -152,13 +153,14 @@ class Worker:
         processor.reporter.advise_on_parameters()
         self._state.begin(self._name)
         start_times = StartTimes(context, subscription)
-        self._gaps = gaps = GapTracker(context, subscription, start_times.of)
+        poller = Poller(context)
+        self._gaps = gaps = GapTracker(context, subscription, poller, start_times.of)
         self._checkpointer = Checkpointer(context, subscription, self._gap_opened)
         self._listing = WorkerListing(context, progress.calls, lambda: self._checkpointer.server)
         self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.barrier)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
-        self._limits = limits = FailureLimits(context, StatusReporter(context, outboxes))
+        self._limits = limits = FailureLimits(context, poller, StatusReporter(context, outboxes))
         self._lost_events = lost = LostEventTracker(context, subscription)
         self._fetcher = Fetcher(
             context,
@@ -169,6 +171,7 @@ class Worker:
             gaps,
             lost,
             lanes,
+            poller=poller,
             start_times=start_times,
             suspects=suspects,
         )

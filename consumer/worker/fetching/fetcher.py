@@ -19,6 +19,7 @@ from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.pausing.limits import FailureLimits
+from consumer.worker.polling import Poller
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
 from consumer.worker.start_times import StartTimes
@@ -45,6 +46,7 @@ class Fetcher:
         lost_events: LostEventTracker,
         lanes: LaneOwnership | None,
         *,
+        poller: Poller,
         start_times: StartTimes,
         suspects: bool,
     ) -> None:
@@ -55,13 +57,14 @@ class Fetcher:
         self._sizer = sizer
         self._subscription = subscription
         self._deliveries = deliveries
+        self._poller = poller
         self._limits = limits
         self._gaps = gaps
         self._lost_events = lost_events
         self._start_times = start_times
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
-        self._retries = RetryPoller(context, sizer, suspects)
+        self._retries = RetryPoller(context, poller, sizer, suspects)
         self._ticker = Ticker(context)
         self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
         self._sequencer = lanes and Sequencer(
@@ -209,7 +212,7 @@ class Fetcher:
             self._retries.poll_soon(idle=True)
         if RETRIES in self._turns.spent:
             return []
-        found = self._retries.lease(self._idle, self._scanner.due_at)
+        found = self._retries.lease(self._idle)
         self._deliveries.add(found)
         return found
 
@@ -226,7 +229,7 @@ class Fetcher:
         """
         if not self._subscription.is_open:
             return []
-        due = min(self._retries.due_at, self._ticker.due_at, self._deliveries.due_at)
+        due = min(self._poller.due_at, self._retries.due_at, self._ticker.due_at, self._deliveries.due_at)
         if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
             due = min(due, clock.monotonic() + self._settings.claim_seconds / 4)
         else:

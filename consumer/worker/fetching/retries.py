@@ -1,10 +1,18 @@
-"""Poll PostgreSQL for retries and parked events that are due."""
+"""Lease the retries and parked events that are due.
+
+After a lease that finds nothing, the next one is planned only if an event is due within CONSUMER_CHECK_SECONDS.
+Otherwise the worker's `Poller` watches for one.
+"""
 
 from __future__ import annotations
 
+import math
+
 from consumer.ledger import KEY_BLOCKED, LeasedRetry
+from consumer.ledger.polls import Findings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.polling import Poller
 from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
@@ -21,28 +29,28 @@ _LEASE_SECONDS = 0.25
 _READ_AHEAD = 256
 #: Minimum delay between sweeps of the blocked keys, as a multiple of the last sweep's duration.
 _SWEEP_DELAY_FACTOR = 10.0
-#: Interval between sweeps for a consumer that has neither Order.KEY handlers nor blocked keys.
-_UNUSED_SWEEP_SECONDS = 60.0
 
 
 class RetryPoller:
     """Leases due events, including suspected poison messages if `suspects` is set."""
 
-    def __init__(self, context: WorkerContext, sizer: BatchSizer, suspects: bool) -> None:
+    def __init__(self, context: WorkerContext, poller: Poller, sizer: BatchSizer, suspects: bool) -> None:
         self._settings = context.settings
         self._state = context.state
         self._pace = context.pace
         self._gateway = context.gateway
+        self._poller = poller
         self._sizer = sizer
         self._lease_suspects = suspects
         self._suspect_lock = context.suspect_lock
         self._token = context.token
-        self._timer = context.pace.timer(1)
+        self._timer = Timer()
         self._wake_timer = Timer()
         self._consumer = context.consumer
         self._ledger = context.gateway.ledger
         self._has_key_order = context.consumer.has_key_order
-        self._sweep_timer = Timer()
+        self._sweep_timer = Timer()  # while a key is blocked and no lease is due
+        self._sweep_delay = Timer()  # no sweep runs before it is due
         self._suspects_timer = Timer(clock.monotonic() + _SUSPECTS_SECONDS)
         self._takeover_end = Timer()  # until then, suspects do not wait for `_suspects_timer`
         # The lease must outlast an uninterruptible handler, so that its failure can be recorded.
@@ -50,38 +58,39 @@ class RetryPoller:
         self._lease_seconds = context.settings.claim_seconds
         if longest:
             self._lease_seconds += 2 * longest + 10
+        poller.subscribe(self._plan_from)
 
     @property
     def due_at(self) -> float:
-        """The monotonic time of the next poll."""
-        if self._pace.is_resting:
-            return self._timer.due_at
-        return min(self._timer.due_at, self._wake_timer.due_at)
+        """The monotonic time of the next lease, or of a statement that may make events due."""
+        found = self._poller.found
+        due_at = self._timer.due_at
+        if found.has_blocked_keys:
+            due_at = min(due_at, self._sweep_timer.due_at)
+        if found.has_waiting and not self._pace.is_resting:
+            due_at = min(due_at, self._wake_timer.due_at)
+        return due_at
 
     def postpone(self) -> None:
         self._timer.reset(self._settings.check_seconds)
 
     def poll_soon(self, idle: bool) -> float:
-        """Bring the next poll forward, and return its maximum delay in seconds."""
+        """Bring the next lease forward, and return its maximum delay in seconds."""
         delay = 0.0 if idle else _LEASE_SECONDS
         self._timer.trigger(delay)
         return delay
 
     def expect_suspects(self) -> None:
-        """Lease suspects without an interval for a while, because each retry that a dead worker had leased is one."""
+        """Lease now, and suspects without an interval for a while: each retry that a dead worker had leased is one."""
         self._takeover_end.reset(_SUSPECTS_SECONDS)
+        self._timer.trigger()
 
-    def lease(self, idle: bool, next_scan: float) -> list[Delivery]:
-        """Lease due events. `next_scan` is the monotonic time of the next reclaim scan."""
-        if self._wake_timer.is_due():
-            self._wake_timer.reset(_WAKE_SECONDS)
-            types = None if self._consumer.has_catch_all else self._consumer.types
-            digests = self._consumer.handler_table.payload_digests().values()
-            if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests):
-                self._timer.trigger()  # before a worker that cannot handle them parks them again
+    def lease(self, idle: bool) -> list[Delivery]:
+        """Lease due events."""
+        self._wake_handled()
+        has_swept = self._sweep()
         if not self._timer.is_due():
             return []
-        has_swept = self._sweep()
         is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
         suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
         count = self._sizer.retry_count
@@ -90,18 +99,11 @@ class RetryPoller:
         if suspects and not has_suspect:
             self._suspect_lock.release()
         if not found:
-            now = clock.monotonic()
-            interval = self._settings.check_seconds
-            next_poll = now + interval
-            if now < next_scan <= next_poll:  # share one wake-up with the scan
-                next_poll = next_scan
-            if seconds is not None:  # until the next retry is due
-                if idle and seconds < 0:  # an overdue row is locked, as by a slow retry: back off
-                    seconds = min(-seconds, _LEASE_SECONDS)
-                next_poll = min(next_poll, now + max(seconds, 0.0))
-            self._timer.due_at = next_poll
+            if idle and seconds is not None and seconds < 0:  # an overdue row is locked, as by a slow retry: back off
+                seconds = min(-seconds, _LEASE_SECONDS, self._settings.check_seconds)
+            self._plan(seconds)
             if self._has_key_order and not has_swept:
-                self._timer.due_at = min(self._timer.due_at, self._sweep_timer.due_at)
+                self._timer.due_at = min(self._timer.due_at, self._sweep_delay.due_at)
             return []
         self._state.leased(found[0].lease)
         if has_suspect:
@@ -113,17 +115,41 @@ class RetryPoller:
             self._timer.reset(min(self._settings.check_seconds, _LEASE_SECONDS))
         return list(found)
 
+    def _plan_from(self, found: Findings) -> None:
+        if self._timer.due_at == math.inf:
+            self._plan(found.due_seconds)
+
+    def _plan(self, due_seconds: float | None) -> None:
+        if due_seconds is None or due_seconds > self._settings.check_seconds:
+            self._timer.due_at = math.inf
+        else:
+            self._timer.reset(max(due_seconds, 0.0))
+
+    def _wake_handled(self) -> None:
+        """Wake the parked events that this worker can handle, if that is due."""
+        if not (self._poller.found.has_waiting and self._wake_timer.is_due()):
+            return
+        self._wake_timer.reset(_WAKE_SECONDS)
+        types = None if self._consumer.has_catch_all else self._consumer.types
+        digests = self._consumer.handler_table.payload_digests().values()
+        if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests):
+            self._timer.trigger()  # before a worker that cannot handle them parks them again
+
     def _sweep(self) -> bool:
         """Release the keys whose first event is gone, if that is due. Return whether it was."""
-        if not self._sweep_timer.is_due():
+        has_blocked_keys = self._poller.found.has_blocked_keys
+        if self._timer.is_due():  # this worker may have blocked a key since the last poll
+            is_needed = has_blocked_keys or self._has_key_order
+        else:
+            is_needed = has_blocked_keys and self._sweep_timer.is_due()
+        if not (is_needed and self._sweep_delay.is_due()):
             return False
         started = clock.monotonic()
-        any_blocked = self._gateway.query(self._ledger.key_backlog.sweep)
-        # Without Order.KEY handlers, only another release of the consumer can have blocked a key.
-        if self._has_key_order or any_blocked:
-            self._sweep_timer.reset((clock.monotonic() - started) * _SWEEP_DELAY_FACTOR)
-        else:
-            self._sweep_timer.reset(_UNUSED_SWEEP_SECONDS)
+        if self._gateway.query(self._ledger.key_backlog.sweep):
+            self._timer.trigger()
+        delay = (clock.monotonic() - started) * _SWEEP_DELAY_FACTOR
+        self._sweep_delay.reset(delay)
+        self._sweep_timer.reset(max(delay, self._settings.check_seconds))
         return True
 
     def _read_ahead(self, found: list[LeasedRetry]) -> list[LeasedRetry]:

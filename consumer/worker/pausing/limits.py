@@ -8,6 +8,7 @@ from consumer.handlers import Consumer
 from consumer.worker.context import WorkerContext
 from consumer.worker.pausing.operator import PausePoller
 from consumer.worker.pausing.status_report import StatusReporter
+from consumer.worker.polling import Poller
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import OperatorPause, Paused
@@ -30,13 +31,14 @@ def pauses_at_limits(consumer: Consumer) -> bool:
 class FailureLimits:
     """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
 
-    def __init__(self, context: WorkerContext, reporter: StatusReporter) -> None:
+    def __init__(self, context: WorkerContext, poller: Poller, reporter: StatusReporter) -> None:
         self._consumer = context.consumer
         self._settings = context.settings
         self._observe = context.observe
         self._gateway = context.gateway
+        self._poller = poller
         self._reporter = reporter
-        self._operator = PausePoller(context)
+        self._operator = PausePoller(context, poller)
         self._timer = Timer()
         self._status_log = Throttle(_REMIND_SECONDS)
         self._limit_log = Throttle(_REMIND_SECONDS)
@@ -49,10 +51,11 @@ class FailureLimits:
         return self._timer.due_at
 
     def check_within(self, seconds: float) -> None:
+        self._poller.poll_soon()
         self._timer.trigger(seconds)
 
     def is_paused_by_operator(self) -> bool:
-        """Return whether an operator has paused the consumer. Queries PostgreSQL at most twice per second."""
+        """Return whether an operator has paused the consumer. Runs the worker's poll, if that is due."""
         if self._operator.poll():
             self._timer.trigger()  # reports the change
         return self._operator.pause is not None
@@ -60,17 +63,17 @@ class FailureLimits:
     def is_paused(self) -> bool:
         """Return whether an operator or the dead letter limit pauses processing.
 
-        Also check the retry limit, which pauses reading, and write the status report, if that is due.
+        Call it before each fetch. It also runs the worker's poll, checks the retry limit, which pauses reading, and
+        writes the status report, if those are due.
         """
         settings = self._settings
+        self._poller.run_before_read()
         by_operator = self.is_paused_by_operator()
         if self._timer.is_due():
             self._timer.reset(LIMITS_SECONDS)
             limit = settings.dead_letter_limit
-            ledger = self._gateway.ledger
-            query = self._gateway.query
-            dead = query(ledger.dead_letters.count_recent, settings.dead_letter_window_seconds, limit)
-            waiting = query(ledger.retries.count, settings.max_waiting)
+            dead = self._count_dead_letters()
+            waiting = self._count_retries()
             before = self.too_many_dead, self.too_many_retries
             self.too_many_dead = self._must_pause(dead, limit, "dead_letters", "CONSUMER_DEAD_LETTER_LIMIT")
             self.too_many_retries = self._must_pause(waiting, settings.max_waiting, "waiting", "CONSUMER_MAX_WAITING")
@@ -85,6 +88,18 @@ class FailureLimits:
             self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
             self._reporter.report(reason, bool(dead or waiting), pause)
         return self.too_many_dead or by_operator
+
+    def _count_dead_letters(self) -> Counter[str | None]:
+        if not self._poller.found.has_recent_dead_letters:
+            return Counter()
+        count_recent = self._gateway.ledger.dead_letters.count_recent
+        settings = self._settings
+        return self._gateway.query(count_recent, settings.dead_letter_window_seconds, settings.dead_letter_limit)
+
+    def _count_retries(self) -> Counter[str | None]:
+        if not self._poller.found.has_waiting:
+            return Counter()
+        return self._gateway.query(self._gateway.ledger.retries.count, self._settings.max_waiting)
 
     def _must_pause(self, failures: Counter[str | None], limit: int, reason: str, setting: str) -> bool:
         """Return whether a limit pauses the consumer. Warn if it was reached but does not."""

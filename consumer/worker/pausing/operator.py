@@ -6,6 +6,7 @@ import psycopg
 
 from consumer.ledger.pauses import Pauses
 from consumer.worker.context import WorkerContext
+from consumer.worker.polling import DENIED_SECONDS, Poller
 from outbox.errors import DatabaseUnavailable
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
@@ -14,10 +15,8 @@ from outbox.transport.reports import Pause
 
 _log = Logger("consumer.worker")
 
-#: Interval between polls.
+#: Interval for reading a pause while it lasts.
 POLL_SECONDS = 0.5
-#: Interval between polls while the worker's role may not read the table.
-_DENIED_SECONDS = 30.0
 
 
 class PausePoller:
@@ -27,7 +26,8 @@ class PausePoller:
         pause: The result of the last poll.
     """
 
-    def __init__(self, context: WorkerContext) -> None:
+    def __init__(self, context: WorkerContext, poller: Poller) -> None:
+        self._poller = poller
         self._name = context.consumer.name
         self._heartbeat = context.state.heartbeat
         self._gateway = context.gateway
@@ -35,6 +35,7 @@ class PausePoller:
         self._timer = Timer()
         self._denial_log = Throttle()
         self.pause: Pause | None = None
+        self._heartbeat.record_pause(None)  # the process that this one replaces may have been paused
 
     def poll(self) -> bool:
         """Update `pause` if a poll is due. Return whether the consumer was paused or resumed.
@@ -42,7 +43,8 @@ class PausePoller:
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
-        if not self._timer.is_due():
+        self._poller.run_due()
+        if not (self.pause or self._poller.found.may_be_paused) or not self._timer.is_due():
             return False
         try:
             pause = self._gateway.query(self._pauses.current)
@@ -64,7 +66,7 @@ class PausePoller:
         return changed
 
     def _handle_denial(self) -> None:
-        self._timer.reset(_DENIED_SECONDS)
+        self._timer.reset(DENIED_SECONDS)
         if self._denial_log.allows():
             _log.warning(
                 "consumer %s may not read consumer_pauses, so `consumer pause` and `resume` have no effect on it. "

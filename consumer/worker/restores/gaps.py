@@ -17,6 +17,7 @@ from consumer.ledger import Connection
 from consumer.ledger.gaps import Gap
 from consumer.ledger.operator.gap_reports import CONDITIONS, summarize_gap
 from consumer.worker.context import WorkerContext
+from consumer.worker.polling import Poller
 from consumer.worker.restores.backfill import Backfiller, mode_of
 from consumer.worker.restores.pending_gaps import PendingGapReporter
 from consumer.worker.subscription import Subscription
@@ -90,13 +91,18 @@ class GapTracker:
     """
 
     def __init__(
-        self, context: WorkerContext, subscription: Subscription, start_time_of: Callable[[str], int | None]
+        self,
+        context: WorkerContext,
+        subscription: Subscription,
+        poller: Poller,
+        start_time_of: Callable[[str], int | None],
     ) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
         self._channel = context.capabilities.backfills
         self._observe = context.observe
         self._subscription = subscription
+        self._poller = poller
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
         self._backfiller = Backfiller(context, start_time_of)
@@ -114,6 +120,7 @@ class GapTracker:
 
     def poll_soon(self) -> None:
         """Call when a gap may have been opened."""
+        self._poller.poll_soon()
         self._timer.trigger()
 
     def available_streams(self) -> list[str]:
@@ -125,6 +132,18 @@ class GapTracker:
         """Advance each gap by at most one page, if a poll is due."""
         if not self._timer.is_due():
             return
+        self._poller.run_due()
+        if self._poller.found.has_gaps:
+            self._timer.reset(self._advance())
+            return
+        self._awaiting_backfill = set()
+        self._requests = {}
+        self._pending_gaps.report([])
+        self._report([])
+        self._timer.reset(_IDLE_SECONDS)
+
+    def _advance(self) -> float:
+        """Advance and report the gaps, and return the seconds until the next poll."""
         delay = _IDLE_SECONDS
         awaiting = set()
         with self._gateway.autocommit() as connection:
@@ -156,7 +175,7 @@ class GapTracker:
         self._awaiting_backfill = awaiting
         self._requests = {gap.request: self._requests[gap.request] for gap in gaps if gap.request in self._requests}
         self._report(gaps)
-        self._timer.reset(delay)
+        return delay
 
     def _load(self, connection: Connection) -> list[Gap]:
         """Return the gaps of this worker's streams, after resolving the skipped ones that need no report."""

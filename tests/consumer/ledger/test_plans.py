@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from consumer.ledger import Connection, DeadLetter, Entity, LeasedRetry, Ledger, ScheduledRetry
 from consumer.ledger.admission import UNIQUE
 from consumer.ledger.origins import Origin
+from consumer.ledger.polls import Polls
 from consumer.ledger.statements import TABLES
 from consumer.ledger.versions import SEQUENCE, SHARED, StoredVersion
 from tests.support.reads import count_reads, disable_autovacuum
@@ -63,6 +64,7 @@ NEED_A_ROW_COUNT = {
     "read_ahead",
     "admit",
     "keep_failure",
+    "poll",
 }
 
 
@@ -130,6 +132,7 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
         "read_ahead": lambda: backlog.read_ahead(connection, [retry], 2),
         "admit": lambda: ledger.admission.refuse(connection, job),
         "keep_failure": lambda: ledger.admission._keep_failure(connection, job, str(number)),
+        "poll": lambda: Polls(CONSUMER).find(connection, 0),
         "lease": lambda: retries.lease(connection, 60, 2),
         "lock_retries": lambda: retries.lock(connection, [retry]),
         "schedule": lambda: retries.schedule(connection, [ScheduledRetry(delivery, event, "failed", 1)]),

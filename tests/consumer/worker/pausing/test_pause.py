@@ -54,6 +54,7 @@ class Deployment(ExitStack):
 @pytest.fixture
 def shop(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]:
     monkeypatch.setattr(operator, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.polling.POLL_SECONDS", 0.0)
     with Deployment(database_url=database_url, redis_url=redis_url, key_prefix=prefix) as deployment:
         yield deployment
 

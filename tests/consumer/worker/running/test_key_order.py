@@ -15,6 +15,7 @@ from tests.support.key_order import GROUP, KeyScene
 @pytest.fixture
 def keys(database_url, redis_url, prefix, monkeypatch):
     monkeypatch.setattr(pause, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.polling.POLL_SECONDS", 0.0)
     with ExitStack() as stack:
         yield KeyScene(stack, database_url, redis_url, prefix, 4)
 
