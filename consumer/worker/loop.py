@@ -199,7 +199,8 @@ class Worker:
         # Due at every start, because it registers the topics.
         self._next_registration = every(INTERVAL_SECONDS, maintenance.apply_retention)
         every(INTERVAL_SECONDS, maintenance.release_unsequenced)  # before a new event can overtake the parked ones
-        every(INTERVAL_SECONDS, maintenance.clean_streams, Timer(inherited))
+        every(INTERVAL_SECONDS, maintenance.trim_replay_streams, Timer(inherited))
+        every(10 * INTERVAL_SECONDS, self._subscription.remove_workers, Timer(inherited))  # those idle for an hour
         every(INTERVAL_SECONDS, self._lost_events.trim, Timer(inherited))
         every(WATCH_SECONDS, self._relay_watch.check).reset(WATCH_SECONDS)  # a relay may be starting too
         log_unpublished = partial(log_unpublished_topics, self._consumer, self._subscription, self._transport)

@@ -1,4 +1,4 @@
-"""Periodic maintenance of the ledger, consumer groups and replay streams."""
+"""Periodic maintenance of the ledger and the replay streams."""
 
 from __future__ import annotations
 
@@ -66,9 +66,8 @@ class Maintenance:
             self._create_partitions(raw)
         self._context.state.maintenance_due = clock.monotonic() + INTERVAL_SECONDS
 
-    def clean_streams(self) -> None:
-        """Remove abandoned worker names, and trim this consumer's replay streams, which no relay trims."""
-        self._subscription.remove_workers()
+    def trim_replay_streams(self) -> None:
+        """Trim this consumer's replay streams, which no relay trims."""
         for stream in self._subscription.replay_streams.values():
             with contextlib.suppress(TransportError):
                 self._transport.inspect(stream, keep_seconds=_REPLAY_KEEP_SECONDS)

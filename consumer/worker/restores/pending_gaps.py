@@ -11,6 +11,8 @@ from outbox.errors import TransportError
 
 #: Interval for repeating an unchanged report, which Redis may have lost or another worker overwritten.
 _REPEAT_SECONDS = 4.0
+#: The same for a report without gaps. Its loss can only make the outbox keep events for longer.
+_REPEAT_EMPTY_SECONDS = 60.0
 
 
 class PendingGapReporter:
@@ -32,6 +34,6 @@ class PendingGapReporter:
         if self._reports is None or (streams == self._reported and not self._timer.is_due()):
             return
         self._reported = streams
-        self._timer.reset(_REPEAT_SECONDS)
+        self._timer.reset(_REPEAT_SECONDS if streams else _REPEAT_EMPTY_SECONDS)
         with suppress(TransportError):  # `StatusReporter` writes the same key, and logs a denial
             self._reports.write_pending_gaps(self._name, streams)
