@@ -51,6 +51,8 @@ _STOP_TICKS = 5
 _TRANSIT_TICKS = 4
 #: The largest request that counts as small. Even a link of 20 kbit/s carries it within `_TRANSIT_TICKS`.
 _SMALL_BYTES = 8192
+#: How long the thread stays after it last saw a wait. Starting one delays a statement, and costs more than a tick.
+_LINGER_TICKS = 60
 
 #: Whether the connection's backend is waiting for its client. A handler may supply COPY or executemany() slowly.
 #: A pooler hides the process ID, so any backend whose times fit the statement may be executing it. The application's
@@ -271,7 +273,7 @@ class _Silence:
 
 
 class _Watchdog:
-    """The thread that counts ticks. It runs only while some connection is waiting.
+    """The thread that counts ticks. A wait starts it, and it ends after `_LINGER_TICKS` ticks that find none.
 
     Attributes:
         waiting: The monotonic time at which each current wait began.
@@ -294,13 +296,19 @@ class _Watchdog:
 
     def _run(self) -> None:
         silences: dict[tuple[Watch, float], _Silence] = {}
+        quiet_ticks = 0
+        never = threading.Event()  # an application's tests may replace time.sleep
         while True:
-            threading.Event().wait(TICK_SECONDS)  # an application's tests may replace time.sleep
+            never.wait(TICK_SECONDS)
             silences = {wait: silences.get(wait) or _Silence(*wait) for wait in self.waiting.copy().items()}
             for silence in silences.values():
                 with suppress(Exception):  # the owner has closed its connection, in any driver
                     silence.tick()
-            if not silences:
+            if silences:
+                quiet_ticks = 0
+            else:
+                quiet_ticks += 1
+            if quiet_ticks >= _LINGER_TICKS:
                 self.running.release()
                 if not (self.waiting and self.running.acquire(blocking=False)):  # a wait began before the release
                     return

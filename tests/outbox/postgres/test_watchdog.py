@@ -3,10 +3,12 @@
 import gc
 import signal
 import socket
+import threading
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import psycopg
 import psycopg2
@@ -247,6 +249,29 @@ def test_a_handlers_statement_continues_if_the_server_cannot_be_asked(stack, dat
     eventually(lambda: len(attempts) >= 5 or statement.done())
     release()
     assert statement.result().rowcount == 1
+
+
+def test_the_thread_stays_between_statements_and_ends_after_the_last(monkeypatch):
+    started = []
+    ticks = []
+
+    class Ticking(threading.Event):
+        def wait(self, _seconds):
+            ticks.append(len(started))
+            with watch:  # a statement that ends between two ticks
+                pass
+
+    watch = watchdog.Watch(None)
+    private = watchdog._Watchdog()
+    private.start = lambda: started.append(True)
+    monkeypatch.setattr(watchdog, "_watchdog", private)
+    monkeypatch.setattr(watchdog, "threading", SimpleNamespace(Event=Ticking))
+    with watch:
+        pass
+    private._run()
+    assert ticks == [1] * watchdog._LINGER_TICKS
+    with watch:
+        assert len(started) == 2
 
 
 def test_a_watched_connection_is_closed_with_its_last_reference(database_url):
