@@ -51,10 +51,18 @@ local function was_recreated(stream, last, added)
   return earlier(stream['max-deleted-entry-id'], last) and #call('XRANGE', KEYS[1], last, last) == 0
 end
 
+-- Return XINFO STREAM, or nil if the stream does not exist. Any other error is raised.
+local function read_stream()
+  local info = redis.pcall('XINFO', 'STREAM', KEYS[1])
+  if not info.err then return to_table(info) end
+  if call('EXISTS', KEYS[1]) == 0 then return nil end
+  return to_table(call('XINFO', 'STREAM', KEYS[1]))
+end
+
 -- Return the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known), and a table of
 -- the fields `outbox` and `partial` (false where missing).
 local function read_marker()
-  local stream = call('EXISTS', KEYS[1]) == 1 and to_table(call('XINFO', 'STREAM', KEYS[1])) or nil
+  local stream = read_stream()
   local found = call('HMGET', KEYS[2], 'batch', 'last', 'added', 'since', 'absent', 'outbox', 'partial')
   local metadata = {outbox = found[6], partial = found[7]}
   local function field_matching(i, pattern) return string.match(found[i] or '', pattern) end
