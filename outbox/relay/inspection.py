@@ -47,11 +47,11 @@ class StreamInspector:
         """
         connection = self._context.connect()
         until = self._context.slice_deadline()
+        self._streams.load_groups(connection)  # on every call, because a new stream has no groups loaded
         if not self._pending:
             queues = self._delayed.start_pass(connection)
             self._pending = self._trimmer.write_retention_metadata(connection, self._epochs.identity, queues)
             self._failures.retain({*self._pending, *self._streams})
-        self._streams.load_groups(connection)  # on every call, because a new stream has no groups loaded
         while self._pending:
             self._inspect(connection, self._pending.pop(), counts)
             if clock.monotonic() >= until or self._context.stopping.is_set():

@@ -31,7 +31,7 @@ from outbox.relay.recovery.lease import PublisherLease
 from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import EncodedBatch, Sealer
-from outbox.relay.sleep import Activity, Pause, Sleeper
+from outbox.relay.sleep import Activity, Pause, Sleeper, coalesce
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
@@ -123,13 +123,28 @@ class Relay:
                     break
                 self._update_heartbeat()
                 pause = activity.pause_after(
-                    counts, clock.monotonic(), has_lock=self._sleeper.has_lock, seal_seconds=self._sealer.seal_seconds
+                    counts,
+                    clock.monotonic(),
+                    has_lock=self._sleeper.has_lock,
+                    seal_seconds=self._sealer.seal_seconds,
+                    due_at=coalesce(self._due_times()),
                 )
                 self._sleep(pause)
             self._release_or_disconnect()
             self._lease.end_rest()
         finally:
             self.close()
+
+    def _due_times(self) -> list[float]:
+        """Return the time at which each periodic task of `_iterate` is next due."""
+        return [
+            self._lease.due_at,
+            self._context.marker_check.due_at,
+            self._inspector.timer.due_at,
+            self._registrar.due_at,
+            self._backfills.due_at,
+            self._maintenance.due_at,
+        ]
 
     def _sleep(self, pause: Pause) -> None:
         """Sleep until the next poll or commit. An error fails the next iteration, so that the relay reloads."""
@@ -153,10 +168,12 @@ class Relay:
         """Make `run` return after the batches in flight. Safe to call from a signal handler or another thread."""
         self._context.heartbeat.record_shutdown()
         self._context.stopping.set()
+        self._sleeper.interrupt()
 
     def close(self) -> None:
         """Close the connections."""
         self._seal_thread.shutdown(wait=True)
+        self._sleeper.close()
         self._context.disconnect()
         self._context.transport.close()
 
@@ -230,7 +247,7 @@ class Relay:
                 self._inspector.timer.trigger()  # check immediately whether the stream can resume
         if self._inspector.timer.is_due():
             self._inspector.run(counts)
-        self._drain(counts)
+        self._drain(counts)  # after the inspection, because the jobs that this session releases send no notification
         self._backpressure.write_pauses(self._context.connect())
         self._registrar.run_due()
         self._backfills.run_due()

@@ -41,8 +41,14 @@ class OutboxMaintenance:
         self._sealer = sealer
         self._pending_gaps = PendingGaps(context)
         self._expiry_log = Throttle(_REMIND_SECONDS)
-        self.partition_timer = Timer()
+        self._denial_log = Throttle(_DENIED_RETRY_SECONDS)  # the end of a rest makes the timer due early
+        self.partition_timer = context.pace.timer(12)  # only new events use up partitions
         self.retention_timer = Timer()
+
+    @property
+    def due_at(self) -> float:
+        """The time at which the next task is due."""
+        return min(self.partition_timer.due_at, self.retention_timer.due_at, self._pending_gaps.timer.due_at)
 
     def create_partitions(self, connection: Connection) -> None:
         """Create partitions ahead of the newest event."""
@@ -55,11 +61,12 @@ class OutboxMaintenance:
                 _log.info("created %d outbox partitions", created, extra={"action": "partitions_made"})
         except psycopg.errors.InsufficientPrivilege as error:
             self.partition_timer.reset(_DENIED_RETRY_SECONDS)
-            _log.warning(
-                "cannot create outbox partitions, so events go to the default partition; run `outbox doctor`: %s",
-                one_line(error),
-                extra={"action": "partitions_denied"},
-            )
+            if self._denial_log.allows():
+                _log.warning(
+                    "cannot create outbox partitions, so events go to the default partition; run `outbox doctor`: %s",
+                    one_line(error),
+                    extra={"action": "partitions_denied"},
+                )
 
     def run_due(self) -> None:
         """Record the consumers' pending gaps and apply retention, each if it is due."""

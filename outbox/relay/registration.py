@@ -11,6 +11,7 @@ Invariants:
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 
 from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable
@@ -43,6 +44,13 @@ class Registrar:
         self._timer = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._stream_count = 0  # at the last registration
+
+    @property
+    def due_at(self) -> float:
+        """The time of the next periodic registration."""
+        if not self._context.namespace.outbox:
+            return math.inf
+        return self._timer.due_at
 
     def load(self, connection: Connection) -> None:
         """Use the stored name, or name an outbox that has never published. Must precede the lease and the streams.

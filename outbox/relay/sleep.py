@@ -1,12 +1,17 @@
 """The pause between the relay's iterations. Unless producers are busy, a commit ends it early.
 
-The notification is only a hint: the relay polls after every pause.
+While producers notify it, the relay sleeps until its next periodic task. The notification is only a hint: the relay
+polls after every pause.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import select
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from psycopg import Notify
@@ -32,8 +37,11 @@ _BUSY_LOAD = 0.5
 #: The shortest turn that an event counts for. Above 200 events per second, the relay therefore polls on any disk.
 _MIN_TURN_SECONDS = 0.0025
 
-#: The longest delay before a sleep notices a stop request.
-_STOP_CHECK_SECONDS = 0.1
+#: The longest sleep while producers notify, and thus the delay that a lost notification can cause.
+_LONGEST_SLEEP_SECONDS = 1.0
+
+#: A periodic task waits up to this long for others, so that they share one iteration and one poll.
+_COALESCE_SECONDS = 0.1
 
 #: How long a frozen or unreachable relay keeps the lock after its next statement was due.
 _GRACE_SECONDS = 5.0
@@ -57,16 +65,20 @@ class Activity:
 
     def __init__(self, settings: RelaySettings, now: float) -> None:
         self._settings = settings
+        self._longest_sleep_seconds = _longest_sleep_seconds(settings)
         self._idle_since = now
         self._load = 0.0  # an exponential moving average; see _BUSY_LOAD
         self._load_at = now
 
-    def pause_after(self, counts: Counts, now: float, *, has_lock: bool = False, seal_seconds: float = 0.0) -> Pause:
+    def pause_after(
+        self, counts: Counts, now: float, *, has_lock: bool = False, seal_seconds: float = 0.0, due_at: float = 0.0
+    ) -> Pause:
         """Record an iteration that ended at `now`, and return the pause that follows it.
 
         Args:
             has_lock: See `Sleeper.has_lock`.
             seal_seconds: The time that it took to read and seal a batch, as an upper estimate of a WAL flush.
+            due_at: When periodic tasks next need an iteration. See `coalesce`.
         """
         turn_seconds = max(seal_seconds, _MIN_TURN_SECONDS)
         self._load *= math.exp((self._load_at - now) / _RECENT_SECONDS)
@@ -81,7 +93,10 @@ class Activity:
         interval = self._bounded(idle_seconds * _POLL_FRACTION)
         if idle_seconds < _RECENT_SECONDS and not self._may_sleep_at_once(counts, has_lock):
             return Pause(interval)
-        return Pause(interval, self._bounded(max(interval, _RECENT_SECONDS)))
+        # The lower limit keeps a task that stays due from occupying the relay.
+        shortest_sleep = self._bounded(max(interval, _RECENT_SECONDS))
+        until_due = min(due_at - now, self._longest_sleep_seconds)
+        return Pause(interval, max(shortest_sleep, until_due))
 
     def _may_sleep_at_once(self, counts: Counts, has_lock: bool) -> bool:
         if counts.behind:  # catching up continues in the next iteration
@@ -93,6 +108,33 @@ class Activity:
 
     def _bounded(self, seconds: float) -> float:
         return min(max(seconds, self._settings.poll_min_seconds), self._settings.poll_max_seconds)
+
+
+def coalesce(due_times: Sequence[float]) -> float:
+    """Return the time at which the earliest task is due, together with those that closely follow it."""
+    limit = min(due_times) + _COALESCE_SECONDS
+    return max(due_at for due_at in due_times if due_at <= limit)
+
+
+class _Pipe:
+    """Ends a wait for a socket from a signal handler or another thread.
+
+    It is closed with its last reference, so that `signal` never writes to a descriptor that has been reused.
+    """
+
+    def __init__(self) -> None:
+        self.reader, self._writer = os.pipe()
+        for descriptor in (self.reader, self._writer):
+            os.set_blocking(descriptor, False)
+            weakref.finalize(self, os.close, descriptor).atexit = False  # a daemon thread may still be waiting
+
+    def signal(self) -> None:
+        with suppress(BlockingIOError):  # full, and therefore readable
+            os.write(self._writer, b".")
+
+    def clear(self) -> None:
+        with suppress(BlockingIOError):
+            os.read(self.reader, 4096)
 
 
 class Sleeper:
@@ -107,6 +149,7 @@ class Sleeper:
         self._key: int | None = None
         self._is_locked = False
         self._was_notified = False  # since the last sleep
+        self._pipe: _Pipe | None = None  # opened by the first wait, so that it belongs to the process that runs
 
     @property
     def has_lock(self) -> bool:
@@ -132,6 +175,15 @@ class Sleeper:
             self._is_locked = False
             wakeups.release(self._connection)
 
+    def interrupt(self) -> None:
+        """Make a wait for a commit notice a stop request. Safe to call from a signal handler or another thread."""
+        if pipe := self._pipe:
+            pipe.signal()
+
+    def close(self) -> None:
+        """Close the pipe."""
+        self._pipe = None
+
     def _acquire(self, connection: Connection) -> bool:
         if connection is not self._connection:
             self._key = wakeups.prepare_session(connection, self._context.store.schema)
@@ -149,14 +201,25 @@ class Sleeper:
     def _wait_for_commit(self, connection: Connection, seconds: float) -> None:
         """Wait for a notification. The next poll covers all that have arrived, so they do not end the next sleep."""
         deadline = clock.monotonic() + seconds
-        socket = select.poll()
-        socket.register(connection.fileno(), select.POLLIN)
+        pipe = self._pipe or _Pipe()
+        self._pipe = pipe
+        descriptors = select.poll()
+        descriptors.register(connection.fileno(), select.POLLIN)
+        descriptors.register(pipe.reader, select.POLLIN)
         while not wakeups.read_notifications(connection) and not self._was_notified:
             remaining = deadline - clock.monotonic()
             if remaining <= 0 or self._context.stopping.is_set():
                 break
-            socket.poll(min(remaining, _STOP_CHECK_SECONDS) * 1000)
+            if (pipe.reader, select.POLLIN) in descriptors.poll(remaining * 1000):
+                pipe.clear()  # the stop request may have been for a forked child
         self._was_notified = False
+
+
+def _longest_sleep_seconds(settings: RelaySettings) -> float:
+    """Return the time for which a relay that producers notify may sleep although its poll interval is shorter."""
+    if "poll_max_seconds" in settings.model_fields_set:
+        return 0.0
+    return min(_LONGEST_SLEEP_SECONDS, settings.standstill_seconds / 2)  # a sleep records no heartbeat
 
 
 def _lock_timeout_seconds(settings: RelaySettings) -> float:
@@ -167,4 +230,5 @@ def _lock_timeout_seconds(settings: RelaySettings) -> float:
     """
     wait = Wait(settings.wait_replicas, settings.wait_aof, settings.wait_timeout_seconds)
     redis_seconds = settings.redis_timeout_seconds + max_wait_seconds(wait)
-    return settings.poll_max_seconds + redis_seconds + _GRACE_SECONDS
+    sleep_seconds = max(settings.poll_max_seconds, _longest_sleep_seconds(settings))
+    return sleep_seconds + redis_seconds + _GRACE_SECONDS

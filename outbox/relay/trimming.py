@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Stream, Streams, is_other_outbox
-from outbox.store import Connection, Group, groups_by_stream
+from outbox.store import Connection, Group
 from outbox.telemetry import Trimmed
 from outbox.transport import GroupState, Marker, StreamState, batch_number, is_queue
 
@@ -26,7 +26,6 @@ class Trimmer:
     def __init__(self, context: RelayContext, streams: Streams) -> None:
         self._context = context
         self._streams = streams
-        self._declared: dict[str, dict[str, int]] = {}  # groups by stream, including streams without retained batches
         self._trimmed: dict[str, bool] = {}  # whether trimming was effective at the last inspection
 
     def write_retention_metadata(self, connection: Connection, outbox: str, also: Iterable[str]) -> list[str]:
@@ -43,8 +42,7 @@ class Trimmer:
         Returns:
             The stream names.
         """
-        self._declared = groups_by_stream(self._context.store.groups.all(connection))
-        owners = self._context.transport.owners(sorted({*self._streams, *self._declared, *also}))
+        owners = self._context.transport.owners(sorted({*self._streams, *self._streams.declared, *also}))
         streams = [name for name, owner in owners.items() if not is_other_outbox(owner, outbox)]
         keep = self._context.settings.retention_seconds
         stream_keep = math.ceil(self._context.settings.stream_keep_seconds)
@@ -58,12 +56,13 @@ class Trimmer:
     def trim_idle(self, name: str) -> None:
         """Trim a stream without retained batches, whose entries were replayed or outlived the outbox rows.
 
-        Uses the groups cached by `write_retention_metadata`, because there may be thousands of such streams.
+        Uses the groups cached by `Streams.load_groups`, because there may be thousands of such streams.
 
         Raises:
             TransportError: The stream cannot be inspected.
         """
-        state = self._trim(name, list(self._declared.get(name, {})), self._context.settings.stream_keep_seconds)
+        declared = list(self._streams.declared.get(name, {}))
+        state = self._trim(name, declared, self._context.settings.stream_keep_seconds)
         if _lagging(state):  # a group still needs entries that the outbox has dropped
             self._trimmed[name] = False
 

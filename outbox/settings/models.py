@@ -199,8 +199,8 @@ class RelaySettings(Settings):
     #: has little free memory. Default 4 MiB.
     batch_bytes: int = Field(default=4 * DEFAULT_MAX_PAYLOAD_BYTES, ge=1024, le=64 * DEFAULT_MAX_PAYLOAD_BYTES)
     #: Minimum and maximum outbox poll interval, in seconds. Within these bounds, the interval is a tenth of the idle
-    #: time, and at least 0.1 while a commit would wake the relay. An idle poll costs two index probes per partition.
-    #: Defaults 0.002 and 0.1.
+    #: time, and at least 0.1 while a commit would wake the relay. Unless you set the maximum, such a relay sleeps for
+    #: up to a second. An idle poll costs two index probes per partition. Defaults 0.002 and 0.1.
     poll_min_seconds: float = Field(default=0.002, gt=0, le=10)
     poll_max_seconds: float = Field(default=0.1, gt=0, le=60)
     #: Seconds between checks of the stream markers, which detect Redis data loss without waiting for the next event.

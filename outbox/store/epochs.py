@@ -13,6 +13,11 @@ from outbox.store.statements import Connection, Queries
 
 #: The server's timeline, in the first 8 hexadecimal digits of the name of a WAL file.
 _TIMELINE: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer"
+#: See `EpochQueries.identity`.
+IDENTITY: Final = """coalesce(
+    (SELECT identity FROM {outbox_name}),
+    (SELECT (extract(epoch FROM opened_at) * 1000000)::bigint::text FROM {outbox_epoch} ORDER BY epoch LIMIT 1),
+    '')"""
 
 
 class EpochQueries(Queries):
@@ -28,15 +33,7 @@ class EpochQueries(Queries):
 
         It survives restores, promotions and copies, and changes when the tables are recreated.
         """
-        [(identity,)] = connection.execute(
-            self._sql("""
-            SELECT coalesce(
-                (SELECT identity FROM {outbox_name}),
-                (SELECT (extract(epoch FROM opened_at) * 1000000)::bigint::text FROM {outbox_epoch}
-                 ORDER BY epoch LIMIT 1),
-                '')
-            """)
-        ).fetchall()
+        [(identity,)] = connection.execute(self._sql(f"SELECT {IDENTITY}")).fetchall()
         return str(identity)
 
     def created_microseconds(self, connection: Connection) -> int:

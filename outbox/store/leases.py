@@ -14,7 +14,7 @@ from typing import Final
 import psycopg
 
 from outbox.errors import AlreadySealed
-from outbox.store.epochs import EpochQueries
+from outbox.store.epochs import IDENTITY, EpochQueries
 from outbox.store.statements import Connection, Statements
 
 _INSTANCE: Final = """(
@@ -69,14 +69,25 @@ class LeaseQueries:
 
     def database(self, connection: Connection) -> Database:
         """Identify the database behind the connection."""
+        database, _ = self._identify(connection, identity="''")
+        return database
+
+    def database_and_outbox(self, connection: Connection) -> tuple[Database, str]:
+        """Return `database` and `EpochQueries.identity` in one round trip. Unlike `database`, it needs the tables."""
+        return self._identify(connection, identity=IDENTITY)
+
+    def _identify(self, connection: Connection, identity: str) -> tuple[Database, str]:
+        """Return the database, and the value of the SQL expression `identity`."""
+        statement = self._sql(
+            f"SELECT {_INSTANCE}, current_database()::text, pg_is_in_recovery(), "
+            f"current_setting('transaction_read_only')::boolean, {identity}"
+        )
         while True:
-            [(instance, name, standby, read_only)] = connection.execute(
-                f"SELECT {_INSTANCE}, current_database()::text, pg_is_in_recovery(), "
-                "current_setting('transaction_read_only')::boolean"
-            ).fetchall()
+            [(instance, name, standby, read_only, outbox)] = connection.execute(statement).fetchall()
             known, system, timeline = self._constants
             if standby or instance == known:
-                return Database(instance, f"{system}:{instance.partition(':')[2]}", name, timeline, standby, read_only)
+                origin = f"{system}:{instance.partition(':')[2]}"
+                return Database(instance, origin, name, timeline, standby, read_only), outbox
             # The next pass confirms that a pooler has not switched servers meanwhile.
             self._constants = instance, _system_identifier(connection), EpochQueries.timeline(connection) or 0
 

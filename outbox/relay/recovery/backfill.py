@@ -6,6 +6,8 @@ the next page when it has processed this one. That bounds the replay stream and 
 
 from __future__ import annotations
 
+import math
+
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
 from outbox.errors import StreamUnusable, TransportError
@@ -52,6 +54,15 @@ class BackfillServer:
         self._active_poll = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
+
+    @property
+    def due_at(self) -> float:
+        """The time of the next poll for requests."""
+        if self._channel is None:
+            return math.inf
+        if self._served_at:
+            return min(self._full_poll.due_at, self._active_poll.due_at)
+        return self._full_poll.due_at
 
     def run_due(self) -> None:
         """Serve requests for one time slice, the least recently served first."""

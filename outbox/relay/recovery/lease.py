@@ -11,6 +11,7 @@ renewals.
 from __future__ import annotations
 
 import hashlib
+import math
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -65,6 +66,13 @@ class PublisherLease:
         self._refusal_log = Throttle(_REMIND_SECONDS)
         self._denial_log = Throttle()
 
+    @property
+    def due_at(self) -> float:
+        """The time of the next renewal."""
+        if self._leases is None:
+            return math.inf
+        return self._timer.due_at
+
     def hold(self, connection: Connection, *, reloading: bool) -> None:
         """Renew or acquire the lease if that is due. Must precede every other write of an iteration.
 
@@ -92,8 +100,7 @@ class PublisherLease:
     def _hold(self, connection: Connection, leases: Leases) -> None:
         watch = self._watch
         self._watch = None  # any error interrupts the watch
-        here = self._store.leases.database(connection)
-        outbox = self._store.epochs.identity(connection)
+        here, outbox = self._store.leases.database_and_outbox(connection)
         if here.read_only:
             raise psycopg.errors.ReadOnlySqlTransaction("cannot publish from a read-only transaction")
         try:
@@ -109,6 +116,26 @@ class PublisherLease:
             self._context.pace.wake()
         elif lease.instance == self._held:  # this relay is the holder, so it has no other to wait for
             lease = replace(lease, is_resting=False)
+        if lease is None or lease.instance != here.instance:
+            lease = self._contend(connection, leases, outbox=outbox, here=here, lease=lease, now=now, watch=watch)
+        stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))
+        renewal = replace(_lease(here, lease.since, stamp), is_resting=self._context.pace.is_resting)
+        if not leases.write(outbox, lease, renewal):
+            raise AlreadySealed("the lease changed during its renewal")
+        self._held = here.instance
+
+    def _contend(
+        self,
+        connection: Connection,
+        leases: Leases,
+        *,
+        outbox: str,
+        here: Database,
+        lease: Lease | None,
+        now: int,
+        watch: _Watch | None,
+    ) -> Lease:
+        """Acquire a lease that this database does not hold, or raise `RelayRefused`."""
         record = self._record(connection)
         has_lease = lease is not None
         if watch is None or watch.has_lease != has_lease:
@@ -126,13 +153,7 @@ class PublisherLease:
         if lease is None and record.stamp:  # a stamp is stored only after Redis has the lease
             self._context.is_lease_lost = True
             self._context.marker_check.trigger()
-        if lease is None or lease.instance != here.instance:
-            lease = self._acquire(connection, leases, outbox=outbox, here=here, record=record, previous=lease, now=now)
-        stamp = self._store.leases.renew(connection, here, max(now, lease.stamp + 1))
-        renewal = replace(_lease(here, lease.since, stamp), is_resting=self._context.pace.is_resting)
-        if not leases.write(outbox, lease, renewal):
-            raise AlreadySealed("the lease changed during its renewal")
-        self._held = here.instance
+        return self._acquire(connection, leases, outbox=outbox, here=here, record=record, previous=lease, now=now)
 
     def end_rest(self) -> None:
         """Call on shutdown, so that the next relay need not wait if PostgreSQL restarts meanwhile."""

@@ -47,6 +47,18 @@ def test_resting_relay_renews_its_lease_every_ten_seconds(harness):
 
 
 @pytest.mark.long
+def test_resting_relay_checks_its_partitions_rarely_until_an_event_arrives(harness, monkeypatch):
+    relay, _ = _rested(harness, acknowledged=True)
+    checks = []
+    monkeypatch.setattr(relay._context.store.partitions, "create", lambda *arguments: checks.append(arguments))
+    _run(relay, 30)
+    assert not checks
+    harness.write()
+    _run(relay, 2)
+    assert checks
+
+
+@pytest.mark.long
 def test_unacknowledged_events_are_republished_within_a_second(harness):
     relay, key = _rested(harness, acknowledged=False)
     _lose_data(harness)

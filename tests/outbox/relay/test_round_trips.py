@@ -1,7 +1,7 @@
-"""The round trips and commands that a running relay needs for a lone event and for a backlog.
+"""The round trips and commands that a running relay needs for a lone event, a backlog and periodic work.
 
-The clock stands still, so no periodic check becomes due and only a notification ends a sleep. The counts therefore do
-not depend on the speed of the machine.
+The clock stands still, so no periodic check becomes due by itself and only a notification ends a sleep. The counts
+therefore do not depend on the speed of the machine.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.relay_harness import RelayHarness
 
 BATCH_ROWS = 100
 #: The commands with which the publish script checks and advances the marker, once per batch.
-PER_BATCH = ("evalsha", "exists", "xinfo|stream", "hmget", "hset")
+PER_BATCH = ("evalsha", "xinfo|stream", "hmget", "hset")
 
 
 class CountedRelay:
@@ -95,6 +95,13 @@ def test_lone_event_takes_a_poll_a_seal_and_one_script(counted: CountedRelay) ->
     expected = {"SQL round trips": 2, "Redis round trips": 1, "xadd": 1} | dict.fromkeys(PER_BATCH, 1)
     for _ in range(10):
         assert counted.cost_of(1) == expected
+
+
+def test_lease_renewal_takes_two_statements_and_two_scripts(counted: CountedRelay) -> None:
+    alone = Counter(counted.cost_of(1))
+    counted.relay._lease._timer.trigger()
+    added = Counter(counted.cost_of(1)) - alone
+    assert (added["SQL round trips"], added["Redis round trips"]) == (2, 2)
 
 
 def test_backlog_takes_a_page_a_seal_and_one_script_per_batch(counted: CountedRelay) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import select
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import psycopg
@@ -17,7 +18,7 @@ from outbox import clock
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
-from outbox.relay.sleep import Activity, Pause
+from outbox.relay.sleep import Activity, Pause, coalesce
 from outbox.settings import RelaySettings
 from outbox.store.batches import BatchQueries
 from outbox.store.windows import WindowQueries
@@ -171,6 +172,70 @@ def test_sleep_does_not_exceed_the_maximum_poll_interval() -> None:
     assert new_activity(poll_max_seconds=0.01).pause_after(Counts(sealed=1), 1) == Pause(0.002, 0.01)
 
 
+@pytest.mark.parametrize(("due_in", "sleep"), [(60, 1), (0.5, 0.5), (0.01, 0.1), (-60, 0.1)])
+def test_notified_relay_sleeps_until_its_next_task(due_in: float, sleep: float) -> None:
+    assert new_activity().pause_after(Counts(), 100, due_at=100 + due_in) == Pause(0.1, sleep)
+
+
+@pytest.mark.parametrize("seconds", [0.01, 0.1, 5])
+def test_configured_poll_interval_is_kept(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    assert new_activity(poll_max_seconds=seconds).pause_after(Counts(), 100, due_at=101) == Pause(seconds, seconds)
+    monkeypatch.setenv("OUTBOX_POLL_MAX_SECONDS", str(seconds))
+    assert new_activity().pause_after(Counts(), 100, due_at=101) == Pause(seconds, seconds)
+
+
+def test_sleep_does_not_count_as_a_standstill() -> None:
+    assert new_activity(standstill_seconds=1).pause_after(Counts(), 100, due_at=200) == Pause(0.1, 0.5)
+
+
+def test_tasks_that_are_due_close_together_share_an_iteration() -> None:
+    assert coalesce([5, 1.04, 1, 1.08, 1.12]) == 1.08
+
+
+@pytest.mark.parametrize("name", ["", "shop"])
+def test_every_periodic_task_can_end_the_sleep(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    now = clock.monotonic()
+    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    harness.write()
+    relay = harness.relay(name=name) if name else harness.relay()
+    drain(relay)
+    assert coalesce(relay._due_times()) == now + 1, "no task stays due"
+
+    timers = [*relay._context.pace._timers, relay._maintenance.retention_timer]
+    if name:
+        timers.append(relay._registrar._timer)
+    for timer in timers:
+        timer.reset(0.5)
+        assert coalesce(relay._due_times()) == now + 0.5
+        timer.reset(1)
+
+    relay._backfills._served_at["ledger", harness.topic] = now
+    assert coalesce(relay._due_times()) <= now + 0.1, "a backfill is active"
+
+
+def test_stop_in_a_forked_child_does_not_disturb_the_sleep(harness: RelayHarness) -> None:
+    relay = locked(harness)
+    relay._sleep(Pause(0, 0))
+    relay._sleeper.interrupt()  # the child shares the pipe, but not the stop request
+    assert not ends_early(relay, 0.05)
+    assert relay._sleeper._pipe
+    assert not select.select([relay._sleeper._pipe.reader], [], [], 0)[0]
+
+
+def test_closed_relay_has_no_pipe_and_can_be_stopped(harness: RelayHarness) -> None:
+    relay = locked(harness)
+    relay._sleep(Pause(0, 0))
+    assert relay._sleeper._pipe
+    reader = relay._sleeper._pipe.reader
+    pipe = os.fstat(reader)
+    relay.close()
+    relay.stop()
+    with suppress(OSError):  # another thread may have reused the descriptor
+        assert not os.path.samestat(os.fstat(reader), pipe)
+
+
 def test_commit_wakes_the_relay_and_rollback_does_not(harness: RelayHarness) -> None:
     heard, producer = listener(harness), harness.connect()
     with running(harness.relay()) as asleep:
@@ -231,7 +296,7 @@ def test_relay_measures_the_read_and_the_seal(
     monkeypatch.setattr(relay, "_sleep", stop_instead_of_sleeping)
     harness.write()
     relay.run()
-    assert pauses == [Pause(0.002, 0.1 if keeps_lock else None)]
+    assert pauses == [Pause(0.002, pytest.approx(1, abs=0.01) if keeps_lock else None)]
 
 
 def test_relay_with_asynchronous_commits_waits_for_flushes_while_it_holds_the_lock(harness: RelayHarness) -> None:
@@ -320,6 +385,10 @@ def test_relay_releases_the_lock_but_stays_connected_while_redis_is_unavailable(
 def test_lock_outlasts_a_sleep_and_a_redis_timeout(harness: RelayHarness) -> None:
     relay = locked(harness, poll_max_seconds=60, redis_timeout_seconds=100)
     assert session_state(relay)[:2] == ("165s", "165s")
+
+
+def test_lock_outlasts_the_longest_default_sleep(harness: RelayHarness) -> None:
+    assert session_state(locked(harness, redis_timeout_seconds=100))[:2] == ("106s", "106s")
 
 
 def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayHarness) -> None:
