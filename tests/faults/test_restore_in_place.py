@@ -227,6 +227,7 @@ def test_processes_wait_until_pg_restore_has_disconnected(site, running):
     with psycopg.connect(site.harness.database_url, application_name="pg_restore"):
         finish(site, *running)  # it restores another schema
         site.psql(site.script())
+        running[0]._maintenance.partition_timer.reset(3600)
         running[0]._lease._timer.reset(3600)
         assert running[0].run_once().standing_by
         running[0]._context.disconnect()
