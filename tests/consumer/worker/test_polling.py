@@ -154,7 +154,7 @@ def test_read_ends_when_another_workers_retry_is_due(site):
     site.step(worker, 1)
     site.db.execute("UPDATE message_failures SET next_attempt_at = now() + interval '50 seconds'")
     site.step(worker, 1)
-    due_at = worker._fetcher._retries.due_at
+    due_at = worker._fetcher._retries._timer.due_at
     assert site.now < due_at <= site.now + 50
     site.now = due_at - 0.5
     assert site.read_seconds(worker) == pytest.approx(0.5)
