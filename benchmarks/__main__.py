@@ -24,7 +24,7 @@ from benchmarks.harness.measure import Bench, Measurement
 from benchmarks.reporting.report import describe_environment, serialize, summary, table, text, write
 
 #: These take about 30 minutes together. `steady` and `outboxes` install other libraries.
-DEFAULT_SUITES = ("steady", "idle", "consumer", "writer", "flushes", "tables", "relay", "outboxes")
+DEFAULT_SUITES = ("steady", "idle", "consumer", "sizing", "writer", "flushes", "tables", "relay", "outboxes")
 #: Modules of `benchmarks.suites`. Each has a `run(bench)` function that measures one round.
 SUITES = (*DEFAULT_SUITES, "jobs", "growth", "recovery")
 

@@ -13,11 +13,21 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from importlib.metadata import version
 from pathlib import Path
 
 from benchmarks.harness.processes import process_tree, stat
 
 ROOT = Path(__file__).parents[2]
+_DRIVER_EXTRAS = {
+    "psycopg": "[binary,pool]",
+    "redis": "[hiredis]",
+    "SQLAlchemy": "[asyncio]",
+    "asyncpg": "",
+    "uvloop": "",
+}
+#: The other libraries get the driver versions of the current environment, which this project's rows use.
+DRIVERS = tuple(f"{name}{extras}=={version(name)}" for name, extras in _DRIVER_EXTRAS.items())
 
 
 class Unavailable(Exception):
@@ -31,6 +41,8 @@ class Library:
     module: str
     packages: tuple[str, ...] = ()
     python: tuple[int, int] = (3, 11)
+    #: The checkout that provides the adapter and this project's code.
+    root: Path = ROOT
 
     def environment(self, postgres: str, valkey: str, **variables: str) -> dict[str, str]:
         """Return the environment variables for the library's commands, installing it on first use.
@@ -44,7 +56,7 @@ class Library:
             | {
                 "DATABASE_URL": postgres,
                 "REDIS_URL": valkey,
-                "PYTHONPATH": str(ROOT),
+                "PYTHONPATH": str(self.root),
                 "PATH": f"{self._bin_directory()}:{os.environ['PATH']}",
             }
         )
@@ -56,7 +68,7 @@ class Library:
             Unavailable: The command failed. The message includes the last line of its error output.
         """
         command = ["python3", "-m", self.module, *arguments]
-        result = subprocess.run(command, env=environment, cwd=ROOT, capture_output=True, text=True)
+        result = subprocess.run(command, env=environment, cwd=self.root, capture_output=True, text=True)
         if result.returncode:
             raise Unavailable(f"{' '.join(arguments)} failed: {_last_line(result.stderr)}")
         return result.stdout
@@ -83,11 +95,11 @@ class Library:
 
 
 @contextmanager
-def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
+def running(command: str, environment: Mapping[str, str], directory: Path = ROOT) -> Iterator[int]:
     """Run a command during the block and yield its process ID. Print its output if the block raises."""
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(
-            shlex.split(command), env=environment, cwd=ROOT, stdout=log, stderr=log, start_new_session=True
+            shlex.split(command), env=environment, cwd=directory, stdout=log, stderr=log, start_new_session=True
         )
         try:
             yield process.pid
@@ -106,6 +118,16 @@ def running(command: str, environment: Mapping[str, str]) -> Iterator[int]:
                     if stat(pid)[3:4] == [str(process.pid)]:
                         os.kill(pid, signal.SIGKILL)
             process.wait()
+
+
+@contextmanager
+def suspended(process: int) -> Iterator[None]:
+    """Stop a command of `running`, with its children, during the block."""
+    os.killpg(process, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.killpg(process, signal.SIGCONT)
 
 
 def _python(minimum: tuple[int, int]) -> str:

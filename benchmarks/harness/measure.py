@@ -63,6 +63,11 @@ class Measurement:
         """Events per second."""
         return self.events / self.seconds if self.events and self.seconds else 0.0
 
+    @property
+    def cpu(self) -> float:
+        """CPU time of the measured processes and both servers."""
+        return self.postgres_cpu + self.valkey_cpu + self.process_cpu
+
     def add(self, other: Measurement) -> None:
         """Accumulate another measurement of the same variant."""
         for name in ("events", "seconds", "postgres_cpu", "valkey_cpu", "process_cpu", "wal_bytes"):
@@ -109,6 +114,16 @@ class Bench:
                 yield bench
             finally:
                 bench.close()
+
+    def choose_baselines(self) -> None:
+        """Make the fastest other library of each group (``group: variant``) its baseline, preferring faultless ones."""
+        peers: dict[str, list[Measurement]] = {}
+        for measurement in self.measurements:
+            if measurement.role == "peer":
+                peers.setdefault(measurement.label.partition(": ")[0], []).append(measurement)
+        for group in peers.values():
+            fastest = max(group, key=lambda peer: (not peer.note, peer.rate))
+            fastest.role = "baseline"
 
     def close(self) -> None:
         """Close the connections."""

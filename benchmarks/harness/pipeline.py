@@ -14,8 +14,8 @@ import psycopg
 import redis
 from psycopg.conninfo import conninfo_to_dict
 
-from benchmarks.harness.environments import ROOT, Library, Unavailable, running
-from benchmarks.harness.measure import Bench, value
+from benchmarks.harness.environments import Library, Unavailable, running
+from benchmarks.harness.measure import Bench, Measurement, value
 from benchmarks.workload.wallet import AMOUNT
 
 #: A library that makes no progress for this long is considered stalled.
@@ -38,16 +38,21 @@ class Pipeline:
         """Run a command of the adapter to its end."""
         self.library.call(self.environment, *arguments)
 
-    def running(self, command: str) -> AbstractContextManager[int]:
-        """Run a command of the adapter during the block, and yield its process ID."""
-        return running(f"python3 -m {self.library.module} {command}", self.environment)
+    def running(self, command: str, **variables: str) -> AbstractContextManager[int]:
+        """Run a command of the adapter during the block, with further variables, and yield its process ID."""
+        return running(f"python3 -m {self.library.module} {command}", self.environment | variables, self.library.root)
 
     @contextmanager
     def producer(self) -> Iterator[Produce]:
         """Keep a producer connected during the block, so that no measurement includes its startup."""
         command = ["python3", "-m", self.library.module, "produce"]
         with subprocess.Popen(
-            command, env=self.environment, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            command,
+            env=self.environment,
+            cwd=self.library.root,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         ) as process:
 
             def produce(delays: list[float]) -> list[float]:
@@ -112,6 +117,20 @@ def poll_progress(count: Callable[[], int], target: int, interval: float = 0.002
             deadline = now + _STALL_SECONDS
             yield found, now
         time.sleep(max(interval, (now - started) / 100))
+
+
+def measure_progress(measurement: Measurement, count: Callable[[], int], target: int) -> int:
+    """Measure from the first observed progress to the last, excluding process startup. Return the final count."""
+    found = first = 0
+    started = 0.0
+    for found, now in poll_progress(count, target):
+        if not first:
+            first = found
+            started = now
+            measurement.restart()
+        measurement.events = found - first
+        measurement.seconds = now - started
+    return found
 
 
 def wait_until_applied(pipeline: Pipeline, count: int) -> None:

@@ -12,11 +12,12 @@ NOT_MEASURED = "Not measured yet."
 _DEFAULT_COLUMNS = ("per second", "ratio")
 _COLUMNS = {
     "steady": ("CPU", "CPU ratio", "p50", "latency ratio", "p99", "WAL", "Redis commands"),
-    "idle": ("write transactions per minute", "Redis commands per minute"),
+    "idle": ("CPU seconds per minute", "write transactions per minute", "Redis commands per minute"),
     "relay": (*_DEFAULT_COLUMNS, "WAL"),
 }
-#: Suites whose rows are named ``task: library``. The manual shows one row per library and one column per task.
-_CROSS_TABULATED = ("outboxes",)
+#: Suites whose rows are named ``group: variant``. The manual shows a table for each group, with CPU time.
+_GROUPED = ("sizing", "outboxes", "jobs")
+_GROUP_COLUMNS = (*_DEFAULT_COLUMNS, "CPU time", "CPU ratio")
 #: The backlog rows of the headline figures: title, suite and variant.
 _BACKLOG_HEADLINES = (
     ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
@@ -42,10 +43,10 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         extent = f"{found['rounds']} rounds of the writes and one seed"
     elif suite == "recovery":
         yield from _format(_delay_table(found["sides"]))
-    elif suite in _CROSS_TABULATED:
-        yield from _format(_cross_table(variants))
+    elif suite in _GROUPED:
+        yield "\n\n".join("\n".join(_format(rows)) for rows in _group_tables(variants))
     else:
-        yield from _format(_plain_table(variants, suite))
+        yield from _format(_plain_table(variants, _COLUMNS.get(suite, _DEFAULT_COLUMNS)))
     common = _setting_items(results)
     differences = ", ".join(item for item in _setting_items(found.get("environment", results)) if item not in common)
     environment = f" with {differences}" if differences else ""
@@ -65,21 +66,21 @@ def _extent(suite: dict[str, Any]) -> str:
     return f"{rounds} of {size} events per row"
 
 
-def _plain_table(variants: list[dict[str, Any]], suite: str) -> list[list[str]]:
+def _plain_table(variants: list[dict[str, Any]], headings: tuple[str, ...]) -> list[list[str]]:
     by_heading = {column[0]: column for column in zip(*table(variants), strict=True)}
-    wanted = ("", *_COLUMNS.get(suite, _DEFAULT_COLUMNS), "note")
+    wanted = ("", *headings, "note")
     columns = [by_heading[heading] for heading in wanted if heading in by_heading]
     return [list(line) for line in zip(*columns, strict=True)]
 
 
-def _cross_table(variants: list[dict[str, Any]]) -> list[list[str]]:
-    cells = {}
-    for variant in sorted(variants, key=lambda variant: variant["role"] != ""):  # this library's rows first
-        task, _, library = variant["what"].partition(": ")
-        cells[task, library] = _cell(variant)
-    tasks = list(dict.fromkeys(task for task, _ in cells))
-    libraries = dict.fromkeys(library for _, library in cells)
-    return [["", *tasks], *([library, *(cells.get((task, library), "") for task in tasks)] for library in libraries)]
+def _group_tables(variants: list[dict[str, Any]]) -> Iterator[list[list[str]]]:
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for variant in variants:
+        group, _, name = variant["what"].partition(": ")
+        groups.setdefault(group, []).append(variant | {"what": name})
+    for group, members in groups.items():
+        headings, *rows = _plain_table(members, _GROUP_COLUMNS)
+        yield [[group, *headings[1:]], *rows]
 
 
 def _delay_table(variants: list[dict[str, Any]]) -> list[list[str]]:
@@ -136,12 +137,6 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
             ["CPU time per row", f"PostgreSQL {seed['postgres_cpu_us']:.0f} µs, {cpu}"],
         ]
     )
-
-
-def _cell(variant: dict[str, Any]) -> str:
-    """Return the variant's rate, ratio and note."""
-    row = dict(zip(*table([variant]), strict=True))
-    return "; ".join(row[heading] for heading in ("per second", "ratio", "note") if heading in row)
 
 
 def _with_one_range(variant: dict[str, Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ _LIBRARIES = ("outbox-consumer", "psycopg", "redis", "SQLAlchemy")
 _STEADY_RATIOS = {"cpu_ratio": "cpu_ms", "latency_ratio": "p50_ms"}
 #: Additional columns. Maps the JSON key to the heading and a function that computes the value.
 _FIGURES: dict[str, tuple[str, Callable[[Measurement], float | None]]] = {
+    "total_cpu_us": ("CPU time", lambda measurement: 1e6 * measurement.cpu / measurement.events),
     "postgres_cpu_us": ("PostgreSQL CPU", lambda measurement: 1e6 * measurement.postgres_cpu / measurement.events),
     "valkey_cpu_us": ("Valkey CPU", lambda measurement: 1e6 * measurement.valkey_cpu / measurement.events),
     "process_cpu_us": ("process CPU", lambda measurement: 1e6 * measurement.process_cpu / measurement.events),
@@ -125,7 +126,10 @@ def _ratios(pairs: Sequence[tuple[Measurement, Measurement]]) -> dict[str, Any]:
             key: spread([measurement.details[detail] / base.details[detail] for measurement, base in pairs])
             for key, detail in _STEADY_RATIOS.items()
         }
-    return {"ratio": spread([measurement.rate / base.rate for measurement, base in pairs])}
+    ratios = {"ratio": spread([measurement.rate / base.rate for measurement, base in pairs])}
+    if all(base.cpu for _, base in pairs):
+        ratios["cpu_ratio"] = spread([(own.cpu / own.events) / (base.cpu / base.events) for own, base in pairs])
+    return ratios
 
 
 def _baseline(name: str, names: list[str], measurements: dict[str, Measurement]) -> Measurement | None:

@@ -142,9 +142,8 @@ class _Load:
         measurement.valkey_cpu = used["valkey_cpu"]
         measurement.process_cpu = used["process_cpu"]
         measurement.wal_bytes = int(used["wal_bytes"])
-        total_cpu = measurement.postgres_cpu + measurement.valkey_cpu + measurement.process_cpu
         measurement.details = {
-            "cpu_ms": 1000 * total_cpu / measurement.events,
+            "cpu_ms": 1000 * measurement.cpu / measurement.events,
             **self._percentiles(produced),
             "redis_commands": used["redis_commands"] / measurement.events,
         }

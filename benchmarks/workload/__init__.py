@@ -1,6 +1,7 @@
 """The measured application, which credits wallets.
 
-The adapters share `wallet`, `service` and `cli`, and the variants of the ``consumer`` suite share `handlers`.
+The adapters share `wallet` and `cli`, and the handlers in `service`, `service_async` and `service_django`. The variants
+of the ``consumer`` suite share `handlers`.
 `with_ours` and `jobs_ours` are this project's adapters, and `store` is the consumer of the ``tables`` suite.
 `flow` has the producer and the consumers of the ``recovery`` suite.
 """

@@ -29,6 +29,8 @@ from benchmarks.workload.wallet import AMOUNT, WALLETS
 
 #: Use the library's recommended throughput settings instead of its defaults.
 TUNED = bool(os.environ.get("TUNED"))
+#: Run the handler that this project is compared with, instead of the library's cheapest.
+SAME_HANDLER = bool(os.environ.get("SAME_HANDLER"))
 #: Use a batch handler, if the library supports one.
 BATCH = bool(os.environ.get("BATCH"))
 #: Directory for received payloads. Set only when payloads are compared.

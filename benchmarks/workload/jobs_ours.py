@@ -1,35 +1,28 @@
-"""This project's adapter for the ``jobs`` suite: the task that the guide teaches, and a tuned job.
+"""This project's adapter for the ``jobs`` suite: the task that the guide teaches, its async form and a tuned job.
 
 The suite calls the enqueueing functions in its own transaction, so that the relay sees no job before timing starts.
 """
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import psycopg
-from sqlalchemy import create_engine, make_url, text
-from sqlalchemy.orm import sessionmaker
 
-from benchmarks.workload import wallet
+from benchmarks.workload import service, service_async, wallet
 from consumer import Consumer, Envelope, Execute
 from outbox import Job, record
 
-_CREDIT = text(wallet.CREDIT % (":amount", ":wallet"))
-#: Only workers have the variable. The suite imports this module to enqueue, and never connects through the engine.
-_URL = make_url(os.environ.get("DATABASE_URL", "postgresql://"))
-
-SessionLocal = sessionmaker(create_engine(_URL.set(drivername="postgresql+psycopg")))
-
-tasks = Consumer("tasks", queues=["tasks"], database=SessionLocal)
+tasks = Consumer("tasks", queues=["tasks"], database=service.SessionLocal)
+async_tasks = Consumer("async-tasks", queues=["async-tasks"], database=service_async.SessionLocal)
 tuned = Consumer("tuned", queues=["tuned"])
 
+credit = tasks.task(service.credit_job)
 
-@tasks.task
-def credit(wallet_id: str, amount_halala: int, note: str) -> None:
-    with SessionLocal.begin() as session:
-        session.execute(_CREDIT, {"amount": amount_halala, "wallet": wallet_id})
+
+@async_tasks.task
+async def credit_async(wallet_id: str, amount_halala: int, note: str) -> None:
+    await service_async.credit(wallet_id, amount_halala)
 
 
 @tuned.job("credit", raw=True)
@@ -41,6 +34,12 @@ def enqueue_tasks(connection: psycopg.Connection[Any], count: int) -> None:
     """Enqueue `count` calls of `credit` in the connection's transaction."""
     for arguments in wallet.jobs(count):
         credit.enqueue(connection, *arguments)
+
+
+def enqueue_async_tasks(connection: psycopg.Connection[Any], count: int) -> None:
+    """Enqueue `count` calls of `credit_async` in the connection's transaction."""
+    for arguments in wallet.jobs(count):
+        credit_async.enqueue(connection, *arguments)
 
 
 def enqueue_tuned(connection: psycopg.Connection[Any], count: int) -> None:

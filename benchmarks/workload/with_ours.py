@@ -1,11 +1,12 @@
 """Adapter for this project. By default, the consumer has ``database=`` and its handler opens a session.
 
-The environment variable FORM selects another handler, and TUNED runs one process per core.
+The environment variable FORM selects another handler, and GROUP another name for the consumer.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -17,12 +18,27 @@ from outbox import Event, record
 from outbox.postgres import schema
 
 _DATABASE = os.environ["DATABASE_URL"]
+_NAME = os.environ.get("GROUP", "wallet")
+_TOPICS = ["payments"]
+_TYPE = "payment.received"
+#: Stands for a call to another service.
+_WAIT_SECONDS = 0.01
 
 
 def credit(event: Envelope) -> None:
     cli.received(event.payload)
     with service.SessionLocal.begin() as session:
         service.credit(session, event.key, event.payload["amount"])
+
+
+def credit_after_waiting(event: Envelope) -> None:
+    time.sleep(_WAIT_SECONDS)
+    credit(event)
+
+
+def credit_without_session(event: Envelope) -> None:
+    with service.engine.begin() as connection:
+        connection.execute(service.CREDIT, {"amount": event.payload["amount"], "id": event.key})
 
 
 def credit_raw(event: Envelope, connection: psycopg.Connection[Any]) -> None:
@@ -40,16 +56,56 @@ def credit_many(events: Sequence[Envelope], connection: psycopg.Connection[Any])
 
 
 def _consumer(form: str) -> Consumer:
-    if form in ("default", "ordered"):
-        consumer = Consumer("wallet", topics=["payments"], database=service.SessionLocal)
-        consumer.on("payment.received", order=Order.KEY if form == "ordered" else Order.ANY)(credit)
-        consumer.on("wallet.changed", order=Order.LATEST)(credit)
-        return consumer
-    consumer = Consumer("wallet", topics=["payments"])
-    if form == "batch":
-        consumer.on_batch("payment.received", raw=True)(credit_many)
+    if form == "asyncpg":
+        return _async_consumer()
+    if form == "django":
+        return _django_consumer()
+    if form in ("execute", "batch"):
+        return _consumer_without_database(form)
+    consumer = Consumer(_NAME, topics=_TOPICS, database=service.SessionLocal)
+    if form == "raw":
+        consumer.on(_TYPE, raw=True)(credit_raw)
+    elif form == "engine":
+        consumer.on(_TYPE)(credit_without_session)
+    elif form == "waiting":
+        consumer.on(_TYPE)(credit_after_waiting)
     else:
-        consumer.on("payment.received", raw=True)({"raw": credit_raw, "execute": credit_deferred}[form])
+        consumer.on(_TYPE, order=Order.KEY if form == "ordered" else Order.ANY)(credit)
+        consumer.on("wallet.changed", order=Order.LATEST)(credit)
+    return consumer
+
+
+def _consumer_without_database(form: str) -> Consumer:
+    consumer = Consumer(_NAME, topics=_TOPICS)
+    if form == "batch":
+        consumer.on_batch(_TYPE, raw=True)(credit_many)
+    else:
+        consumer.on(_TYPE, raw=True)(credit_deferred)
+    return consumer
+
+
+def _async_consumer() -> Consumer:
+    from benchmarks.workload import service_async  # the other forms do not load asyncpg
+
+    consumer = Consumer(_NAME, topics=_TOPICS, database=service_async.SessionLocal)
+
+    @consumer.on(_TYPE)
+    async def credit_async(event: Envelope) -> None:
+        await service_async.credit(event.key, event.payload["amount"])
+
+    return consumer
+
+
+def _django_consumer() -> Consumer:
+    from benchmarks.workload import service_django  # the other forms do not load Django
+
+    service_django.set_up()
+    consumer = Consumer(_NAME, topics=_TOPICS, database="default")
+
+    @consumer.on(_TYPE)
+    def credit_django(event: Envelope) -> None:
+        service_django.credit(event.key, event.payload["amount"])
+
     return consumer
 
 
@@ -72,7 +128,7 @@ def _record(chunks: Iterable[list[cli.Event]], before_commit: Callable[[], None]
 
 
 def _event(event: cli.Event) -> Event:
-    kind = "payment.received" if event.version is None else "wallet.changed"
+    kind = _TYPE if event.version is None else "wallet.changed"
     return Event(
         topic="payments", type=kind, payload=event.payload, key=event.wallet, version=event.version, id=event.id
     )
@@ -83,10 +139,7 @@ def _relay() -> None:
 
 
 def _consume() -> None:
-    command = ["consumer", "run", f"{__spec__.name}:payments"]
-    if cli.TUNED:
-        command += ["--processes", str(len(os.sched_getaffinity(0)))]
-    os.execvp(command[0], command)
+    os.execvp("consumer", ["consumer", "run", f"{__spec__.name}:payments"])
 
 
 if __name__ == "__main__":

@@ -360,6 +360,7 @@ def pages() -> list[Path]:
         "README.md",
         "docs/explanation/comparison.md",
         "docs/explanation/evidence.md",
+        "docs/operations/concurrency.md",
         "docs/operations/scaling-out.md",
         "tests/results.md",
     )

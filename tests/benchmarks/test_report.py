@@ -48,23 +48,27 @@ def test_manual_omits_resource_columns_and_the_range_of_a_compared_rate() -> Non
     ]
 
 
-def test_manual_compares_outbox_libraries_in_one_column_per_task() -> None:
+def test_manual_has_a_table_with_cpu_time_for_each_group_of_libraries() -> None:
     measurements = [
-        Measurement("draining: ours", "", 100, 0.5),
-        Measurement("draining: peer", "baseline", 100, 1.0, note="3 lost"),
-        Measurement("draining: absent", "peer", note="cannot be installed"),
-        Measurement("consuming: ours, tuned", "", 100, 0.25),
-        Measurement("consuming: peer", "baseline", 100, 2.0),
+        Measurement("same: ours", "", 100, 0.5, postgres_cpu=0.01, valkey_cpu=0.01, process_cpu=0.02),
+        Measurement("same: peer", "baseline", 200, 2.0, process_cpu=0.16, note="3 lost"),
+        Measurement("same: absent", "peer", note="cannot be installed"),
+        Measurement("advice: ours", "", 100, 0.25, process_cpu=0.02),
+        Measurement("advice: peer", "baseline", 100, 2.0, process_cpu=0.01),
     ]
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = {"sides": summary([measurements]), "rounds": 1, "date": "2026-01-31"}
-    assert "\n".join(manual.markdown(published | {"suites": {"outboxes": suite}}, "outboxes")).splitlines()[:6] == [
-        "|  | draining | consuming |",
-        "|---|---|---|",
-        "| ours | 200; 2 |  |",
-        "| ours, tuned |  | 400; 8 |",
-        "| peer | 100; 1; 3 lost | 50; 1 |",
-        "| absent | cannot be installed |  |",
+    assert "\n".join(manual.markdown(published | {"suites": {"outboxes": suite}}, "outboxes")).splitlines()[:10] == [
+        "| same | per second | ratio | CPU time | CPU ratio | note |",
+        "|---|---|---|---|---|---|",
+        "| ours | 200 | 2 | 400 µs | 0.5 |  |",
+        "| peer | 100 | 1 | 800 µs | 1 | 3 lost |",
+        "| absent | - |  |  |  | cannot be installed |",
+        "",
+        "| advice | per second | ratio | CPU time | CPU ratio |",
+        "|---|---|---|---|---|",
+        "| ours | 400 | 8 | 200 µs | 2 |",
+        "| peer | 50 | 1 | 100 µs | 1 |",
     ]
 
 

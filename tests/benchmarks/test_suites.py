@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness import deployment, environments, pipeline
 from benchmarks.harness.measure import Bench
 from benchmarks.reporting import report
-from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, steady, tables, writer
+from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, sizing, steady, tables, writer
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -60,10 +60,21 @@ def test_outboxes_measures_each_of_our_forms(bench: Bench, monkeypatch: pytest.M
     monkeypatch.setenv("CONSUMER_BATCH_SIZE", "5")  # many commits, so that polling observes partial progress
     outboxes.run(bench)
     ours = [measurement for measurement in bench.measurements if "outbox-consumer" in measurement.label]
-    assert [measurement.note for measurement in ours] == [""] * 5
+    assert [measurement.note for measurement in ours] == [""] * 6
     assert 0 < ours[1].events < 500  # the first observed events precede the timed interval
-    assert all("no distribution" in measurement.note for measurement in bench.measurements if measurement not in ours)
+    notes = {measurement.label: measurement.note for measurement in bench.measurements if measurement not in ours}
+    assert "no equal row" in notes.pop(f"{outboxes.ON_ASYNCPG}: nodii-outbox-dispatcher")
+    assert all("no distribution" in note for note in notes.values())
     assert_labels_match_recorded_results(bench, "outboxes")
+
+
+def test_sizing_compares_each_variant_with_the_first_of_its_group(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
+    sizing.run(bench)
+    assert [measurement.role for measurement in bench.measurements] == ["baseline", "", "", "", "", "baseline", "", ""]
+    assert_labels_match_recorded_results(bench, "sizing")
 
 
 def test_each_group_of_consumer_rows_has_its_own_baseline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,6 +118,7 @@ def test_idle_counts_are_per_minute(bench: Bench, monkeypatch: pytest.MonkeyPatc
     idle.run(bench)
     [measurement] = bench.measurements
     assert measurement.details["redis_commands_per_minute"] == pytest.approx(120 * measurement.events)
+    assert measurement.details["cpu_seconds_per_minute"] > 0
     assert_labels_match_recorded_results(bench, "idle")
 
 

@@ -5,11 +5,12 @@ import sys
 
 from celery import Celery
 
-from benchmarks.workload import wallet
+from benchmarks.workload import service, wallet
+from benchmarks.workload.cli import SAME_HANDLER
 
 app = Celery("jobs", broker=os.environ["REDIS_URL"])
 app.conf.task_acks_late = True
-credit = app.task(ignore_result=True, name="credit")(wallet.credit)
+credit = app.task(ignore_result=True, name="credit")(service.credit_job if SAME_HANDLER else wallet.credit)
 
 if __name__ == "__main__":
     with app.producer_pool.acquire(block=True) as producer:

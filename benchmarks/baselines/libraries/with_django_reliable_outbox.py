@@ -16,33 +16,17 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-import django
 import redis
-from django.conf import settings
 from django.core.management import call_command
 from django.db import DatabaseError, connection, transaction
-from psycopg.conninfo import conninfo_to_dict
 
-from benchmarks.workload import wallet
+from benchmarks.workload import service_django, wallet
 from benchmarks.workload.cli import TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _THREADS = 8 if TUNED else 1
-_server = conninfo_to_dict(os.environ["DATABASE_URL"])
-settings.configure(
+service_django.set_up(
     INSTALLED_APPS=["reliable_outbox"],
-    DATABASES={
-        "default": {
-            "ENGINE": "django.db.backends.postgresql",
-            "HOST": _server["host"],
-            "PORT": _server["port"],
-            "NAME": _server["dbname"],
-            "USER": _server["user"],
-            "PASSWORD": _server.get("password", ""),
-            "CONN_MAX_AGE": None,
-        }
-    },
-    USE_TZ=True,
     RELIABLE_OUTBOX={
         "DESTINATIONS": {
             "default": {
@@ -53,7 +37,6 @@ settings.configure(
         **({"BATCH_SIZE": 100} if TUNED else {}),
     },
 )
-django.setup()
 
 from reliable_outbox import inbox, publish  # noqa: E402  # its models need the settings
 
@@ -109,8 +92,7 @@ def _credit(fields: dict[bytes, bytes]) -> None:
     received(payload)
     with transaction.atomic():
         if inbox.claim(fields[b"message_id"].decode(), consumer=_GROUP):
-            with connection.cursor() as cursor:
-                cursor.execute(wallet.CREDIT, (payload["amount"], payload["wallet"]))
+            service_django.credit(payload["wallet"], payload["amount"])
 
 
 if __name__ == "__main__":

@@ -20,8 +20,8 @@ from psycopg_pool import AsyncConnectionPool
 from sqlalchemy import MetaData
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from benchmarks.workload import wallet
-from benchmarks.workload.cli import BATCH, TUNED, Event, main, received
+from benchmarks.workload import service_async, wallet
+from benchmarks.workload.cli import BATCH, SAME_HANDLER, TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _WORKERS = 16 if TUNED else 1
@@ -83,6 +83,9 @@ def consume() -> None:
         async with pool.connection() as connection:
             await connection.execute(wallet.CREDIT, (body["amount"], body["wallet"]))
 
+    async def credit_in_session(body: dict[str, Any]) -> None:
+        await service_async.credit(body["wallet"], body["amount"])
+
     async def credit_many(bodies: list[dict[str, Any]]) -> None:
         for body in bodies:
             received(body)
@@ -94,7 +97,8 @@ def consume() -> None:
     if BATCH:
         bus.subscriber(stream=StreamSub(_STREAM, **group, batch=True, max_records=1000))(credit_many)
     else:
-        handler = bus.subscriber(stream=StreamSub(_STREAM, **group), max_workers=_WORKERS)(credit)
+        subscriber = bus.subscriber(stream=StreamSub(_STREAM, **group), max_workers=_WORKERS)
+        handler = subscriber(credit_in_session if SAME_HANDLER else credit)
         bus.subscriber(stream=StreamSub(_STREAM, **group, min_idle_time=60_000))(handler)  # crash recovery
     uvloop.run(FastStream(bus, on_startup=[pool.open], after_shutdown=[pool.close], logger=None).run())
 

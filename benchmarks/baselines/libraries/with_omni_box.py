@@ -42,7 +42,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase
 
 from benchmarks.workload import wallet
-from benchmarks.workload.cli import TUNED, Event, main, received
+from benchmarks.workload.cli import SAME_HANDLER, TUNED, Event, main, received
 
 _STREAM, _GROUP = "payments", "wallet"
 _PUBLISHERS, _BATCH, _IDLE_SECONDS = (2, 1000, 0.01) if TUNED else (1, 100, 1.0)
@@ -211,6 +211,6 @@ def _sigterm() -> asyncio.Event:
 
 
 if __name__ == "__main__":
-    if TUNED:
+    if TUNED or SAME_HANDLER:
         uvloop.install()
     main(setup=setup, record=record, relay=relay, consume=consume)

@@ -13,7 +13,8 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
-from benchmarks.workload import wallet
+from benchmarks.workload import service_async, wallet
+from benchmarks.workload.cli import SAME_HANDLER
 
 _CREDIT = wallet.CREDIT % ("$1", "$2")
 
@@ -27,7 +28,10 @@ async def worker() -> AsyncIterator[PgQueuer]:
         @queue.entrypoint("credit")
         async def credit(job: Job) -> None:
             wallet_id, amount, _ = json.loads(job.payload or b"")
-            await pool.execute(_CREDIT, amount, wallet_id)
+            if SAME_HANDLER:
+                await service_async.credit(wallet_id, amount)
+            else:
+                await pool.execute(_CREDIT, amount, wallet_id)
 
         yield queue
 

@@ -7,7 +7,8 @@ import sys
 from procrastinate import App, PsycopgConnector
 from psycopg_pool import AsyncConnectionPool
 
-from benchmarks.workload import wallet
+from benchmarks.workload import service_async, wallet
+from benchmarks.workload.cli import SAME_HANDLER
 
 app = App(connector=PsycopgConnector(conninfo=os.environ["DATABASE_URL"], min_size=8, max_size=8))
 pool = AsyncConnectionPool(os.environ["DATABASE_URL"], min_size=8, max_size=8, kwargs={"autocommit": True}, open=False)
@@ -15,6 +16,9 @@ pool = AsyncConnectionPool(os.environ["DATABASE_URL"], min_size=8, max_size=8, k
 
 @app.task(name="credit")
 async def credit(wallet_id: str, amount_halala: int, note: str) -> None:
+    if SAME_HANDLER:
+        await service_async.credit(wallet_id, amount_halala)
+        return
     await pool.open()  # no effect if already open
     async with pool.connection() as connection:
         await connection.execute(wallet.CREDIT, (amount_halala, wallet_id))
