@@ -41,8 +41,9 @@ class ConsumerSettings(Settings):
     #: renewed three times per period (docs/explanation/architecture.md#claims). For jobs, see
     #: docs/how-to/jobs.md#how-long-a-job-may-take. Default 60.
     claim_seconds: float = Field(default=60.0, ge=0.05, le=86_400)
-    #: Seconds between scans for deliveries to reclaim. With long pending lists, the interval grows to keep scans to 2%
-    #: of the time, up to a quarter of `CONSUMER_CLAIM_SECONDS`, as when idle. Default 1.
+    #: Seconds between scans for deliveries to reclaim, and the longest interval between polls for due retries. With
+    #: long pending lists, the interval between scans grows to keep them to 2% of the time, up to a quarter of
+    #: `CONSUMER_CLAIM_SECONDS`, as when idle. Default 1.
     check_seconds: float = Field(default=1.0, gt=0, le=60)
     #: Seconds that the workers on another database must be inactive before a restored database takes over. Workers
     #: compare their database with Redis three times per period (docs/operations/failover.md#restored-consumers).

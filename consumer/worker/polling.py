@@ -28,6 +28,7 @@ class Poller:
 
     Attributes:
         found: The result of the last poll.
+        on_poll: Called with each result.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -39,17 +40,13 @@ class Poller:
         self._expiry = context.pace.timer(1)  # due at once when another worker has left
         self._deadline = Timer()
         self._denial_end = Timer()
-        self._listeners: list[Callable[[Findings], None]] = []
+        self.on_poll: Callable[[Findings], None] = lambda found: None
         self.found = Findings()
 
     @property
     def due_at(self) -> float:
         """The monotonic time by which an idle worker must poll again, to find the retries that others have made due."""
         return self._deadline.due_at
-
-    def subscribe(self, listener: Callable[[Findings], None]) -> None:
-        """Call `listener` after each poll."""
-        self._listeners.append(listener)
 
     def poll_soon(self) -> None:
         """Make the next `run_due` poll."""
@@ -74,8 +71,7 @@ class Poller:
         self._early.reset(seconds * _EARLY_FRACTION)
         self._expiry.reset(seconds)
         self._deadline.reset(self._check_seconds)
-        for listener in self._listeners:
-            listener(self.found)
+        self.on_poll(self.found)
 
     def _find(self) -> Findings:
         """Leave out the pause if the role may not read it. `PausePoller` then tries for itself, and logs the denial."""

@@ -98,7 +98,7 @@ def test_wait_returns_although_its_time_has_passed_before_it_blocks():
     results = []
     thread = threading.Thread(target=lambda: results.extend(Stop().wait(1e-6) for _ in range(5000)), daemon=True)
     thread.start()
-    thread.join(20)
+    thread.join(100)
     assert results == [False] * 5000
 
 

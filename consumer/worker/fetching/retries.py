@@ -58,7 +58,7 @@ class RetryPoller:
         self._lease_seconds = context.settings.claim_seconds
         if longest:
             self._lease_seconds += 2 * longest + 10
-        poller.subscribe(self._plan_from)
+        poller.on_poll = self._plan_from
 
     @property
     def due_at(self) -> float:

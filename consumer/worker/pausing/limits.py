@@ -54,9 +54,15 @@ class FailureLimits:
         self._poller.poll_soon()
         self._timer.trigger(seconds)
 
-    def is_paused_by_operator(self) -> bool:
-        """Return whether an operator has paused the consumer. Runs the worker's poll, if that is due."""
-        if self._operator.poll():
+    def is_paused_by_operator(self, *, in_transaction: bool = False) -> bool:
+        """Return whether an operator has paused the consumer. Runs the worker's poll, if that is due.
+
+        Args:
+            in_transaction: This thread may hold locks on the tables that the poll reads. Behind a waiting ALTER TABLE,
+                the poll would wait for them forever, so only the pause is read.
+        """
+        check = self._operator.read if in_transaction else self._operator.poll
+        if check():
             self._timer.trigger()  # reports the change
         return self._operator.pause is not None
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import psycopg
 
 from consumer.ledger.pauses import Pauses
+from consumer.worker import polling
 from consumer.worker.context import WorkerContext
-from consumer.worker.polling import DENIED_SECONDS, Poller
 from outbox.errors import DatabaseUnavailable
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
@@ -14,9 +14,6 @@ from outbox.telemetry.repeats import Throttle
 from outbox.transport.reports import Pause
 
 _log = Logger("consumer.worker")
-
-#: Interval for reading a pause while it lasts.
-POLL_SECONDS = 0.5
 
 
 class PausePoller:
@@ -26,7 +23,7 @@ class PausePoller:
         pause: The result of the last poll.
     """
 
-    def __init__(self, context: WorkerContext, poller: Poller) -> None:
+    def __init__(self, context: WorkerContext, poller: polling.Poller) -> None:
         self._poller = poller
         self._name = context.consumer.name
         self._heartbeat = context.state.heartbeat
@@ -38,13 +35,19 @@ class PausePoller:
         self._heartbeat.record_pause(None)  # the process that this one replaces may have been paused
 
     def poll(self) -> bool:
-        """Update `pause` if a poll is due. Return whether the consumer was paused or resumed.
+        """Run the worker's poll if it is due, and call `read` if there may be a pause."""
+        self._poller.run_due()
+        if not (self.pause or self._poller.found.may_be_paused):
+            return False
+        return self.read()
+
+    def read(self) -> bool:
+        """Update `pause` if it is out of date. Return whether the consumer was paused or resumed.
 
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
-        self._poller.run_due()
-        if not (self.pause or self._poller.found.may_be_paused) or not self._timer.is_due():
+        if not self._timer.is_due():
             return False
         try:
             pause = self._gateway.query(self._pauses.current)
@@ -53,7 +56,7 @@ class PausePoller:
                 raise
             self._handle_denial()
             return False
-        self._timer.reset(POLL_SECONDS)
+        self._timer.reset(polling.POLL_SECONDS)
         changed = (pause is None) != (self.pause is None)
         self.pause = pause
         self._heartbeat.record_pause(pause.paused_at if pause else None)
@@ -66,7 +69,7 @@ class PausePoller:
         return changed
 
     def _handle_denial(self) -> None:
-        self._timer.reset(DENIED_SECONDS)
+        self._timer.reset(polling.DENIED_SECONDS)
         if self._denial_log.allows():
             _log.warning(
                 "consumer %s may not read consumer_pauses, so `consumer pause` and `resume` have no effect on it. "

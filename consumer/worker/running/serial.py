@@ -11,7 +11,7 @@ from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.crashes.isolation import SUSPECT_AFTER
 from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, claimed
-from consumer.worker.pausing.operator import POLL_SECONDS
+from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
 from outbox import clock
 from outbox.transport import Delivery
@@ -115,7 +115,7 @@ class SerialDispatcher(Dispatcher):
         if self._sizer.is_overrun and not self._processor.is_splitting:  # the parts would form the same batch again
             return True
         is_long = clock.monotonic() >= self._started + _LONG_FETCH_SECONDS
-        return is_long and not is_on_loop() and self._limits.is_paused_by_operator()
+        return is_long and not is_on_loop() and self._limits.is_paused_by_operator(in_transaction=True)
 
     def _relieve(self) -> None:
         """From the renewal thread, during a slow call: release the deliveries after it, and settle those before it."""

@@ -218,6 +218,17 @@ def test_poll_precedes_the_read_and_is_repeated_only_if_out_of_date(site, waited
         assert site.step(worker, 0.8 * POLL_SECONDS) == outcomes
 
 
+def test_check_within_a_fetch_reads_only_the_pause(site):
+    worker = site.start(Order.KEY)
+    worker._dispatcher._started = site.now
+    Pauses(GROUP).begin(site.db)
+    site.now += 2
+    site.statements.clear()
+    with mock.patch.object(worker._dispatcher, "_sizer", mock.Mock(is_overrun=False)):
+        assert worker._dispatcher._should_stop()
+    assert site.statements == ["Pauses.current"]
+
+
 def test_poll_finds_only_its_own_consumers_rows(site):
     worker = site.start(Order.KEY)
     assert Polls(GROUP).find(site.db, 600) == Findings()

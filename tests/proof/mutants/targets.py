@@ -25,10 +25,10 @@ _SOURCES = {
     "outbox/{}.py": "inserts",
     "consumer/ledger/{}.py": (
         "processed versions retries dead_letters retention session statements checkpoints gaps lost_events "
-        "insert_settings origins missing_versions"
+        "insert_settings origins missing_versions polls"
     ),
     "consumer/ledger/operator/{}.py": "actions operations selection sequences",
-    "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal",
+    "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal polling",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
     "consumer/processing/{}.py": (
         "runner barrier gateway durability bookkeeping planning unit_queue outcomes decoding processor"

@@ -18,7 +18,6 @@ from consumer.ledger.pauses import Pauses
 from consumer.processing.outcomes import APPLIED, DEAD, PARKED, Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.pausing import operator
 from consumer.worker.running import serial
 from outbox import Event, Job, record
 from outbox.operations import overview
@@ -53,7 +52,6 @@ class Deployment(ExitStack):
 
 @pytest.fixture
 def shop(database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]:
-    monkeypatch.setattr(operator, "POLL_SECONDS", 0.0)
     monkeypatch.setattr("consumer.worker.polling.POLL_SECONDS", 0.0)
     with Deployment(database_url=database_url, redis_url=redis_url, key_prefix=prefix) as deployment:
         yield deployment

@@ -7,14 +7,12 @@ import pytest
 from consumer import Reject
 from consumer.ledger.pauses import Pauses
 from consumer.operations import dead_letters
-from consumer.worker.pausing import operator as pause
 from tests.support.concurrency import Gate
 from tests.support.key_order import GROUP, KeyScene
 
 
 @pytest.fixture
 def keys(database_url, redis_url, prefix, monkeypatch):
-    monkeypatch.setattr(pause, "POLL_SECONDS", 0.0)
     monkeypatch.setattr("consumer.worker.polling.POLL_SECONDS", 0.0)
     with ExitStack() as stack:
         yield KeyScene(stack, database_url, redis_url, prefix, 4)
