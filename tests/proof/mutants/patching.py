@@ -17,6 +17,7 @@ from tests.proof.mutants.mutations import Mutation
 from tests.proof.mutants.targets import (
     MODULES,
 )
+from tests.support.heap import instances_of
 
 
 def track_scripts() -> set[str]:
@@ -45,7 +46,7 @@ def apply_mutation(mutation: Mutation, old: str) -> None:
     if mutation.path.endswith(".lua"):
         from outbox.transport.redis.scripts import Script
 
-        for script in [each for each in gc.get_objects() if isinstance(each, Script)]:
+        for script in instances_of(Script):
             text = script.text.replace(old, new)
             object.__setattr__(script, "text", text)
             object.__setattr__(script, "sha", hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest())
@@ -54,7 +55,7 @@ def apply_mutation(mutation: Mutation, old: str) -> None:
     code = compile(new, str(module.__file__), "exec")
     if mutation.function:
         (changed,) = [each for each in _codes(code) if each.co_qualname == mutation.function][-1:]
-        for function in [each for each in gc.get_objects() if isinstance(each, types.FunctionType)]:
+        for function in instances_of(types.FunctionType):
             before = function.__code__
             if (before.co_filename, before.co_qualname) == (module.__file__, mutation.function):
                 function.__code__ = changed
@@ -70,7 +71,7 @@ def apply_mutation(mutation: Mutation, old: str) -> None:
         exec(code, vars(fresh))  # noqa: S102  # our own module
         sys.modules[module.__name__] = module
         _replace(module, fresh)
-    for cached in [each for each in gc.get_objects() if isinstance(each, _lru_cache_wrapper)]:
+    for cached in instances_of(_lru_cache_wrapper):
         if str(cached.__module__).startswith(("outbox", "consumer")):
             cached.cache_clear()
 

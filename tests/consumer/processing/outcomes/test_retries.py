@@ -41,6 +41,7 @@ from tests.consumer.processing.outcomes.retries import (
     fails,
 )
 from tests.consumer.processing.outcomes.retries import start as start
+from tests.support.heap import instances_of
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
 from tests.support.wallet import (
@@ -125,7 +126,7 @@ def test_failure_does_not_keep_its_batch_in_memory(database: Database, engine: s
     )
 
     def deliveries() -> int:
-        return sum(isinstance(found, Delivery) for found in gc.get_objects())
+        return len(instances_of(Delivery))
 
     worker.run_once()
     gc.collect()
