@@ -72,14 +72,18 @@ def test_sharded_endpoint_delivers_backfills_and_reports(sharded: BackfillHarnes
     with site.db.transaction():
         record(site.db, *jobs)
     site.start_relay(lanes=LANES)
-    site.start_worker(handlers(), lanes=LANES)
+    worker = site.start_worker(handlers(), lanes=LANES)
     site.start_worker(handlers("jobs", queues=QUEUES))
     site.run_until(lambda: not site.gaps() and len(site.applied()) == 32)
     assert sorted(site.applied()) == sorted([*ids, *(str(job.id) for job in jobs)])
     site.run_until(lambda: site.router.reports and site.router.reports.read())
     findings = doctor.examine(site.settings(lanes=LANES))
     assert {f.level for f in findings if f.code in ("redis-cluster", "redis-rights", "redis-scripts")} == {"ok"}
-    assert site.redis.info("errorstats")["errorstat_CROSSSLOT"]["count"] == 2, "only each stream worker's first read"
+    for _ in range(20):
+        worker.run_once()
+    # A refused read costs one error, or three if the worker is already busy with a stream whose backfill ended first.
+    refusals = site.redis.info("errorstats")["errorstat_CROSSSLOT"]["count"]
+    assert refusals <= 2 * 3, "only the first read of several streams by each of the two stream workers"
     cluster_url = site.redis_url.replace("redis", "redis+cluster")
     with closing(Router.from_url(cluster_url)) as router, pytest.raises(TransportUnavailable, match="use redis://"):
         router.nodes()
