@@ -75,10 +75,12 @@ def test_source_sits_out_for_at_most_30_seconds_per_call(concurrency, durations,
     assert turns.spent == set()
 
 
-def add(harness, topic, type, numbers):
+def add(harness, topic, type, numbers, key=None):
+    """Add events, which have a key each unless one is given."""
     with harness.redis.pipeline() as pipeline:
         for n in numbers:
-            pipeline.xadd(harness.key(topic), {"id": str(uuid7()), "type": type, "subject": f"{type}{n}", "data": n})
+            subject = key or f"{type}{n}"
+            pipeline.xadd(harness.key(topic), {"id": str(uuid7()), "type": type, "subject": subject, "data": n})
         pipeline.execute()
 
 
@@ -169,8 +171,8 @@ def test_events_that_wait_for_their_turn_survive_a_fault(harness, monkeypatch, o
     applied = []
     for type in ("imported", "paid"):
         consumer.on(type, order=order)(lambda event, session: applied.append(event.payload))
-    add(harness, "imports", "imported", range(8))
-    add(harness, "payments", "paid", range(8, 16))
+    add(harness, "imports", "imported", range(8), key="import")
+    add(harness, "payments", "paid", range(8, 16), key="account")
     worker = harness.worker(consumer, batch_size=8, claim_seconds=1)
     eventually(worker.run_once)
     worker._fetcher.wait_for_prefetch()
@@ -194,6 +196,9 @@ def test_events_that_wait_for_their_turn_survive_a_fault(harness, monkeypatch, o
     eventually(is_finished)
     assert sorted(applied) == list(range(16))
     assert harness.outcomes() == {"applied": 16}
+    if order is Order.KEY:
+        assert [n for n in applied if n < 8] == list(range(8))
+        assert [n for n in applied if n >= 8] == list(range(8, 16))
 
 
 @pytest.mark.long
