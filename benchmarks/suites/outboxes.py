@@ -77,7 +77,9 @@ class Variant:
 _SAME = {"SAME_HANDLER": "1"}
 _TUNED = {"TUNED": "1"}
 _DJANGO_THREADS = {"FORM": "django", "CONSUMER_CONCURRENCY": "8"}
-_EXECUTE_PER_CORE = {"FORM": "execute", "CONSUMER_PROCESSES": str(len(os.sched_getaffinity(0)))}
+_PER_CORE = {"CONSUMER_PROCESSES": str(len(os.sched_getaffinity(0)))}
+_DJANGO_PER_CORE = _PER_CORE | {"FORM": "django"}
+_EXECUTE_PER_CORE = _PER_CORE | {"FORM": "execute"}
 VARIANTS = (
     Variant("outbox-consumer", OURS, 2_000, (ON_DJANGO,), _SAME | {"FORM": "django"}),
     Variant("django-reliable-outbox", DJANGO, 2_000, (ON_DJANGO,), _SAME),
@@ -87,6 +89,7 @@ VARIANTS = (
     # The relay is so much faster than the consumer that it needs a larger backlog.
     Variant("outbox-consumer", OURS, 50_000, (PUBLISHING,)),
     Variant("outbox-consumer, Django, 8 threads", OURS, 2_000, (CONSUMING,), _DJANGO_THREADS),
+    Variant("outbox-consumer, Django, a process per core", OURS, 4_000, (CONSUMING,), _DJANGO_PER_CORE),
     Variant("outbox-consumer, `Execute`, a process per core", OURS, 6_000, (CONSUMING,), _EXECUTE_PER_CORE),
     Variant("outbox-consumer, `on_batch`", OURS, 20_000, (BATCHES,), {"FORM": "batch"}),
     Variant("faststream-outbox (no deduplication)", FASTSTREAM, 1_500, (CONSUMING,), _TUNED),
