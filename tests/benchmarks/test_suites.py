@@ -60,7 +60,7 @@ def test_outboxes_measures_each_of_our_forms(bench: Bench, monkeypatch: pytest.M
     monkeypatch.setenv("CONSUMER_BATCH_SIZE", "5")  # many commits, so that polling observes partial progress
     outboxes.run(bench)
     ours = [measurement for measurement in bench.measurements if "outbox-consumer" in measurement.label]
-    assert [measurement.note for measurement in ours] == [""] * 6
+    assert [measurement.note for measurement in ours] == [""] * 7
     assert 0 < ours[1].events < 500  # the first observed events precede the timed interval
     notes = {measurement.label: measurement.note for measurement in bench.measurements if measurement not in ours}
     assert "no equal row" in notes.pop(f"{outboxes.ON_ASYNCPG}: nodii-outbox-dispatcher")
