@@ -19,6 +19,7 @@ from outbox.cli.commands import signal_flag
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.retry import Stop
+from outbox.text.extras import missing_extra
 
 _log = Logger("consumer.reload")
 
@@ -68,9 +69,7 @@ def _changed_files(directories: Sequence[Path], stopping: Stop) -> Iterator[list
     try:
         import watchfiles
     except ImportError:
-        raise SettingsError(
-            "--reload requires the `reload` extra: pip install '/path/to/outbox-consumer[reload]'"
-        ) from None
+        raise SettingsError(missing_extra("--reload", "reload")) from None
     logging.getLogger("watchfiles").setLevel(logging.WARNING)  # it logs every change, including those of a log file
     is_source = watchfiles.PythonFilter()
     roots = [directory.resolve() for directory in directories]

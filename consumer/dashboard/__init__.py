@@ -20,14 +20,13 @@ or diagnostics of their own. Requires the `dashboard` extra.
 """
 
 from outbox.errors import SettingsError
+from outbox.text.extras import missing_extra
 
 try:
     import flask_wtf  # noqa: F401
     import waitress  # noqa: F401
 except ModuleNotFoundError:
-    raise SettingsError(
-        "the dashboard requires the `dashboard` extra: pip install '/path/to/outbox-consumer[dashboard]'"
-    ) from None
+    raise SettingsError(missing_extra("the dashboard", "dashboard")) from None
 
 from consumer.dashboard.mounting import wsgi_app
 

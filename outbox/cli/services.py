@@ -78,7 +78,7 @@ def dashboard(
     printed. The dashboard listens on localhost unless --host is given. It does not support TLS: for remote access, use
     an HTTPS proxy and set OUTBOX_DASHBOARD_URL to the proxy's URL.
 
-    Requires the extra: pip install '/path/to/outbox-consumer\\[dashboard]'
+    Requires the `dashboard` extra.
 
     Example: outbox dashboard --port 9000 --read-only
     """

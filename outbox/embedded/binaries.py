@@ -16,6 +16,7 @@ from pathlib import Path
 
 from outbox.embedded.errors import EmbeddedServerError
 from outbox.embedded.system import Account, postgres_account, succeeds
+from outbox.text.extras import missing_extra
 
 
 def redis_servers() -> dict[str, Path]:
@@ -60,8 +61,8 @@ class _Wheel:
     def program(self, account: Account | None = None) -> Path:
         """Return a path from which the account can run the program."""
         if (located := self.locate()) is None:
-            hint = "pip install '/path/to/outbox-consumer[embedded]'"
-            raise EmbeddedServerError(f"{self.distribution} is not installed or has no server binary; run: {hint}")
+            hint = missing_extra("an embedded server", "embedded")
+            raise EmbeddedServerError(f"{self.distribution} is not installed or has no server binary; {hint}")
         folder, program = located
         if succeeds([str(folder / program), "--version"], account):
             return folder / program

@@ -37,6 +37,7 @@ from outbox.telemetry import (
     Trimmed,
 )
 from outbox.telemetry.health import Health
+from outbox.text.extras import missing_extra
 
 try:
     from prometheus_client import CollectorRegistry
@@ -45,7 +46,7 @@ try:
     from prometheus_client.exposition import choose_encoder
     from prometheus_client.registry import Collector
 except ImportError as error:
-    raise ImportError("metrics require prometheus-client: pip install '/path/to/outbox-consumer[metrics]'") from error
+    raise ImportError(missing_extra("collecting metrics", "metrics")) from error
 
 #: Maximum number of values per label.
 MAX_LABEL_VALUES: Final = 200

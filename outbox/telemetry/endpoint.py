@@ -34,6 +34,7 @@ from outbox.posix import register_at_fork
 from outbox.settings import Settings
 from outbox.telemetry.health import Health
 from outbox.telemetry.measurements import Measurement
+from outbox.text.extras import missing_extra
 
 _log = Logger("outbox.monitor")
 
@@ -57,7 +58,7 @@ _MAX_REQUEST_BYTES: Final = 16_384
 _MAX_CONNECTIONS: Final = 64
 #: Delay between attempts to bind the port.
 _BIND_RETRY_SECONDS: Final = 5.0
-_NO_METRICS: Final = "metrics require the metrics extra: pip install '/path/to/outbox-consumer[metrics]'\n"
+_NO_METRICS: Final = missing_extra("collecting metrics", "metrics") + "\n"
 
 
 @contextmanager
