@@ -76,7 +76,7 @@ class ConsumerSettings(Settings):
     #: Seconds that an `Order.NEXT` event waits for earlier versions before it is dead-lettered. Must not exceed the
     #: ledger retention. Default 3600.
     gap_seconds: float = Field(default=3600.0, ge=0)
-    #: Reading pauses while this many failed events are scheduled for retry, as new ones would likely fail too.
+    #: Reading pauses while this many events are retrying, as new ones would likely fail too.
     #: Postponed events do not count. A consumer of several job types only warns. Default 10000.
     max_waiting: int = Field(default=10_000, ge=1, le=10_000_000)
     #: The consumer pauses at this many dead letters within the window, in seconds. A consumer of several job

@@ -161,7 +161,7 @@ def metadata(schema: str = "public") -> MetaData:
         Index("dead_letters_key", text("hashtextextended(key, 0::bigint)")),
         Index("dead_letters_time", "consumer", "created_at"),
         info={
-            "doc": "Permanently failed events, with the data needed to inspect and requeue them; see "
+            "doc": "Events that get no further attempt, with the data needed to inspect and requeue them; see "
             "docs/operations/dead-letters.md."
         },
     )

@@ -165,8 +165,8 @@ def discard(
         if chosen.held_back:
             typer.echo(
                 f"{chosen.held_back:,} later events of the same keys are blocked (Order.NEXT) and will be "
-                "dead-lettered with reason 'gap'; "
-                f"then run: consumer dead requeue {name} --reason gap --past-gap",
+                "dead-lettered with reason missing_version; "
+                f"then run: consumer dead requeue {name} --reason missing_version --past-gap",
                 err=True,
             )
         if chosen and not dry_run and not yes and not confirmed("Discard these dead letters?"):

@@ -37,6 +37,7 @@ from consumer.operations.views import (
 from outbox.cli import completion
 from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, signal_flag, with_progress
 from outbox.errors import SettingsError
+from outbox.operations.failures import describe_job_status
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 
@@ -65,14 +66,18 @@ Task = Annotated[str | None, typer.Option("--type", help="Only jobs of this type
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Full job IDs.")]
 
 
+def _either(statuses: Sequence[str]) -> str:
+    """List statuses as alternatives: ``ready, delayed or dead``."""
+    *others, last = map(describe_job_status, statuses)
+    return f"{', '.join(others)} or {last}" if others else last
+
+
 @app.command("list")
 def list_jobs(
     queue: Queue,
     status: Annotated[
         list[str] | None,
-        typer.Option(
-            help=f"Only {', '.join(OPEN)}, {' or '.join(FINISHED)} jobs (may be repeated); default: the first five."
-        ),
+        typer.Option(help=f"Only {_either(OPEN + FINISHED)} jobs (may be repeated); default: the first five."),
     ] = None,
     limit: Annotated[
         int | None, typer.Option(min=1, help="Maximum jobs per status; default: 100, with --json all.")
@@ -84,8 +89,8 @@ def list_jobs(
 ) -> None:
     """List a queue's jobs without payloads: queued jobs in run order, finished jobs newest first. Changes nothing.
 
-    Waiting jobs (retries) and failed jobs come from the consumer's tables. Redis retains the last 1,000 completed and
-    cancelled jobs.
+    Waiting jobs (retries) and dead-lettered jobs come from the consumer's tables. Redis retains the last 1,000
+    completed and cancelled jobs.
 
     Example: running jobs and their processes: consumer jobs list mail --status running
     """
@@ -104,15 +109,15 @@ def list_jobs(
         for name in chosen:
             for position, job in enumerate(admin.jobs(queue, name, type), 1):
                 if position > (limit or DEFAULT_LIMIT):
-                    typer.echo(
-                        f"showing the first {limit or DEFAULT_LIMIT:,} {name} jobs; raise --limit to see more", err=True
-                    )
+                    shown = f"{limit or DEFAULT_LIMIT:,} {describe_job_status(name)} jobs"
+                    typer.echo(f"showing the first {shown}; raise --limit to see more", err=True)
                     break
                 typer.echo(job_line(job))
                 number += 1
         if not number:
-            names = f"{', '.join(chosen[:-1])}{' or ' * (len(chosen) > 1)}{chosen[-1]}"
-            typer.echo(f"queue {queue} has no {names} jobs" + (f" of type {type!r}" if type else ""), err=True)
+            typer.echo(
+                f"queue {queue} has no {_either(chosen)} jobs" + (f" of type {type!r}" if type else ""), err=True
+            )
 
 
 @app.command()
@@ -201,7 +206,7 @@ def cancel(
 
 @app.command()
 def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = False, schema: Schema = None) -> None:
-    """Retry failed jobs immediately, with their original IDs and attempts reset.
+    """Retry dead-lettered jobs immediately, with their original IDs and attempts reset.
 
     Equivalent to `consumer dead requeue CONSUMER --id ID`, which can also filter by reason, type or time. There is no
     confirmation prompt; an unknown name or ID changes nothing. Safe to interrupt, repeat or run concurrently.
@@ -215,7 +220,7 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
         found = admin.find_jobs(id, [consumer], admin.queues_of(consumer))
         others = [job for job in found if not job.dead]
         for job in others:
-            typer.echo(f"{job.id}  {status_of(job)}: not a failed job", err=True)
+            typer.echo(f"{job.id}  {describe_job_status(status_of(job))}: not a dead-lettered job", err=True)
         operations = Operations(consumer, admin.schema)
         selection = Selection(events=tuple(job.id for job in found if job.dead))
         if selection.events or as_json:
@@ -227,10 +232,13 @@ def requeue(consumer: Name, id: Ids, dry_run: DryRun = False, as_json: Json = Fa
 
 
 def _statuses(names: list[str] | None, allowed: Sequence[str]) -> list[str]:
+    """Return the stored status for each name, which may be either the stored or the printed word."""
+    stored = {word: status for status in allowed for word in (status, describe_job_status(status))}
     for name in names or ():
-        if name not in allowed:
-            raise WrongCommandLine(f"--status: must be one of {', '.join(allowed)}, got {name!r}")
-    return list(dict.fromkeys(names or ()))
+        if name not in stored:
+            words = ", ".join(map(describe_job_status, allowed))
+            raise WrongCommandLine(f"--status: must be one of {words}, got {name!r}")
+    return list(dict.fromkeys(stored[name] for name in names or ()))
 
 
 def _print_counts(queue: str, rows: Sequence[tuple[str, str, int]], as_json: bool) -> None:
@@ -238,7 +246,7 @@ def _print_counts(queue: str, rows: Sequence[tuple[str, str, int]], as_json: boo
         print_list({"queue": queue, "status": status, "type": type, "count": count} for status, type, count in rows)
         return
     for status, type, count in rows:
-        typer.echo(f"{count:>8,}  {status:9}  {queue}  {plain(type)}")
+        typer.echo(f"{count:>8,}  {describe_job_status(status):9}  {queue}  {plain(type)}")
 
 
 def _cancel_selections(

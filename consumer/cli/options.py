@@ -32,14 +32,13 @@ OptionalName = Annotated[
     str | None, typer.Argument(metavar="[NAME]", help="The consumer's name.", autocompletion=completion.consumers)
 ]
 Ids = Annotated[list[str] | None, typer.Option("--id", help="Only this number or event id (may be repeated).")]
-#: Reasons for dead letters and waiting events.
+#: Reasons for dead letters and waiting events, as lists print them.
 REASONS = (
     "attempts",
     "connection_lost",
-    "failed",
-    "gap",
     "given_up",
     "key_blocked",
+    "missing_version",
     "no_handler",
     "no_key",
     "no_version",
@@ -47,6 +46,7 @@ REASONS = (
     "process_died",
     "rejected",
     "restored",
+    "retrying",
     "scheduled",
     "lost",
     "lost_applied",
@@ -65,7 +65,7 @@ Reason = Annotated[
 WaitingReason = Annotated[
     str | None,
     typer.Option(
-        help="Only this reason, as shown by `consumer status`, e.g. failed or no_handler.",
+        help="Only this reason, as shown by `consumer status`, e.g. retrying or no_handler.",
         autocompletion=lambda: REASONS,
     ),
 ]

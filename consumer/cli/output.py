@@ -87,7 +87,7 @@ def print_groups(
     places = Counter(group.error for group in groups)
     for group in groups:
         place = "" if group.place == NO_PLACE and places[group.error] == 1 else f" at {group.place}"
-        typer.echo(f"{group.count:>8,}  {plain(group.error + place)}")
+        typer.echo(f"{group.count:>8,}  {describe_reason(group.error, waiting=waiting)}{plain(place)}")
     explain_empty(connection, operations, len(groups), selection, _noun(waiting))
 
 

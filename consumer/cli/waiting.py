@@ -85,8 +85,8 @@ def give_up(
     """Dead-letter waiting events, with the reason given_up. They block their keys until requeued or discarded.
 
     Events that are only parked behind another event or a missing version stay, even with --all, unless --id or
-    --reason (key_blocked, gap) selects them. Requires a filter or --all, and REDIS_URL for jobs. The exit codes are
-    those of `consumer dead requeue`.
+    --reason (key_blocked, missing_version) selects them. Requires a filter or --all, and REDIS_URL for jobs. The exit
+    codes are those of `consumer dead requeue`.
 
     Example: consumer give-up wallet --key order-123
     """
@@ -114,7 +114,8 @@ def _confirm(
     print_selection(connection, operations, narrowed, chosen, as_json, waiting=True)
     if not chosen and operations.kinds(connection, selection, 1, waiting=True):
         typer.echo(
-            "events parked behind others are selected only by --id, --reason key_blocked or --reason gap", err=True
+            "events parked behind others are selected only by --id, --reason key_blocked or --reason missing_version",
+            err=True,
         )
     if chosen and question and not confirmed(question):
         raise typer.Exit(1)

@@ -55,7 +55,7 @@ class Action:
     @property
     def noun(self) -> str:
         if self.queue:
-            return "waiting job" if self.waiting else "failed job"
+            return "waiting job" if self.waiting else "dead-lettered job"
         return "waiting event" if self.waiting else "dead letter"
 
     def list_url(self, consumer: str) -> str:
@@ -79,7 +79,7 @@ _ACTIONS: Final = {
         "discarded",
         "Discarding permanently deletes a dead letter and its payload. "
         "The event is never applied, even if it is delivered again.",
-        "Discarding permanently deletes a failed job and its arguments. The job never runs again.",
+        "Discarding permanently deletes a dead-lettered job and its arguments. The job never runs again.",
     ),
     "retry": Action(
         "Retry",
@@ -91,7 +91,7 @@ _ACTIONS: Final = {
         "Give up",
         "given up",
         "The events become dead letters. In an ordered handler, each blocks its key until you requeue or discard it.",
-        "The jobs fail without further attempts. You can requeue them later.",
+        "The jobs are dead-lettered without further attempts. You can requeue them later.",
         waiting=True,
     ),
     "skip-gap": Action(

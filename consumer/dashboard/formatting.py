@@ -13,7 +13,7 @@ from markupsafe import Markup, escape
 
 from consumer.operations.views import describe_attempts
 from outbox import clock
-from outbox.operations.failures import describe_reason
+from outbox.operations.failures import describe_job_status, describe_reason
 from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, plain
 
@@ -27,6 +27,7 @@ def configure_templates(app: Flask) -> None:
         commands=_commands,
         count=format_number,
         duration=_duration,
+        job_status=describe_job_status,
         lines=_lines,
         page=_page,
         precise_time=_precise_time,

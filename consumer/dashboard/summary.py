@@ -275,7 +275,7 @@ def _failures_stage(overview: Overview) -> Stage:
         return Stage("failures", None, "unknown: no access to the consumer tables")
     dead, waiting = failure_totals(overview.status, lambda _, stream: "job" if is_queue(stream) else "event")
     counts = {f"waiting {noun}": waiting[noun] for noun in ("event", "job")}
-    counts |= {"dead letter": dead["event"], "failed job": dead["job"]}
+    counts |= {"dead letter": dead["event"], "dead-lettered job": dead["job"]}
     return Stage("failures", sum(counts.values()), _list_counts(counts) or "no failures")
 
 

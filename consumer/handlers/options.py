@@ -52,7 +52,7 @@ class Execute:
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """The retry policy for failed events. Delays use PostgreSQL's clock.
+    """The retry policy for failed attempts. Delays use PostgreSQL's clock.
 
     Args:
         attempts: Failed attempts after which an event is dead-lettered.

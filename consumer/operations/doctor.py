@@ -14,6 +14,7 @@ from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.publishers import published_outboxes
+from consumer.operations.views import describe_reason
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import pauses_at_limits
@@ -190,7 +191,11 @@ def _failures(
     """Check for waiting events and dead letters."""
     counts = {what: sum(number for kind, _, number, *_ in totals if kind == what) for what in ("waiting", "dead")}
     by_reason = {
-        what: ", ".join(f"{number:,} {reason}" for kind, reason, number, *_ in totals if kind == what)
+        what: ", ".join(
+            f"{number:,} {describe_reason(reason, waiting=kind == 'waiting')}"
+            for kind, reason, number, *_ in totals
+            if kind == what
+        )
         for what in counts
     }
     oldest = max((seconds for kind, _, _, seconds, _ in totals if kind == "waiting"), default=0.0)
@@ -209,7 +214,7 @@ def _failures(
     elif counts["waiting"] >= _MANY_WAITING or oldest >= _LONG_WAITING_SECONDS:
         yield warning(
             "waiting-events",
-            f"{what}; the oldest first failed {format_duration(oldest)} ago",
+            f"{what}; the oldest began waiting {format_duration(oldest)} ago",
             f"Inspect their errors: consumer waiting {_arguments(ledger.consumer, ledger.schema)}.",
         )
     else:

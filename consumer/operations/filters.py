@@ -13,6 +13,8 @@ from outbox.errors import SettingsError
 _AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
 _ERROR_AT_PLACE = re.compile(r"([^:]+?) at (-|[^:]+:\d+(?: in \S+)?)")
 _AGO_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
+#: The stored reasons that lists print under another name. A filter accepts both.
+_STORED_REASONS = {"retrying": "failed", "missing_version": "gap"}
 
 
 class InvalidFilter(SettingsError):
@@ -51,11 +53,11 @@ def parse_selection(
     return Selection(
         numbers=tuple(numbers),
         events=tuple(events),
-        reason=reason,
+        reason=reason and _STORED_REASONS.get(reason, reason),
         type=type,
         topic=topic,
         key=key,
-        error=error,
+        error=error and _STORED_REASONS.get(error, error),
         place=place,
         limit=limit,
         since=_parse_time("--since", since, now),

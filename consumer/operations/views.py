@@ -22,6 +22,7 @@ from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from consumer.operations.jobs.lookup import ListedJob
 from outbox.envelope import decode_json
 from outbox.errors import PayloadMismatch
+from outbox.operations.failures import describe_job_status
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of
@@ -56,8 +57,10 @@ def describe_attempts(attempts: int) -> str:
 
 
 def describe_reason(reason: str, *, waiting: bool) -> str:
-    """The stored reason of a retry is ``failed``, which is also the status of a job that will not run again."""
-    return "retrying" if waiting and reason == "failed" else plain(reason)
+    """Return the printed name of a stored reason. ``failed`` and ``gap`` have other meanings elsewhere."""
+    if waiting and reason == "failed":
+        return "retrying"
+    return "missing_version" if reason == "gap" else plain(reason)
 
 
 def format_time(instant: datetime) -> str:
@@ -175,7 +178,7 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     version = "-" if letter.version is None else letter.version
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
-    yield f"  reason    {plain(letter.reason)}, {describe_attempts(letter.attempts)}"
+    yield f"  reason    {describe_reason(letter.reason, waiting=False)}, {describe_attempts(letter.attempts)}"
     yield from _error_lines(letter)
     yield f"  class     {plain(letter.error_class)}"
     yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
@@ -209,7 +212,7 @@ def describe_cancellation(result: Cancelled, item: JobDetails, consumer: str, dr
     if result.status == "running":
         return "is running and could not be cancelled; check its status later"
     if result.status == "failed":
-        return f"has already failed; to delete it, run: consumer dead discard {consumer} --id {item.id}"
+        return f"is already dead-lettered; to delete it, run: consumer dead discard {consumer} --id {item.id}"
     if result.status == "completed" or item.outcomes.get(consumer) in ("cancelled", "stale"):
         return f"is already {result.status}"
     before = f", {'is' if dry_run else 'was'} {result.before}" if result.before else ", previous status unknown"
@@ -220,7 +223,7 @@ def describe_cancellation(result: Cancelled, item: JobDetails, consumer: str, dr
 
 def describe_cancellations(results: Counter[str]) -> str:
     """Summarize the counts by `Cancelled.status`."""
-    reasons = {"running": "running", "completed": "already completed", "failed": "already failed"}
+    reasons = {"running": "running", "completed": "already completed", "failed": "already dead-lettered"}
     skipped = [f"{results[status]:,} skipped ({reason})" for status, reason in reasons.items() if results[status]]
     return ", ".join([f"{format_count(results['cancelled'], 'job')} cancelled", *skipped])
 
@@ -261,20 +264,20 @@ def job_line(item: ListedJob) -> str:
             *_state_phrases(item),
             *_outbox_column(item.outbox),
         ]
-        return f"{item.status:9}  {'  '.join(columns)}"
+        return f"{describe_job_status(item.status):9}  {'  '.join(columns)}"
     status, _, failure = item
     columns = [
         str(failure.event_id or "-"),
         plain(failure.type),
         f"key {plain(failure.key)}",
         f"since {_optional_time(failure.last_failed_at)}",
-        *([] if failure.reason == "failed" else [plain(failure.reason)]),  # that reason is not the status
+        *([] if failure.reason == "failed" else [plain(failure.reason)]),  # the status says as much
         describe_attempts(failure.attempts),
         plain(failure.error_class),
         *([] if status == "failed" else [f"next attempt {_optional_time(failure.next_attempt_at)}"]),
         *_outbox_column(outbox_of(failure.stream)),
     ]
-    return f"{status:9}  {'  '.join(columns)}"
+    return f"{describe_job_status(status):9}  {'  '.join(columns)}"
 
 
 def _redis(state: JobState) -> dict[str, Any]:
@@ -354,7 +357,7 @@ def job_record(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> 
 def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> Iterator[str]:
     """Yield the lines of a job's detail view."""
     state = item.state
-    yield f"job {item.id} of queue {queue}: {status_of(item)}"
+    yield f"job {item.id} of queue {queue}: {describe_job_status(status_of(item))}"
     if item.outbox:
         yield f"  outbox    {plain(item.outbox)}"
     if admin.redis_error:
@@ -362,7 +365,7 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
     elif state is None:
         yield "  Redis     not found"
     else:
-        yield f"  Redis     {plain(state.status)}, {', '.join(_state_phrases(state))}"
+        yield f"  Redis     {plain(describe_job_status(state.status))}, {', '.join(_state_phrases(state))}"
         yield f"  added     {_optional_time(state.added_at)}" + (
             f", to run at {_optional_time(state.due_at)}" if state.due_at else ""
         )
@@ -375,11 +378,12 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         yield f"  ledger    consumer {consumer}: {outcome}" + (" (superseded or expired)" if outcome == "stale" else "")
     for _, failure, _ in item.waiting:
         attempts = describe_attempts(failure.attempts)
-        yield f"  waiting   {plain(failure.reason)}, {attempts}, next attempt {_optional_time(failure.next_attempt_at)}"
+        reason = describe_reason(failure.reason, waiting=True)
+        yield f"  waiting   {reason}, {attempts}, next attempt {_optional_time(failure.next_attempt_at)}"
         yield from _error_lines(failure)
     for _, failure, _ in item.dead:
         failed_at = format_time(failure.last_failed_at)
-        yield f"  failed    {plain(failure.reason)}, {describe_attempts(failure.attempts)}, at {failed_at}"
+        yield f"  dead      {plain(failure.reason)}, {describe_attempts(failure.attempts)}, at {failed_at}"
         yield from _error_lines(failure)
     pairs = job_fields(item)
     yield from field_lines(pairs, payload)

@@ -135,11 +135,11 @@ def queues(
     schema: Schema = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")] = False,
 ) -> None:
-    """Show the ready, delayed, running, orphaned and failed jobs of every queue. Read-only.
+    """Show the ready, delayed, running, orphaned and dead-lettered jobs of every queue. Read-only.
 
     The consumer is `-` until one opens the queue. Ready jobs are counted by priority (high/normal/low); INCOMPLETE
     means that the relay has yet to publish jobs that Redis lost or never received. Orphaned jobs are running jobs whose
-    claim has expired; another worker reclaims them on its next poll. Waiting and failed jobs come from the
+    claim has expired; another worker reclaims them on its next poll. Waiting and dead-lettered jobs come from the
     consumer tables or the consumer's last report (? if neither is available). Completed and cancelled cover the recent
     history in Redis.
 

@@ -117,7 +117,7 @@ def replay(
     id: Annotated[list[uuid.UUID] | None, typer.Option(help="Only these event ids (may be repeated).")] = None,
     since: Annotated[str | None, typer.Option(help="Recorded at or after, e.g. 2026-01-31T12:00:00+03:00.")] = None,
     until: Annotated[str | None, typer.Option(help="Recorded before this time.")] = None,
-    batch: Annotated[str | None, typer.Option(help="Only this sealed batch, or a range such as 1200-1250.")] = None,
+    batch: Annotated[str | None, typer.Option(help="Only this batch number, or a range such as 1200-1250.")] = None,
     after: Annotated[int, typer.Option(help="Resume after this position, as printed by an earlier replay.")] = 0,
     group: Annotated[
         str | None,

@@ -9,6 +9,7 @@ from outbox import operations
 from outbox.doctor import Finding
 from outbox.envelope import Priority
 from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures, with_unknown_failures
+from outbox.operations.failures import describe_job_status
 from outbox.operations.losses import repaired_losses
 from outbox.operations.models import QueueBacklog
 from outbox.operations.states import Backlog, ConsumerState
@@ -72,7 +73,8 @@ def state_line(state: ConsumerState) -> str:
 def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
     """Format the last and next run of a consumer's periodic jobs."""
     for each in consumer.schedules:
-        last = f"{each.last_run} ({each.last_outcome or 'outcome unknown'})" if each.last_run else "never"
+        outcome = describe_job_status(each.last_outcome or "outcome unknown")
+        last = f"{each.last_run} ({outcome})" if each.last_run else "never"
         due = each.next_run if each.state == "scheduled" else f"{each.state} since {each.next_run}"
         yield plain(f"schedule {each.type} of {consumer.name} ({each.definition}): last run {last}, next run {due}")
 
@@ -192,7 +194,7 @@ QUEUE_COLUMNS = (
     "running",
     "orphaned",
     "waiting",
-    "failed",
+    "dead",
     "completed",
     "cancelled",
 )

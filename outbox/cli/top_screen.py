@@ -162,7 +162,7 @@ _QUEUE_COLUMNS = {
     "delayed": 2,
     "orphaned": 1,
     "waiting": 4,
-    "failed": 3,
+    "dead": 3,
 }
 
 

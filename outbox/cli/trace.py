@@ -40,11 +40,11 @@ def trace(
     as_json: Json = False,
     schema: Schema = None,
 ) -> None:
-    """Trace an event through the outbox, batch, stream or queue, and consumers. Read-only.
+    """Trace an event through the outbox, the stream or queue, and the consumers. Read-only.
 
     Shows the next step or the problem. To find an ID, use --topic or --key, which list the newest 20 matching events.
     For a consumer with another database, it shows the outcome that its workers report. On a consumer's database, it
-    shows that consumer's outcome, and --key shows the key's versions and failed events.
+    shows that consumer's outcome, and --key shows the key's versions and failures.
 
     Exit code 0: the event was found; 3: it was not.
 
@@ -67,7 +67,7 @@ def trace(
         history = trace_foreign_key(settings, key, consumer_schema_name(), [event.id for event in found.events])
         foreign = list(_foreign_lines(history, topic))
         if not (foreign or found.has_outbox):
-            typer.echo("no consumer of this database has a version or a failed event of this key", err=True)
+            typer.echo("no consumer of this database has a version or a failure of this key", err=True)
     if found.events or not foreign:
         _list_events(found, as_json)
     for line in foreign:
@@ -75,7 +75,7 @@ def trace(
 
 
 def _foreign_lines(history: KeyTrace, topic: str | None) -> Iterator[str]:
-    """Describe a key's versions and failed events in the topics of other outboxes."""
+    """Describe a key's versions and failures in the topics of other outboxes."""
     for each in history.versions:
         if topic in (None, each.topic):
             scope = f"{each.topic} {each.type}" if each.type else each.topic

@@ -30,7 +30,7 @@ METRICS: Final = (
         (),
         "events",
         "relay",
-        "Events that this relay sealed into batches.",
+        "Events that this relay read from the outbox for publishing.",
     ),
     Metric(
         "outbox_relay_published_events_total",
@@ -224,7 +224,7 @@ METRICS: Final = (
         ("topic",),
         "events",
         "state",
-        "Committed events that are not yet published. Unsealed events are counted up to a total of 100,000.",
+        "Committed events that are not yet published. At most 100,000 that no relay has read are counted.",
     ),
     Metric(
         "outbox_backlog_seconds",
@@ -272,7 +272,7 @@ METRICS: Final = (
         ("topic", "group"),
         "seconds",
         "state",
-        "Time since the oldest unacknowledged event was sealed into a batch.",
+        "Time since a relay read the oldest unacknowledged event from the outbox.",
     ),
     Metric(
         "outbox_group_pending_events",

@@ -40,6 +40,11 @@ def describe_reason(reason: str) -> str:
     return _REASONS.get(reason, reason)
 
 
+def describe_job_status(status: str) -> str:
+    """Return the printed word for a job's status. Only an attempt fails, so the stored ``failed`` becomes ``dead``."""
+    return "dead" if status == "failed" else status
+
+
 def report_age(consumer: ConsumerStatus) -> str:
     """Return a clause that dates the consumer's figures if they come from an old report, or an empty string."""
     if consumer.reported_seconds is None or consumer.is_local or (consumer.is_running and consumer.is_current):
@@ -77,7 +82,7 @@ def describe_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> str | 
 
 
 def are_retries_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> bool:
-    """Return whether too many events await a retry, or one has failed for too long."""
+    """Return whether too many events await a retry, or one has been retrying for too long."""
     retrying = in_state(consumer, "retrying")
     is_overdue = oldest(retrying) > thresholds.max_age_seconds and not consumer.paused_at
     return total(retrying) >= thresholds.max_failing or is_overdue
@@ -98,7 +103,7 @@ def failure_noun(consumer: ConsumerStatus) -> str:
 
 
 def dead_noun(consumer: ConsumerStatus) -> str:
-    return "failed job" if failure_noun(consumer) == "job" else "dead letter"
+    return "dead-lettered job" if failure_noun(consumer) == "job" else "dead letter"
 
 
 def describe_retries(consumer: ConsumerStatus) -> str:

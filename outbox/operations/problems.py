@@ -101,16 +101,17 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
     retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
     show_waiting = f"To see the errors, run `consumer waiting {name}`."
     show_dead = f"To see the errors, run `consumer dead list {name}`."
-    failing = "has failed" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
-    # If retries and failed jobs are one incident, only the problem that ranks first names its tasks and causes.
+    failing = "was failing" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
+    # If retries and dead-lettered jobs are one incident, only the problem that ranks first names its tasks and causes.
     is_one_incident = failures.task_causes(retrying) == failures.task_causes(dead) != set()
     if are_retries_failing := failures.are_retries_failing(consumer, thresholds):
         what = f"consumer {name} {failing} with {failures.describe_retries(consumer)}"
         yield error("consumer-failing", what, show_waiting).about(name, _topics(retrying))
     elif retrying:
-        what = f"consumer {name} failed with {failures.describe_retries(consumer)}"
+        waiting = describe(retrying, failures.failure_noun(consumer), " awaiting retry")
+        what = f"consumer {name} has {waiting}: {causes(retrying)}"
         if is_one_incident:
-            what = f"consumer {name} also has {describe(retrying, 'job', ' awaiting retry')}"
+            what = f"consumer {name} also has {waiting}"
         yield warning("consumer-retrying", what, show_waiting).about(name, _topics(retrying))
     if dead:
         report = warning

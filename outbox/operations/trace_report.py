@@ -11,7 +11,7 @@ from typing import Literal
 from outbox.envelope import is_queue
 from outbox.errors import PayloadMismatch
 from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
-from outbox.operations.failures import describe_reason
+from outbox.operations.failures import describe_job_status, describe_reason
 from outbox.operations.reported_outcomes import ReportedOutcome, describe_decided, describe_undecided
 from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
@@ -259,9 +259,8 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         return
     batch = found.batch
     if batch is None:
-        yield TraceStep(None, "relay", "sealed in a batch that retention has since deleted")
+        yield TraceStep(None, "relay", "passed through the relay; retention has since deleted the details")
         return
-    yield TraceStep(batch.sealed_at, "relay", f"sealed in batch {batch.seq} ({format_count(batch.events, 'event')})")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
         do = "check that Redis is available; the relay republishes missing events"
@@ -275,8 +274,7 @@ def _published(found: Trace) -> Iterator[TraceStep]:
     elif all(group.state == "acknowledged" for group in found.groups) and found.groups:
         yield TraceStep(None, place, f"lost from {name} after all groups had acknowledged it")
     else:
-        newest = "no batches" if found.published_batch is None else f"batches up to {found.published_batch}"
-        text = f"not published yet: {name} has {newest}"
+        text = f"not published yet to {name}"
         if found.paused:
             do = f"the relay has paused the {place} ({found.paused}): see `outbox status`"
             yield TraceStep(None, place, text, "wrong", do)
@@ -288,7 +286,7 @@ def _published(found: Trace) -> Iterator[TraceStep]:
 
 def _unsealed_step(found: Trace, event: OutboxRow) -> TraceStep:
     age = (found.now - event.recorded_at).total_seconds()
-    text = f"committed, recorded {format_duration(age)} ago, not sealed yet"
+    text = f"committed, recorded {format_duration(age)} ago, not published yet"
     state: State = "open" if age < _OVERDUE_SECONDS else "wrong"
     if found.relays == 0:
         return TraceStep(None, "relay", text, "wrong", "no relay is connected: start one with `outbox relay`")
@@ -483,7 +481,7 @@ def _job(found: Trace) -> Iterator[TraceStep]:
     if job is None:
         return
     state: State = "done" if job.status == "completed" else "wrong" if job.status == "failed" else "open"
-    text = f"job of queue {job.queue}: {job.status}"
+    text = f"job of queue {job.queue}: {describe_job_status(job.status)}"
     if job.status == "running":
         text += f" on {job.by}"
     if job.status == "ready":

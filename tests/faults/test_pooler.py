@@ -364,7 +364,7 @@ def test_every_command_through_a_pooler(harness: RelayHarness) -> None:
         ("dead requeue --id 1 --yes", r"\b1\b"),
         ("waiting", r"1\s+retrying"),
         ("dead discard --all --yes", r"\b2\b"),
-        ("status", r"1\W+failed"),
+        ("status", r"1\W+retrying"),
     ):
         what, *more = arguments.split()
         words = [what, more.pop(0)] if what == "dead" else [what]

@@ -115,10 +115,12 @@ class FailureLimits:
             return True
         if self._limit_log.allows(reason):
             [(type, count)] = failures.most_common(1)
+            name = self._consumer.name
+            state = "retrying" if reason == "waiting" else "dead-lettered"
             _log.warning(
                 "consumer %(name)s has reached %(setting)s, but keeps running for its other job types: %(count)d of "
-                "%(limit)d failed jobs have the type %(type)r. Inspect them with: consumer status %(name)s",
-                {"name": self._consumer.name, "setting": setting, "count": count, "limit": limit, "type": type},
+                "%(limit)d %(state)s jobs have the type %(type)r. Inspect them with: consumer status %(name)s",
+                {"name": name, "setting": setting, "count": count, "limit": limit, "state": state, "type": type},
                 extra={"action": "limit_reached", "reason": reason, "type": type},
             )
         return False

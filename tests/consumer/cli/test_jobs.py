@@ -59,8 +59,9 @@ def test_jobs_are_listed_by_status_without_payloads(jobs: JobCommands, worker: W
         "ready",
         "delayed",
         "waiting",
-        "failed",
+        "dead",
     ]
+    assert jobs.listed("--status", "dead") == [("failed", dead)], "the printed status selects the job"
     assert "by gone, claimed until 2" in text
     assert (found[high]["key"], found[low]["key"], text.count("  key o1  ")) == ("o1", None, 1)
     for shown in (text, json.dumps(list(found.values()))):
@@ -163,7 +164,7 @@ def test_postgresql_state_is_shown_while_redis_is_unavailable(jobs: JobCommands,
     result = jobs.run(consumer_app, "jobs", "show", "mail", dead, **unavailable)
     assert result.exit_code == 0, result.output
     assert "Redis     unavailable" in result.stdout
-    assert "failed    rejected" in result.stdout
+    assert "dead      rejected" in result.stdout
     assert jobs.run(consumer_app, "jobs", "list", "mail", "--status", "failed", **unavailable).exit_code == 0
     assert "Redis is unavailable" in jobs.refused("show", "mail", str(uuid.uuid4()), **unavailable)
     assert "Redis is unavailable" in jobs.refused("list", "paper", **unavailable)
@@ -314,7 +315,7 @@ def test_dead_lettered_jobs_are_requeued(jobs: JobCommands, worker: Worker) -> N
     assert jobs.listed() == [("waiting", waits), ("waiting", dead), ("failed", other)]
     result = jobs.run(consumer_app, "jobs", "requeue", "mailer", dead, waits, other)
     assert (result.exit_code, result.stdout) == (3, "1 requeued\n")
-    assert result.stderr.splitlines() == [f"{job_id}  waiting: not a failed job" for job_id in (dead, waits)]
+    assert result.stderr.splitlines() == [f"{job_id}  waiting: not a dead-lettered job" for job_id in (dead, waits)]
     eventually(lambda: worker.run_once() is not None and jobs.queues()["mail"]["dead"] == 2)
 
 

@@ -43,9 +43,20 @@ def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> No
 def test_event_that_will_be_retried_is_not_listed_as_failed(cli: DeadLetterCommands) -> None:
     cli.add_waiting(reason="failed")
     cli.add_waiting(reason="gap", version=5)
-    assert [line.split()[1] for line in cli.output("waiting", NAME).splitlines()] == ["retrying", "gap"]
+    assert [line.split()[1] for line in cli.output("waiting", NAME).splitlines()] == ["retrying", "missing_version"]
+    assert re.findall(r"waiting  1 \((\w+)\)", cli.output("status", NAME)) == ["retrying", "missing_version"]
     assert cli.output("retry", NAME, "--reason", "failed", "--dry-run").split()[:2] == ["1", "retrying"]
     assert cli.json("waiting", NAME)[0]["reason"] == "failed"
+
+
+@pytest.mark.parametrize(("printed", "stored"), [("retrying", "failed"), ("missing_version", "gap")])
+def test_filters_accept_the_printed_and_the_stored_reason(cli: DeadLetterCommands, printed: str, stored: str) -> None:
+    cli.add_waiting(reason="failed", error_class=None)
+    cli.add_waiting(reason="gap", error_class=None, version=5)
+    assert printed in cli.output("waiting", NAME, "--groups").split()
+    for option in ("--reason", "--error"):
+        for word in (printed, stored):
+            assert [found["reason"] for found in cli.json("waiting", NAME, option, word)] == [stored]
 
 
 def test_status_reports_a_pause_at_the_dead_letter_limit(

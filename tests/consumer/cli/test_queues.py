@@ -53,7 +53,7 @@ def test_queues_reports_counts_from_redis_and_postgresql(jobs: JobCommands, work
     head, first, second = jobs.run(outbox_app, "queues").stdout.splitlines()
     columns = [words.strip() for words in re.split(r"  +", head)]
     assert columns[:6] == ["queue", "consumer", "ready", "oldest", "delayed", "next due"]
-    assert columns[-3:] == ["failed", "completed", "cancelled"]
+    assert columns[-3:] == ["dead", "completed", "cancelled"]
     shown = re.split(r"  +", first)
     assert shown[:3] + shown[4:] == [
         "mail",

@@ -83,7 +83,7 @@ def test_consumer_in_an_unknown_database_is_not_shown_as_empty(database_url: str
     browser = log_in(client(database_url, redis_url, key_prefix=prefix, sources=None))
     for path in ("/dead/", "/dead/mailer/", "/jobs/mail/?status=failed"):
         page = browser.get(path).text
-        assert (SETTING in page, "No dead letters" in page, "No failed jobs" in page) == (True, False, False), path
+        assert (SETTING in page, "No dead letters" in page, "No dead jobs" in page) == (True, False, False), path
     response = browser.post(f"/jobs/mail/{ready.id}/cancel", data=csrf_field(browser.get("/")))
     assert (response.status_code, SETTING in response.text) == (404, True)
     assert str(ready.id) in browser.get("/jobs/mail/?status=ready").text

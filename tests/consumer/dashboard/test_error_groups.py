@@ -127,7 +127,11 @@ def test_an_action_continues_where_it_stopped(
 
 @pytest.mark.parametrize(
     ("action", "noun", "status"),
-    [("requeue", "failed job", "failed"), ("discard", "failed job", "failed"), ("give-up", "waiting job", "waiting")],
+    [
+        ("requeue", "dead-lettered job", "failed"),
+        ("discard", "dead-lettered job", "failed"),
+        ("give-up", "waiting job", "waiting"),
+    ],
 )
 def test_an_action_on_jobs_returns_to_their_queue(
     browser: FlaskClient, rows: DeadLetterCommands, action: str, noun: str, status: str

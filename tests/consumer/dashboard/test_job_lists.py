@@ -126,7 +126,8 @@ def test_pages_list_each_job_of_a_task_once(mailer, monkeypatch, status):
         mailer.run_until(lambda: all(mailer.status(each) in ("waiting", "failed") for each in ids))
     expected = [each for each in ids[:10] if mailer.status(each) == status]
     browser, url, found = mailer.client(), f"/jobs/mail/?status={status}&type=charge", []
-    assert f'aria-label="charge: {len(expected)} {status}"' in browser.get("/jobs/mail/").text
+    printed = "dead" if status == "failed" else status
+    assert f'aria-label="charge: {len(expected)} {printed}"' in browser.get("/jobs/mail/").text
     while url:
         found += listed(page := browser.get(url))
         url = link(page, "Next page")

@@ -114,7 +114,7 @@ def test_problems_link_to_their_pages_instead_of_naming_commands() -> None:
         "/jobs/mail/?status=failed",
         "/dead/wallet/",
     ]
-    assert ("<code>" in markup, "12 failed jobs" in markup, "12 dead letters" in markup) == (False, True, True)
+    assert ("<code>" in markup, "12 dead-lettered jobs" in markup, "12 dead letters" in markup) == (False, True, True)
     assert all("`consumer " in each.do for each in problems(overview(INCIDENT))[1:]), "the commands still name them"
 
 
@@ -127,7 +127,7 @@ def test_a_failing_task_is_named_once(retries: int) -> None:
     status = replace(HEALTHY, consumers=[ConsumerStatus("mailer", ["queue/mail"], failures, is_local=True, workers=1)])
     first, second = re.findall("<h2>(.*?)</h2>", problem_list(dashboard(status).get("/").text))
     assert first.startswith("consumer mailer is failing with KeyError in task sync_crm: 12 ")
-    assert re.fullmatch("consumer mailer also has (12 failed jobs|1 job awaiting retry), oldest 5 s", second)
+    assert re.fullmatch("consumer mailer also has (12 dead-lettered jobs|1 job awaiting retry), oldest 5 s", second)
 
 
 def test_a_backlog_of_jobs_links_to_the_workers() -> None:
@@ -164,7 +164,7 @@ def test_tiles_sentences_and_tables_agree() -> None:
     assert re.findall(r"<strong>(.*?)</strong>", page) == ["10", "0", "42", "48"]
     assert re.findall(r'<li class="(\w+)">\s+<h2>', page) == ["error", "ok", "ok", "error"]
     assert "10 unpublished events, oldest 30 s" in page
-    assert "12 waiting events, 12 waiting jobs, 12 dead letters, 12 failed jobs" in page
+    assert "12 waiting events, 12 waiting jobs, 12 dead letters, 12 dead-lettered jobs" in page
     counts = re.findall(r'href="/jobs/mail/\?status=(\w+)" aria-label="(\d+) ', page)
     assert counts == [("ready", "40"), ("running", "2"), ("waiting", "12"), ("failed", "12")]
 

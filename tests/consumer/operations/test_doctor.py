@@ -215,11 +215,11 @@ def test_many_old_or_overdue_waiting_events_cause_a_warning(harness: RelayHarnes
         return check(harness, "waiting-events")
 
     few = wait(3)
-    assert (few.level, "3 failed" in few.what) == ("ok", True)
+    assert (few.level, "3 retrying" in few.what) == ("ok", True)
     assert wait(999).level == "ok"
     many = wait(1000, "gap")
     assert many.level == "warning"
-    assert "1,000 gap" in many.what
+    assert "1,000 missing_version" in many.what
     assert "consumer waiting ledger" in many.do
     assert wait(1, failed=59).level == "ok"
     old = wait(1, failed=180)

@@ -267,7 +267,7 @@ def test_on_dead_commits_once_with_each_dead_letter(
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_redis", [True, False])
-def test_a_job_that_is_given_up_has_failed(jobs: JobCommands, has_redis: bool, tmp_path: Any) -> None:
+def test_a_job_that_is_given_up_is_dead_lettered(jobs: JobCommands, has_redis: bool, tmp_path: Any) -> None:
     worker = jobs.worker(mailer())
     worker.run_once()
     job = jobs.job("fails")
@@ -282,7 +282,7 @@ def test_a_job_that_is_given_up_has_failed(jobs: JobCommands, has_redis: bool, t
     assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, "1 given up"), result.exception
     assert status() == ("failed" if has_redis else "waiting")
     assert jobs.listed("--status", "failed") == [("failed", job)]
-    assert "has already failed" in jobs.run(app, "jobs", "cancel", "mailer", job).output
+    assert "is already dead-lettered" in jobs.run(app, "jobs", "cancel", "mailer", job).output
 
 
 def test_list_does_not_say_that_an_event_has_made_zero_attempts(till: Till, database: Database) -> None:

@@ -322,7 +322,7 @@ def test_stopped_consumer_has_failed_but_is_not_failing(site: OutboxAndConsumer)
     site.run_until(worker := site.worker(raising(TimeoutError())), "failing")
     assert "is failing with TimeoutError" in site.problems()["consumer-failing"]
     worker.close()
-    assert (site.state().state, "has failed with" in site.problems()["consumer-failing"]) == ("absent", True)
+    assert (site.state().state, "was failing with" in site.problems()["consumer-failing"]) == ("absent", True)
 
 
 @pytest.mark.long

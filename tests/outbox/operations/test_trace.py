@@ -66,7 +66,7 @@ def test_traces_each_stage_from_recorded_to_applied(harness: RelayHarness) -> No
     found = trace_event(harness, event_id)
     assert found.batch is not None
     assert (found.batch.seq, found.published_batch, found.stream) == (4, 7, TOPIC)
-    assert states(found) == [("outbox", "done"), ("relay", "done"), ("stream", "done"), ("consumer", "open")]
+    assert states(found) == [("outbox", "done"), ("stream", "done"), ("consumer", "open")]
     assert found.entry == harness.redis.xrange(harness.key())[30][0].decode()
 
     transport = harness.transport()
@@ -227,7 +227,8 @@ def test_command_prints_the_payload_only_on_request(harness: RelayHarness) -> No
     drain(harness.relay())
     done = run(harness, event_id)
     assert done.exit_code == 0, done.stderr
-    assert "batch 1 (1 event)" in done.stdout
+    assert "published, entry" in done.stdout
+    assert "batch" not in done.stdout
     assert "secret" not in done.stdout
     found = json.loads(run(harness, event_id, "--json").stdout)
     assert (found["id"], found["batch"]["seq"], found["steps"][0]["place"]) == (event_id, 1, "outbox")
