@@ -107,7 +107,7 @@ bench-publish: $(READY)  ## update the plots and tables in the documentation; AR
 	@$(BIN)/python -m benchmarks.reporting.publish $(ARGS) && $(BIN)/python -m docs.site.reference
 
 ##@ Soak tests
-.PHONY: soak soak-jobs soak-shards soak-services
+.PHONY: soak soak-jobs soak-shards soak-services endurance
 
 SECONDS ?= 60
 soak: $(READY)  ## inject random faults under load, resumably: make soak SECONDS=3600 ARGS=--cluster
@@ -121,6 +121,10 @@ soak-shards: $(READY)  ## fail three outboxes of one topic independently: make s
 
 soak-services: $(READY)  ## add, stop, drop and rename consumers while events flow: make soak-services SECONDS=600
 	@$(BIN)/python -m tests.faults.soak.services $(SECONDS) $(ARGS)
+
+endurance: export PYTHONDONTWRITEBYTECODE =
+endurance: $(READY)  ## run two services with failures and kills, and check that nothing grows (90 minutes)
+	@$(BIN)/python -m tests.faults.soak.endurance $(ARGS)
 
 ##@ Proofs
 .PHONY: combinations crash-points models fuzz sabotage mutants

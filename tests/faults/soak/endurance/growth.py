@@ -1,0 +1,44 @@
+"""Compare the end of a run with its first quarter."""
+
+import statistics
+from dataclasses import dataclass
+
+#: The increase that counts as noise, by unit, as a ratio and an amount. Growth must exceed both.
+_NOISE = {
+    "MiB": (1.05, 0),
+    "KiB": (1.25, 64),
+    "ms": (1.5, 0),
+    "rows": (1.25, 20),
+    "elements": (1.25, 20),
+    "keys": (1.1, 0),
+}
+_NOISE_OF_OTHER_COUNTS = (1, 3)
+
+
+@dataclass(frozen=True)
+class Comparison:
+    name: str
+    early: float
+    late: float
+
+    @property
+    def has_grown(self):
+        unit = self.name.rpartition(", ")[2]
+        ratio, amount = _NOISE.get(unit, _NOISE_OF_OTHER_COUNTS)
+        return self.late > self.early * ratio and self.late > self.early + amount
+
+    def __str__(self):
+        return f"{self.early:12,.1f} {self.late:12,.1f}  {self.name}"
+
+
+def compare(samples):
+    """Compare each figure's medians over the second and the last eighth. The first eighth fills the retention periods."""
+    length = max(1, len(samples) // 8)
+    early = samples[length : 2 * length]
+    late = samples[-length:]
+    names = sorted({name for sample in early + late for name in sample})
+    return [Comparison(name, _median(early, name), _median(late, name)) for name in names]
+
+
+def _median(samples, name):
+    return statistics.median(sample.get(name, 0) for sample in samples)
