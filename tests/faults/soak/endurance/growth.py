@@ -32,7 +32,7 @@ class Comparison:
 
 
 def compare(samples):
-    """Compare each figure's medians over the second and the last eighth. The first eighth fills the retention periods."""
+    """Compare each figure's medians over the second and the last eighth. In the first, the tables are filling."""
     length = max(1, len(samples) // 8)
     early = samples[length : 2 * length]
     late = samples[-length:]
