@@ -21,7 +21,7 @@ class Dropped:
         partitions: Names of the dropped partitions.
         rows: Rows deleted from the default partition, and from partitions that fill slowly or that a backlog retains.
         batches: Sealed batches deleted.
-        has_more: Another pass may find more.
+        has_more: A step is unfinished, so another pass should follow at once.
     """
 
     partitions: list[str]
@@ -44,7 +44,7 @@ def purge_expired(store: Store, connection: Connection, expiry: Expiry, newest: 
     while name := retention.drop_partition(connection, expiry):
         partitions.append(name)
     thinned = retention.thin_partition(connection, expiry, _LIMIT)
-    rows = retention.delete_from_default(connection, expiry, _LIMIT) + (thinned or 0)
+    from_default = retention.delete_from_default(connection, expiry, _LIMIT)
     batches = retention.delete_batches(
         connection, min([newest, *expiry.backlogs.values()]), expiry.keep_seconds, _LIMIT
     )
@@ -52,5 +52,7 @@ def purge_expired(store: Store, connection: Connection, expiry: Expiry, newest: 
     overdue = None
     with suppress(psycopg.errors.UndefinedTable):  # another relay has dropped the partition
         overdue = retention.delete_overdue(connection, expiry, _LIMIT)
-    has_more = bool(partitions or rows or batches) or thinned is not None or overdue is not None
-    return Dropped(partitions, rows + (overdue or 0), batches, has_more)
+    # Under steady load, something expires during every pass. Only an unfinished step justifies another.
+    has_more = _LIMIT in (from_default, batches) or thinned is not None or overdue is not None
+    rows = from_default + (thinned or 0) + (overdue or 0)
+    return Dropped(partitions, rows, batches, has_more)

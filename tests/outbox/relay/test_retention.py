@@ -193,7 +193,24 @@ def test_default_partition_rows_are_deleted_in_chunks(database_url: str, redis_u
         snap = harness.one("SELECT pg_current_snapshot()::text")
         dropped = [purge_expired(Store(), harness.db, Expiry(Window(snap, snap, 0, False), OLD), 1) for _ in range(4)]
         assert [some.rows for some in dropped] == [5000, 5000, 2000, 0]
+        assert [some.has_more for some in dropped] == [True, True, False, False]
         assert dropped[-1] == Dropped([], 0, 0)
+
+
+@pytest.mark.long
+def test_a_pass_is_repeated_only_if_it_reached_its_limit(
+    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Under steady load, a batch expires during every pass, so repeating until none is found would never end."""
+    monkeypatch.setattr("outbox.relay.retention._LIMIT", 3)
+    fill(harness, 500, old=False)
+    relay(harness)
+    age(harness)
+    snap = harness.one("SELECT pg_current_snapshot()::text")
+    expiry = Expiry(Window(snap, snap, 0, False), OLD)
+    newest = harness.one("SELECT max(seq) FROM public.outbox_batch")
+    passes = [purge_expired(Store(), harness.db, expiry, newest) for _ in range(2)]
+    assert [(each.batches, each.has_more) for each in passes] == [(3, True), (1, False)]
 
 
 @pytest.mark.long
