@@ -195,7 +195,7 @@ def consumer_extension() -> ConsumerExtension:
 
 @functools.cache
 def _load() -> ConsumerExtension:
-    reason = "the entry point group outbox.extensions is empty; run pip install . in your clone of outbox-consumer"
+    reason = "the entry point group outbox.extensions is empty; reinstall with pip install . in your clone"
     for entry_point in importlib.metadata.entry_points(group="outbox.extensions", name="consumer"):
         try:
             extension: ConsumerExtension = entry_point.load()
