@@ -18,6 +18,14 @@ _COLUMNS = {
 #: Suites whose rows are named ``group: variant``. The manual shows a table for each group, with CPU time.
 _GROUPED = ("sizing", "outboxes", "jobs")
 _GROUP_COLUMNS = (*_DEFAULT_COLUMNS, "CPU time", "CPU ratio")
+#: Rows that only confirm a neighboring row. They stay in the terminal's report and the JSON file.
+_OMITTED_ROWS = (
+    "with a long-lived snapshot",
+    "with an uncommitted event",
+    "only worker killed between events",
+    "relay killed, with a resting standby",
+    "dependency down, with `retry_on`",
+)
 #: The backlog rows of the headline figures: title, suite and variant.
 _BACKLOG_HEADLINES = (
     ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
@@ -34,7 +42,7 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         yield NOT_MEASURED
         return
     found = results["suites"][suite]
-    variants = [_with_one_range(variant) for variant in found["sides"]]
+    variants = [_with_one_range(variant) for variant in found["sides"] if not variant["what"].endswith(_OMITTED_ROWS)]
     extent = "One run" if suite in ("idle", "recovery") else _extent(found)
     if suite == "flushes":
         yield from _format(_three_way_table(found["sides"], baseline="no relay", peer="control", ours="relay"))
@@ -42,7 +50,7 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         yield from _recorded_tables(found["sides"])
         extent = f"{found['rounds']} rounds of the writes and one seed"
     elif suite == "recovery":
-        yield from _format(_delay_table(found["sides"]))
+        yield from _format(_delay_table(variants))
     elif suite in _GROUPED:
         yield "\n\n".join("\n".join(_format(rows)) for rows in _group_tables(variants))
     else:
@@ -124,9 +132,6 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
         bulk.append([name, *times, f"{variant['wal_bytes']:,} B", ratio])
     yield from _format(bulk)
     yield ""
-    cpu = ", ".join(
-        f"{name} {seed[f'{name.lower()}_cpu_us']:.0f} µs" for name in ("Valkey", "worker", "relay", "command")
-    )
     yield from _format(
         [
             [f"Seed of {seed['events']:,} rows", ""],
@@ -134,7 +139,6 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
             ["Duration of the command", f"{seed['command_seconds']:.0f} s"],
             ["Peak private memory of the command", f"{seed['command_memory_mb']:.0f} MB"],
             ["Longest delay of a probe", f"{seed['longest_probe_ms']:,.0f} ms"],
-            ["CPU time per row", f"PostgreSQL {seed['postgres_cpu_us']:.0f} µs, {cpu}"],
         ]
     )
 

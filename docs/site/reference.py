@@ -173,6 +173,10 @@ def _parameter(param: Any) -> str:
 
 #: Tables that applications and operators query. The others hold internal state, so they are only named.
 QUERIED_TABLES = {"outbox", "processed_messages", "entity_versions", "dead_letters"}
+#: Columns of those tables that hold internal state, and are also only named.
+INTERNAL_COLUMNS = {
+    "entity_versions": ("event_id", "event_version", "recorded_at", "stream_id", "first_version", "skipped"),
+}
 
 
 def tables(module: Any) -> Iterator[str]:
@@ -181,10 +185,13 @@ def tables(module: Any) -> Iterator[str]:
     for table in (each for each in found if each.name in QUERIED_TABLES):
         yield f"\n### {table.name}\n\n{_markdown(table.info['doc'])}"
         yield "\n| column | type | meaning |\n|---|---|---|"
-        for column in table.columns:
+        omitted = INTERNAL_COLUMNS.get(table.name, ())
+        for column in (each for each in table.columns if each.name not in omitted):
             key = "primary key" if column.primary_key else "" if column.nullable else "not null"
             kind = str(column.type.compile(dialect=dialect())).lower().replace(" with time zone", "tz")
             yield f"| `{column.name}` | {kind}{', ' * bool(key)}{key} | {_markdown(column.doc or '')} |"
+        if omitted:
+            yield f"\nIts internal columns are {', '.join(f'`{name}`' for name in omitted)}."
     internal = (f"`{table.name}`" for table in found if table.name not in QUERIED_TABLES)
     yield f"\nThe internal tables are {', '.join(internal)}."
 
@@ -226,14 +233,10 @@ def metrics(exporter: str) -> Iterator[str]:
 
 
 def api() -> Iterator[str]:
-    """Render the top-level exports as a table, followed by mkdocstrings directives for the site."""
+    """Render a mkdocstrings directive for each top-level export."""
     for package in (outbox, consumer):
         summary = package.__doc__.splitlines()[0]
-        yield f"\n## {package.__name__}\n\n{_markdown(summary)}\n\n| name | description |\n|---|---|"
-        for name in package.__all__:
-            first = re.split(r"(?<=\.)\s", _markdown(inspect.getdoc(getattr(package, name))), maxsplit=1)[0]
-            yield f"| `{name}` | {first} |"
-        yield ""
+        yield f"\n## {package.__name__}\n\n{_markdown(summary)}\n"
         yield from (f"::: {package.__name__}.{name}" for name in package.__all__)
 
 
@@ -257,9 +260,15 @@ def behavior() -> Iterator[str]:
     libraries = found["libraries"]
     yield "| | " + " | ".join(f"{name} {info['version']}" for name, info in libraries.items()) + " |"
     yield "|---" * (len(libraries) + 1) + "|"
+    passed_by_all = []
     for row in found["rows"]:
         cells = [info["cells"][row] for info in libraries.values()]
-        yield f"| {row} | " + " | ".join(f"{'✓' if cell['good'] else '✗'} {cell['text']}" for cell in cells) + " |"
+        if all(cell["good"] and cell["text"] == cells[0]["text"] for cell in cells):
+            passed_by_all.append(row[0].lower() + row[1:])
+        else:
+            yield f"| {row} | " + " | ".join(f"{'✓' if cell['good'] else '✗'} {cell['text']}" for cell in cells) + " |"
+    if passed_by_all:
+        yield f"\nEvery library also passes these scenarios: {'; '.join(passed_by_all)}."
     yield f"\nTested on {' and '.join(sorted({info['date'] for info in libraries.values()}))}."
 
 
@@ -358,6 +367,7 @@ def pages() -> list[Path]:
     """Return the pages that can contain generated sections."""
     others = (
         "README.md",
+        "benchmarks/README.md",
         "docs/explanation/comparison.md",
         "docs/explanation/evidence.md",
         "docs/operations/concurrency.md",
