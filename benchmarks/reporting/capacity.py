@@ -1,4 +1,4 @@
-"""Extrapolate the published costs per event to the capacity table of docs/operations/scaling-out.md."""
+"""Extrapolate the published costs per event to the table of benchmarks/README.md."""
 
 from __future__ import annotations
 

@@ -17,14 +17,17 @@ _COLUMNS = {
 }
 #: Suites whose rows are named ``group: variant``. The manual shows a table for each group, with CPU time.
 _GROUPED = ("sizing", "outboxes", "jobs")
-_GROUP_COLUMNS = (*_DEFAULT_COLUMNS, "CPU time", "CPU ratio")
-#: Rows that only confirm a neighboring row. They stay in the terminal's report and the JSON file.
+_GROUP_COLUMNS = (*_DEFAULT_COLUMNS, "CPU time")
+#: Parts of the labels of rows that only confirm a neighboring row. The terminal and the JSON file have those rows.
 _OMITTED_ROWS = (
     "with a long-lived snapshot",
     "with an uncommitted event",
     "only worker killed between events",
+    "worker replaced while",
     "relay killed, with a resting standby",
     "dependency down, with `retry_on`",
+    "SQLAlchemy statement: ",
+    ", INSERT: ",
 )
 #: The backlog rows of the headline figures: title, suite and variant.
 _BACKLOG_HEADLINES = (
@@ -42,15 +45,16 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         yield NOT_MEASURED
         return
     found = results["suites"][suite]
-    variants = [_with_one_range(variant) for variant in found["sides"] if not variant["what"].endswith(_OMITTED_ROWS)]
+    shown = [variant for variant in found["sides"] if not any(part in variant["what"] for part in _OMITTED_ROWS)]
+    variants = [_with_one_range(variant) for variant in shown]
     extent = "One run" if suite in ("idle", "recovery") else _extent(found)
     if suite == "flushes":
-        yield from _format(_three_way_table(found["sides"], baseline="no relay", peer="control", ours="relay"))
+        yield from _format(_three_way_table(shown, baseline="no relay", peer="control", ours="relay"))
     elif suite == "tables":
-        yield from _recorded_tables(found["sides"])
+        yield from _recorded_tables(shown)
         extent = f"{found['rounds']} rounds of the writes and one seed"
     elif suite == "recovery":
-        yield from _format(_delay_table(variants))
+        yield from _format(_delay_table(shown))
     elif suite in _GROUPED:
         yield "\n\n".join("\n".join(_format(rows)) for rows in _group_tables(variants))
     else:
@@ -137,8 +141,6 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
             [f"Seed of {seed['events']:,} rows", ""],
             ["Time until the copy is complete", f"{seed['events'] / seed['events_per_second']['median']:.0f} s"],
             ["Duration of the command", f"{seed['command_seconds']:.0f} s"],
-            ["Peak private memory of the command", f"{seed['command_memory_mb']:.0f} MB"],
-            ["Longest delay of a probe", f"{seed['longest_probe_ms']:,.0f} ms"],
         ]
     )
 

@@ -197,7 +197,8 @@ def tables(module: Any) -> Iterator[str]:
 
 
 def errors() -> Iterator[str]:
-    """Render each error with its meaning, retryability and remedy."""
+    """Render each error with its meaning, retryability and remedy. Those that never need an action are only named."""
+    harmless = []
     for name, kind in vars(outbox.errors).items():
         if not isinstance(kind, type) or kind is outbox.errors.OutboxError or name.startswith("_"):
             continue
@@ -205,6 +206,9 @@ def errors() -> Iterator[str]:
         text, _, attributes = text.partition("\n\nAttributes:\n")
         meaning, _, remedy = text.partition("\n\nTo do: ")
         assert remedy, f"{name} has no 'To do:' paragraph in its docstring"
+        if remedy.startswith("nothing."):
+            harmless.append(f"`{name}`")
+            continue
         retryable = " Retryable." * kind.retryable
         parent = next(base for base in kind.__mro__[1:] if not base.__name__.startswith("_"))
         inheritance = f" Subclass of [{parent.__name__}](#{parent.__name__.lower()})." * (
@@ -215,6 +219,7 @@ def errors() -> Iterator[str]:
         for attribute in re.split(r"\n(?=    \w)", attributes) if attributes else []:
             field, _, label = attribute.strip().partition(": ")
             yield f"* `{field}`: {_markdown(label)}"
+    yield f"\n## Other errors\n\nRelays and workers recover from these by themselves: {', '.join(harmless)}."
 
 
 def wire() -> Iterator[str]:
@@ -371,7 +376,6 @@ def pages() -> list[Path]:
         "docs/explanation/comparison.md",
         "docs/explanation/evidence.md",
         "docs/operations/concurrency.md",
-        "docs/operations/scaling-out.md",
         "tests/results.md",
     )
     return [*sorted(PAGES.glob("*.md")), *map(ROOT.joinpath, others)]

@@ -12,7 +12,7 @@ If the two ids match by coincidence, the new counter had already passed the batc
 event. A batch from an older relay stores no id, and counts as moved if ``xmin`` precedes its snapshot. An event or
 snapshot ahead of the cluster's counter also proves a move, which covers an outbox without batches.
 
-See docs/explanation/decisions.md#batches-reveal-a-move-to-another-cluster.
+See INTERNALS.md#batches-reveal-a-move-to-another-cluster.
 """
 
 from __future__ import annotations

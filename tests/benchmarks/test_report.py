@@ -59,16 +59,16 @@ def test_manual_has_a_table_with_cpu_time_for_each_group_of_libraries() -> None:
     published = json.loads((ROOT / "docs/reference/benchmarks.json").read_text())
     suite = {"sides": summary([measurements]), "rounds": 1, "date": "2026-01-31"}
     assert "\n".join(manual.markdown(published | {"suites": {"outboxes": suite}}, "outboxes")).splitlines()[:10] == [
-        "| same | per second | ratio | CPU time | CPU ratio | note |",
-        "|---|---|---|---|---|---|",
-        "| ours | 200 | 2 | 400 µs | 0.5 |  |",
-        "| peer | 100 | 1 | 800 µs | 1 | 3 lost |",
-        "| absent | - |  |  |  | cannot be installed |",
-        "",
-        "| advice | per second | ratio | CPU time | CPU ratio |",
+        "| same | per second | ratio | CPU time | note |",
         "|---|---|---|---|---|",
-        "| ours | 400 | 8 | 200 µs | 2 |",
-        "| peer | 50 | 1 | 100 µs | 1 |",
+        "| ours | 200 | 2 | 400 µs |  |",
+        "| peer | 100 | 1 | 800 µs | 3 lost |",
+        "| absent | - |  |  | cannot be installed |",
+        "",
+        "| advice | per second | ratio | CPU time |",
+        "|---|---|---|---|",
+        "| ours | 400 | 8 | 200 µs |",
+        "| peer | 50 | 1 | 100 µs |",
     ]
 
 

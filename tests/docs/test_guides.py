@@ -191,17 +191,13 @@ def test_psycopg_snippet_records_versioned_events(database_url: str) -> None:
 def test_producer_and_consumer_use_separate_databases(
     empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Run the documented commands, with the relay and worker in-process."""
-    scaling_out = (ROOT / "docs/operations/scaling-out.md").read_text()
-    section = scaling_out.partition("## Separate producer and consumer databases\n")[2].partition("\n## ")[0]
+    """Run the commands for a consumer with its own database and schema, with the relay and worker in-process."""
     shop, billing = empty_databases(), empty_databases()
     monkeypatch.setenv("REDIS_URL", redis_url)
     monkeypatch.setenv("OUTBOX_KEY_PREFIX", prefix)
 
-    def command(start: str) -> Result:
-        """Run the documented command that contains `start`, with its environment variables."""
-        (line,) = re.findall(rf"^\$ (.*\b{start}\b.*)", section, re.MULTILINE)
-        line = line.replace("postgresql://shop@db1/shop", shop).replace("postgresql://billing@db2/billing", billing)
+    def command(line: str) -> Result:
+        """Run a command line, which may begin with environment variables."""
         words = shlex.split(line)
         variables = dict(word.split("=", 1) for word in words if re.match("[A-Z_]+=", word))
         app = {"outbox": outbox.cli.app, "consumer": consumer.cli.app}[words[len(variables)]]
@@ -216,8 +212,8 @@ def test_producer_and_consumer_use_separate_databases(
     monkeypatch.setitem(sys.modules, "billing", ModuleType("billing"))
     monkeypatch.setitem(sys.modules, "billing.handlers", module)
 
-    command("shop outbox migrate")
-    command("billing consumer migrate")
+    command(f"DATABASE_URL={shop} outbox migrate")
+    command(f"DATABASE_URL={billing} consumer migrate --schema ledger")
     with psycopg.connect(shop) as connection:
         record(connection, Event(topic="orders", type="order.placed", key="1", payload={}))
     with closing(Relay(RelaySettings(database_url=shop))) as relay:
@@ -228,7 +224,7 @@ def test_producer_and_consumer_use_separate_databases(
         assert {str(outcome): number for outcome, number in worker.run_once().items()} == {"applied": 1}
     monkeypatch.setenv("DATABASE_URL", billing)
     monkeypatch.setenv("OUTBOX_DATABASE_URL", shop)
-    assert "1 events compared" in command("consumer reconcile").output
+    assert "1 events compared" in command("consumer reconcile billing.handlers:invoices --schema ledger").output
 
 
 # --- deploys and retention -----------------------------------------------------------------------------------------

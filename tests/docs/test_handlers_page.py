@@ -130,8 +130,8 @@ def test_service_function_joins_the_transaction(shop: Shop) -> None:
     assert shop.all("SELECT id FROM customers") == [("w1",)]
 
 
-def test_commit_in_the_reference_example_joins_the_transaction(open_shop: Callable[[str, str], Shop]) -> None:
-    shop = open_shop("reference/transaction-semantics.md", "crm")
+def test_commit_of_the_service_function_is_undone_by_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/handlers.md", "crm")
 
     @shop.module.crm.on("customer.refused")
     def fail_after_the_commit(event: Envelope) -> None:

@@ -1,8 +1,8 @@
 """Slot routing and failover for Redis and Valkey clusters.
 
 redis-py's `RedisCluster` (checked against 8.2) is not used. Its constructor loads the slot map, whereas a transport
-must connect lazily, and it cannot block on streams of several slots in one read. docs/explanation/decisions.md compares
-the failure handling. Here, each node is a separate `Server`.
+must connect lazily, and it cannot block on streams of several slots in one read. INTERNALS.md compares the failure
+handling. Here, each node is a separate `Server`.
 
 * The slot map is loaded from any node (CLUSTER SLOTS) at first use and after a failure. MOVED and ASK are followed.
 * A node failure or slot migration gives `NodeUnavailable` for the affected streams. The transport is unavailable only
