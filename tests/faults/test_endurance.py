@@ -1,0 +1,36 @@
+"""A short endurance run, and its check for growth. ``make endurance`` runs the full version."""
+
+import pytest
+
+from tests.faults.soak.endurance import growth
+from tests.faults.soak.endurance.run import Endurance
+
+
+def grown(name, values):
+    return [each.name for each in growth.compare([{name: value} for value in values]) if each.has_grown]
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "step"),
+    [("memory, MiB", 250, 0.1), ("process, descriptors", 40, 0.02), ("outbox indexes, KiB", 200, 1)],
+)
+def test_slow_leak_counts_as_growth(name, start, step):
+    assert grown(name, [start + step * number for number in range(360)]) == [name]
+
+
+def test_table_that_fills_and_is_then_cleaned_periodically_has_not_grown():
+    filling = [50 * number for number in range(20)]
+    cleaned = [1000 + 100 * (number % 8) for number in range(340)]
+    assert grown("outbox, rows", filling + cleaned) == []
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(600)
+@pytest.mark.xdist_group("soak")
+def test_short_run_applies_each_effect_once(tmp_path):
+    with Endurance(1, tmp_path) as run:
+        samples = run.run(90)
+        assert run.finish() == []
+    assert run.tally["processes killed"] == 2
+    assert run.tally["effects"] > 0
+    assert samples[-1]["store: entity_versions, rows"] > 0
