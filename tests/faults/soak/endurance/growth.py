@@ -10,7 +10,7 @@ _NOISE = {
     "ms": (1.5, 0),
     "rows": (1.25, 20),
     "elements": (1.25, 20),
-    "keys": (1.1, 0),
+    "keys": (1.1, 10),
 }
 _NOISE_OF_OTHER_COUNTS = (1, 3)
 

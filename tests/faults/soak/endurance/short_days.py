@@ -1,10 +1,9 @@
-"""The services' consumers, for workers whose days and hours last a minute.
+"""The services' consumers, for processes whose days and hours last a minute. No setting shortens these periods."""
 
-No setting can shorten these periods, because they protect against clock skew and slow redelivery.
-"""
-
-from consumer.ledger import retention
+from consumer.ledger import retention as ledger_retention
 from consumer.worker import maintenance, subscription
+from outbox.store import retention as outbox_retention
+from outbox.transport import ListTransport
 from outbox.transport.types import StreamInfo
 from tests.faults.soak.endurance.services import catalog, mailer, store
 
@@ -20,6 +19,10 @@ def _replace(owner, name, value):
 
 _replace(maintenance, "DAY_SECONDS", _DAY_SECONDS)
 _replace(maintenance, "MARGIN_SECONDS", _DAY_SECONDS)
-_replace(retention, "_DAY_MS", 1000 * _DAY_SECONDS)
+_replace(ledger_retention, "_DAY_MS", 1000 * _DAY_SECONDS)
 _replace(subscription, "_ABANDONED_SECONDS", _DAY_SECONDS)
 _replace(StreamInfo, "margin_seconds", _DAY_SECONDS)
+_replace(outbox_retention, "_OVERDUE_SECONDS", _DAY_SECONDS)
+_replace(outbox_retention, "_RESCAN_SECONDS", _DAY_SECONDS)
+# A queue's history of 1,000 dead letters would take hours to fill.
+ListTransport.__init__.__kwdefaults__["kept"] = 15
