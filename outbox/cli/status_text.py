@@ -166,7 +166,8 @@ def _queue_lines(queue: QueueBacklog, groups: Sequence[operations.GroupStatus]) 
 def _presence(group: operations.GroupStatus) -> str:
     if group.there is False:
         return "  NOT IN REDIS"
-    return "" if group.idle_seconds is None else f"  last seen {_seconds(group.idle_seconds)} ago"
+    # Not "last seen": before version 7.2, Redis counts only the reads that return entries.
+    return "" if group.idle_seconds is None else f"  last read {_seconds(group.idle_seconds)} ago"
 
 
 def _group_line(group: operations.GroupStatus) -> str:

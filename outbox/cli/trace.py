@@ -76,7 +76,10 @@ def trace(
 
 def _foreign_lines(history: KeyTrace, topic: str | None) -> Iterator[str]:
     """Describe a key's versions and failures in the topics of other outboxes."""
+    typed = {(each.consumer, each.topic, each.version) for each in history.versions if each.type}
     for each in history.versions:
+        if not each.type and (each.consumer, each.topic, each.version) in typed:
+            continue  # the line of the event's type says the same
         if topic in (None, each.topic):
             scope = f"{each.topic} {each.type}" if each.type else each.topic
             source = f", from event {each.event_id}" if each.event_id else ""

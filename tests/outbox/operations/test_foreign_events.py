@@ -132,6 +132,18 @@ def test_key_shows_a_foreign_version_without_any_failure(team):
     assert "store has applied version 1 of products" in store.run("trace", "--key", "tea").stdout
 
 
+@pytest.mark.long
+def test_key_shows_a_version_once_if_the_types_share_it(team):
+    event = saved(1, 300)
+    team("outbox").publish(event)
+    store = team("outbox", "consumer")
+    consumer = Consumer("store", topics=["products"])
+    consumer.on("saved", order=Order.LATEST, across_types=True)(lambda event, session: None)
+    consume(store, consumer)
+    lines = store.run("trace", "--key", "tea").stdout.splitlines()
+    assert lines == [f"store has applied version 1 of products saved, from event {event.id}"]
+
+
 def test_command_shows_a_discarded_event_of_the_key(incident):
     store, *_ = incident
     discard = ["dead", "discard", "store", "--id", "1", "--yes"]
