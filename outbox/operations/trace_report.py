@@ -259,8 +259,9 @@ def _published(found: Trace) -> Iterator[TraceStep]:
         return
     batch = found.batch
     if batch is None:
-        yield TraceStep(None, "relay", "passed through the relay; retention has since deleted the details")
+        yield TraceStep(None, "relay", "picked up by the relay; retention has since deleted the details")
         return
+    yield TraceStep(batch.sealed_at, "relay", "picked up by the relay")
     name = f"{place} {queue_of(found.stream or '')}"
     if found.redis_error:
         do = "check that Redis is available; the relay republishes missing events"

@@ -66,7 +66,7 @@ def test_traces_each_stage_from_recorded_to_applied(harness: RelayHarness) -> No
     found = trace_event(harness, event_id)
     assert found.batch is not None
     assert (found.batch.seq, found.published_batch, found.stream) == (4, 7, TOPIC)
-    assert states(found) == [("outbox", "done"), ("stream", "done"), ("consumer", "open")]
+    assert states(found) == [("outbox", "done"), ("relay", "done"), ("stream", "done"), ("consumer", "open")]
     assert found.entry == harness.redis.xrange(harness.key())[30][0].decode()
 
     transport = harness.transport()
