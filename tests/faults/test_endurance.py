@@ -31,6 +31,6 @@ def test_short_run_applies_each_effect_once(tmp_path):
     with Endurance(1, tmp_path) as run:
         samples = run.run(90)
         assert run.finish() == []
-    assert run.tally["processes killed"] == 2
+    assert run.tally["workers killed"] == 2
     assert run.tally["effects"] > 0
     assert samples[-1]["store: entity_versions, rows"] > 0

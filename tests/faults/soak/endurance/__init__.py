@@ -1,6 +1,6 @@
 """Run two services for a long time, and check that nothing grows: ``make endurance``.
 
-Each service has a database, and two processes that run its relay and its consumers. One process runs throughout, so
-that a leak accumulates in it, and the other is killed repeatedly. Retention is shortened to minutes, so that each
-cleanup happens many times. Redis is never flushed, because that would hide its growth.
+Each service has a database, two relays and two workers. One of each runs throughout, so that a leak accumulates in it,
+and the other is killed repeatedly. Retention is shortened to minutes, so that each cleanup happens many times.
+Redis is never flushed, because that would hide its growth.
 """

@@ -28,6 +28,7 @@ _CONSUMERS = {"catalog": ("catalog", "mailer"), "store": ("store",)}
 _TABLES = """
     CREATE TABLE products (id bigint PRIMARY KEY, cents int);
     CREATE TABLE expected (kind text, number bigint);
+    CREATE TABLE refreshes (cause text, ran_at timestamptz);
     CREATE TABLE effects (position bigserial PRIMARY KEY, kind text, number bigint, seconds float8);
 """
 #: A day of the ledger lasts a minute; see `short_days`.
@@ -48,12 +49,15 @@ _AGING = """
     UPDATE consumer_checkpoints SET updated_at = updated_at - interval '1 day'
     WHERE updated_at BETWEEN now() - interval '1 day' AND now() - interval '3 minutes';
 """
+_REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.MULTILINE)
 SAMPLE_SECONDS = 15
+#: A product that differs from its copy in this many consecutive samples has lost an event.
+_STALE_SAMPLES = 3
 _SETTLE_SECONDS = 120
 
 
 class Service:
-    """A database with two processes: `steady` is never stopped, and `victims` has the other."""
+    """A database with two relays and two workers. Those in `steady` are never stopped, unlike those in `victims`."""
 
     def __init__(self, name, harness, directory, rng):
         self.name = name
@@ -64,19 +68,25 @@ class Service:
         schemas.upgrade(self.url, "outbox")
         schemas.upgrade(self.url, "consumer")
         self.db.execute(_TABLES)
-        targets = [f"tests.faults.soak.endurance.short_days:{consumer}" for consumer in _CONSUMERS[name]]
+        targets = [f"tests.faults.soak.endurance.services:{consumer}" for consumer in _CONSUMERS[name]]
         concurrency = "4" if name == "store" else "1"
-        command = ("consumer", "run", *targets, "--relay", "--concurrency", concurrency)
-        start = partial(self._start, *command, log=directory / f"{name}.log")
-        self.steady = Deployment(start, rng, size=1)
-        self.victims = Deployment(start, rng, size=1)
+        start = partial(self._start, "tests.faults.soak.endurance.short_days", log=directory / f"{name}.log")
+        starts = {
+            "relay": partial(start, "outbox", "relay"),
+            "worker": partial(start, "consumer", "run", *targets, "--concurrency", concurrency),
+        }
+        self.steady = {role: Deployment(each, rng, size=1) for role, each in starts.items()}
+        self.victims = {role: Deployment(each, rng, size=1) for role, each in starts.items()}
 
     def requeue(self):
         """Requeue the dead letters that can succeed, as an operator would."""
-        statement = "SELECT DISTINCT consumer, type FROM dead_letters WHERE type <> 'send_to_nobody'"
+        statement = """
+            SELECT DISTINCT consumer, type FROM dead_letters WHERE reason = 'rejected' AND type <> 'send_to_nobody'
+        """
         for consumer, kind in self.db.execute(statement).fetchall():
             log = self._directory / "requeue.log"
-            process = self._start("consumer", "dead", "requeue", consumer, "--type", kind, "--yes", log=log)
+            filters = ("--reason", "rejected", "--type", kind)
+            process = self._start("consumer", "dead", "requeue", consumer, *filters, "--yes", log=log)
             assert process.wait(_SETTLE_SECONDS) == 0, log.read_text()
 
     def rows(self, statement):
@@ -91,6 +101,8 @@ class Endurance:
         self._rng = random.Random(seed)
         self._directory = directory
         self._stopped = threading.Event()
+        self._differing = Counter()  # consecutive samples in which a product has differed from its copy
+        self._stale = set()
         with ExitStack() as self._stack:
             self._postgres = self._stack.enter_context(CachedPostgres(settings={"fsync": "off"}))
             self._valkey = self._stack.enter_context(ValkeyServer())
@@ -132,6 +144,7 @@ class Endurance:
                     self._traffic.result()
                 taken.append(self._sample())
                 print(json.dumps(taken[-1]), file=file, flush=True)
+                self._check_copy()
                 step()
         return taken
 
@@ -139,6 +152,7 @@ class Endurance:
         """Stop the traffic, let the services catch up, and return the violations."""
         self._stopped.set()
         self._traffic.result()
+        recent = self._catalog.rows("SELECT DISTINCT cause FROM refreshes WHERE ran_at > now() - interval '1 minute'")
         time.sleep(REJECTED_SECONDS)
 
         def has_settled():
@@ -149,13 +163,16 @@ class Endurance:
         with suppress(AssertionError):
             eventually(has_settled, _SETTLE_SECONDS, poll_seconds=2)
         violations = self._differences()
+        violations += [f"no {cause} call ran at the end" for cause in ("periodic", "unique") if (cause,) not in recent]
+        if self._stale:
+            violations.append(f"{len(self._stale)} products stayed stale: {list(self._stale)[:5]}")
         for service in self._services:
-            for deployment in (service.steady, service.victims):
+            for deployment in (*service.steady.values(), *service.victims.values()):
                 deployment.check_running()
                 violations += deployment.unexpected_exits
         log = "".join((self._directory / f"{service.name}.log").read_text() for service in self._services)
         self._count(log)
-        warnings = [record for record in logs.false_warnings(log, self.tally) if logs.INJECTED not in record]
+        warnings = [record for record in logs.false_warnings(log, self.tally) if not _REJECTION.match(record)]
         return violations + logs.describe(warnings)
 
     def _start_service(self, name):
@@ -165,8 +182,9 @@ class Endurance:
         return Service(name, harness, self._directory, self._rng)
 
     def _kill(self, service):
-        service.victims.kill_one()
-        self.tally["processes killed"] += 1
+        for role, deployment in service.victims.items():
+            deployment.kill_one()
+            self.tally[f"{role}s killed"] += 1
 
     def _age_rows(self):
         for service in self._services:
@@ -187,9 +205,19 @@ class Endurance:
     def _sample(self):
         sources = {"Redis": samples.of_redis(self._redis)}
         for service in self._services:
-            [process] = service.steady.processes
-            sources[service.name] = samples.of_database(service.db) | samples.of_process(process.pid)
+            sources[service.name] = samples.of_database(service.db)
+            for role, deployment in service.steady.items():
+                [process] = deployment.processes
+                sources[f"{service.name} {role}"] = samples.of_process(process.pid)
         return {f"{source}: {name}": value for source, figures in sources.items() for name, value in figures.items()}
+
+    def _check_copy(self):
+        """Look for stale products during the run, because later changes and deletions repair them."""
+        self._differing = Counter({row: self._differing[row] + 1 for row in self._differing_products()})
+        self._stale.update(row for row, count in self._differing.items() if count >= _STALE_SAMPLES)
+
+    def _differing_products(self):
+        return set(self._catalog.rows("TABLE products")) ^ set(self._store.rows("TABLE products"))
 
     def _effects(self):
         statement = "SELECT kind, number FROM effects ORDER BY position"
@@ -199,7 +227,6 @@ class Endurance:
         expected = Counter(self._catalog.rows("TABLE expected"))
         effects = self._effects()
         applied = Counter(effects)
-        copies = [set(service.rows("TABLE products")) for service in self._services]
         newest = {}
         reordered = []
         for kind, number in effects:
@@ -210,12 +237,15 @@ class Endurance:
             "lost": expected - applied,
             "applied twice": applied - expected,
             "out of order": reordered,
-            "products that differ": copies[0] ^ copies[1],
+            "products that differ": self._differing_products(),
         }
         return [f"{len(each)} {name}: {list(each)[:5]}" for name, each in found.items() if each]
 
     def _count(self, log):
         self.tally["effects"] = len(self._effects())
         self.tally["failed attempts"] = log.count("action=handler_failed")
-        self.tally["outbox cleanups"] = len(re.findall(r"retention removed partitions", log))
-        self.tally["ledger cleanups"] = len(re.findall(r"ledger retention removed", log))
+        self.tally["dead letters"] = log.count("action=dead_letter")
+        self.tally["outbox cleanups"] = log.count("retention removed partitions")
+        self.tally["outbox cleanups that dropped a partition"] = log.count("retention removed partitions (outbox_")
+        self.tally["ledger cleanups"] = log.count("ledger retention removed")
+        self.tally["ledger cleanups that dropped a partition"] = log.count("ledger retention removed processed_")

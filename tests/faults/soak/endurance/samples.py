@@ -11,7 +11,7 @@ _TABLES = """
     SELECT coalesce(pg_partition_root(oid), oid)::regclass::text,
            sum(pg_table_size(oid))::bigint, sum(pg_indexes_size(oid))::bigint
     FROM pg_class WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
-        AND relname NOT IN ('products', 'effects', 'expected')
+        AND relname NOT IN ('products', 'effects', 'expected', 'refreshes')
     GROUP BY 1
 """
 #: Creating and dropping partitions leaves dead rows there.
@@ -61,6 +61,7 @@ def of_redis(client):
     info = client.info()
     figures = Counter()
     figures["memory, KiB"] = info["used_memory"] / _KIB
+    figures["data, KiB"] = info["used_memory_dataset"] / _KIB
     figures["server, connections"] = info["connected_clients"]
     figures["server, keys"] = len(keys)
     for key in keys:

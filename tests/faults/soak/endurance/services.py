@@ -78,6 +78,6 @@ def send_to_nobody() -> None:
 
 @mailer.periodic(every=timedelta(seconds=10))
 @mailer.task
-def refresh_index() -> None:
-    with sessions() as session:
-        session.execute(text("SELECT count(*) FROM products"))
+def refresh_index(cause: str = "periodic") -> None:
+    with sessions.begin() as session:
+        session.execute(text("INSERT INTO refreshes VALUES (:cause, now())"), {"cause": cause})

@@ -91,4 +91,4 @@ class Traffic:
 
     def _enqueue_unique(self, connection):
         key = int(time.time() / 10)
-        refresh_index.using(unique=key).enqueue(connection)
+        refresh_index.using(unique=key).enqueue(connection, "unique")
