@@ -16,7 +16,7 @@ from consumer.cli.output import explain_empty
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.schedules import SCHEDULED
 from consumer.operations.doctor import examine
-from consumer.operations.views import describe_reason
+from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
@@ -89,7 +89,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         typer.echo(line)
     for label, reason, count, oldest, due in found:
         verb = "was dead-lettered" if label == "dead" else "was added" if reason == SCHEDULED else "began waiting"
-        line = f"{label:7}  {count:,} ({describe_reason(reason, waiting=label == 'waiting')}), the oldest {verb} "
+        line = f"{label:7}  {count:,} ({printed_reason(reason, waiting=label == 'waiting')}), the oldest {verb} "
         typer.echo(line + f"{format_duration(oldest)} ago" + (f", overdue by {format_duration(due)}" if due else ""))
     if not found:
         elsewhere = "" if name in stored else " in this database; if it has its own, set DATABASE_URL to that"

@@ -14,7 +14,7 @@ import typer
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.selection import NO_PLACE
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters
-from consumer.operations.views import SKIP_EXPLANATIONS, describe_reason, failure_line, failure_record, format_time
+from consumer.operations.views import SKIP_EXPLANATIONS, failure_line, failure_record, format_time, printed_reason
 from outbox.cli.commands import signal_flag, with_progress
 from outbox.errors import SettingsError
 from outbox.text.formatting import plain
@@ -70,7 +70,7 @@ def print_selection(
     if as_json:
         return
     for reason, type, count in chosen.kinds:
-        typer.echo(f"{count:>8,}  {describe_reason(reason, waiting=waiting)}  {plain(type)}")
+        typer.echo(f"{count:>8,}  {printed_reason(reason, waiting=waiting)}  {plain(type)}")
     if (listed := sum(count for _, _, count in chosen.kinds)) < len(chosen):
         typer.echo(f"{len(chosen) - listed:>8,}  with other reasons or types")
     explain_empty(connection, operations, len(chosen), selection, _noun(waiting))
@@ -87,7 +87,7 @@ def print_groups(
     places = Counter(group.error for group in groups)
     for group in groups:
         place = "" if group.place == NO_PLACE and places[group.error] == 1 else f" at {group.place}"
-        typer.echo(f"{group.count:>8,}  {describe_reason(group.error, waiting=waiting)}{plain(place)}")
+        typer.echo(f"{group.count:>8,}  {printed_reason(group.error, waiting=waiting)}{plain(place)}")
     explain_empty(connection, operations, len(groups), selection, _noun(waiting))
 
 

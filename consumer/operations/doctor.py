@@ -14,7 +14,7 @@ from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.publishers import published_outboxes
-from consumer.operations.views import describe_reason
+from consumer.operations.views import printed_reason
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import pauses_at_limits
@@ -192,7 +192,7 @@ def _failures(
     counts = {what: sum(number for kind, _, number, *_ in totals if kind == what) for what in ("waiting", "dead")}
     by_reason = {
         what: ", ".join(
-            f"{number:,} {describe_reason(reason, waiting=kind == 'waiting')}"
+            f"{number:,} {printed_reason(reason, waiting=kind == 'waiting')}"
             for kind, reason, number, *_ in totals
             if kind == what
         )

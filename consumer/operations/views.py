@@ -56,7 +56,7 @@ def describe_attempts(attempts: int) -> str:
     return format_count(attempts, "attempt") if attempts else "no counted attempts"
 
 
-def describe_reason(reason: str, *, waiting: bool) -> str:
+def printed_reason(reason: str, *, waiting: bool) -> str:
     """Return the printed name of a stored reason. ``failed`` and ``gap`` have other meanings elsewhere."""
     if waiting and reason == "failed":
         return "retrying"
@@ -76,7 +76,7 @@ def failure_line(item: FailedMessage) -> str:
     """Format a dead letter or waiting event as one line."""
     columns = [
         f"{item.number:>6}",
-        describe_reason(item.reason, waiting=item.next_attempt_at is not None),
+        printed_reason(item.reason, waiting=item.next_attempt_at is not None),
         f"{plain(item.topic)} {plain(item.type)}",
         f"key {plain(item.key)}",
         f"version {'-' if item.version is None else item.version}",
@@ -178,7 +178,7 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     version = "-" if letter.version is None else letter.version
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
-    yield f"  reason    {describe_reason(letter.reason, waiting=False)}, {describe_attempts(letter.attempts)}"
+    yield f"  reason    {printed_reason(letter.reason, waiting=False)}, {describe_attempts(letter.attempts)}"
     yield from _error_lines(letter)
     yield f"  class     {plain(letter.error_class)}"
     yield f"  failed    first {format_time(letter.first_failed_at)}, dead-lettered {format_time(letter.last_failed_at)}"
@@ -378,7 +378,7 @@ def job_lines(admin: JobAdmin, queue: str, item: JobDetails, payload: bool) -> I
         yield f"  ledger    consumer {consumer}: {outcome}" + (" (superseded or expired)" if outcome == "stale" else "")
     for _, failure, _ in item.waiting:
         attempts = describe_attempts(failure.attempts)
-        reason = describe_reason(failure.reason, waiting=True)
+        reason = printed_reason(failure.reason, waiting=True)
         yield f"  waiting   {reason}, {attempts}, next attempt {_optional_time(failure.next_attempt_at)}"
         yield from _error_lines(failure)
     for _, failure, _ in item.dead:

@@ -295,7 +295,7 @@ class QueueStatus:
         next_due: Due time of the earliest delayed job.
         running: Claimed jobs.
         orphaned: Running jobs with an expired or lost claim, which another worker will reclaim.
-        waiting: Failed jobs awaiting a retry. None if the consumer tables are in another database or schema.
+        waiting: Jobs that await another attempt. None if the consumer tables are in another database or schema.
         dead: Dead letters. None as for `waiting`.
         kept: Recently finished jobs retained in Redis, by status.
     """

@@ -6,7 +6,7 @@ import re
 
 from consumer.cli.options import REASONS
 from consumer.ledger.dead_letters import GIVEN_UP
-from consumer.operations.views import describe_reason
+from consumer.operations.views import printed_reason
 from consumer.processing.failures.policy import CRASH_REASONS
 from tests.support.paths import ROOT
 
@@ -32,7 +32,7 @@ def test_every_reason_is_explained() -> None:
     rows = [row.split("|")[1] for row in table.splitlines() if row]
     explained = [name for row in rows for name in re.findall(r"`(\w+)`", row)]
     assert {"attempts", "payload", "gap", "undecodable"} <= reasons, "the pattern no longer matches the source"
-    printed = {describe_reason(reason, waiting=False) for reason in reasons}
+    printed = {printed_reason(reason, waiting=False) for reason in reasons}
     assert sorted(explained) == sorted(printed)
     only_waiting = {"retrying", "key_blocked", "scheduled"}
     assert {*REASONS} == printed | only_waiting, "shell completion must offer every reason"
