@@ -6,10 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.proof.history import RULES, Event, History, violations
+from tests.support.properties import seeded
 
 LATEST = "limited"
 TYPES = ("credited", LATEST)
@@ -82,13 +83,14 @@ WRONG: list[tuple[str, Callable[[History], History], set[str]]] = [
 
 
 @pytest.mark.long
+@seeded(100)
 @given(histories())
 def test_valid_history_has_no_violations(run: History) -> None:
     assert violations(run) == {}
 
 
 @pytest.mark.parametrize(("change", "names"), [pytest.param(*wrong, id=name) for name, *wrong in WRONG])
-@settings(max_examples=10)
+@seeded(10)
 @given(run=histories())
 def test_invalid_history_violates_the_expected_rules(
     change: Callable[[History], History], names: set[str], run: History

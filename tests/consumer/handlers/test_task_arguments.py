@@ -20,7 +20,7 @@ import psycopg
 import pydantic
 import pytest
 from django.utils.functional import lazy
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consumer import Consumer
@@ -30,6 +30,7 @@ from outbox import Envelope, Event, InvalidEvent, Writer
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES
 from outbox.envelope.lower_bound import min_size
 from outbox.errors import PayloadMismatch
+from tests.support.properties import seeded
 
 ID = uuid.UUID("0190a1b2-0000-7000-8000-000000000001")
 NAIVE = datetime.fromisoformat("2030-01-02T03:04:05.000006")
@@ -136,7 +137,7 @@ VALUES = st.recursive(
 
 
 @pytest.mark.long
-@settings(max_examples=150, derandomize=True, deadline=None, database=None)
+@seeded(150)
 @given(VALUES)
 def test_unannotated_value_arrives_as_sent(value):
     def function(value):

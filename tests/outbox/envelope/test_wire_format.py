@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from outbox.envelope import (
@@ -25,6 +25,7 @@ from outbox.envelope import (
 from outbox.errors import InvalidEvent, UndecodableEntry
 from outbox.transport import Delivery, decode_ahead
 from tests.outbox.envelope.envelopes import as_row, entry, event, received
+from tests.support.properties import seeded
 
 
 class _Zone(tzinfo):
@@ -75,7 +76,7 @@ _events = st.builds(
 
 
 @pytest.mark.long
-@settings(max_examples=150, deadline=None)
+@seeded(150)
 @given(_events)
 def test_events_survive_a_round_trip(recorded: Event) -> None:
     got = received(recorded)
@@ -97,7 +98,7 @@ def test_absent_fields_are_omitted() -> None:
 
 
 @pytest.mark.long
-@settings(max_examples=100, deadline=None)
+@seeded(100)
 @given(st.lists(_events, max_size=6), st.integers(1, 3))
 def test_bulk_encoding_matches_single_encoding(events: list[Event], repeated: int) -> None:
     events = [recorded for recorded in events for _ in range(repeated)]
@@ -199,7 +200,7 @@ def test_extra_unknown_fields_do_no_harm() -> None:
     assert decode("payments", entry(event()) | {b"whatever": b"1"}).payload == {"a": 1}
 
 
-@settings(max_examples=100, deadline=None)
+@seeded(100)
 @given(st.dictionaries(st.sampled_from([b"id", b"type", b"data", b"version", b"time", b"subject", b"z"]), st.binary()))
 def test_any_entry_is_decoded_or_refused_and_nothing_else(fields: dict[bytes, bytes]) -> None:
     with suppress(UndecodableEntry):
@@ -223,7 +224,7 @@ def read_ahead(entries: list[dict[bytes, bytes]], topic: str = "payments") -> li
 
 
 @pytest.mark.long
-@settings(max_examples=100, deadline=None)
+@seeded(100)
 @given(st.lists(_events, max_size=6), st.integers(1, 3))
 def test_bulk_decoding_matches_single_decoding(events: list[Event], repeated: int) -> None:
     entries = [entry(recorded) for recorded in events for _ in range(repeated)]

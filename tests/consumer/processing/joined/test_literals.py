@@ -2,10 +2,11 @@
 
 import psycopg
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consumer.ledger.statements import with_literals
+from tests.support.properties import seeded
 
 TEXT = st.text(st.sampled_from("a'\"\\%s$1{},;- \n\té😀")) | st.just("NULL")
 VALUES = st.one_of(
@@ -24,7 +25,7 @@ VALUES = st.one_of(
 def test_values_survive(postgres_url, standard_strings):
     with psycopg.connect(postgres_url, options=f"-c standard_conforming_strings={standard_strings}") as connection:
 
-        @settings(max_examples=200, derandomize=True, deadline=None, database=None)
+        @seeded(200)
         @given(VALUES)
         def check(case):
             kind, value = case
