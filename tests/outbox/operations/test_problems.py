@@ -359,8 +359,9 @@ def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
     drain(harness.relay())
     consumer = wallet(ConnectionRefusedError(), queues=["mail"])
     worker = start_worker(consumer)
-    expected = f"ConnectionRefusedError in task credited: {jobs} jobs awaiting retry, oldest"
-    eventually(lambda: worker.run_once() is not None and any(expected in each.what for each in current(harness)))
+    waiting = f"{jobs} jobs awaiting retry, oldest"
+    expected = f"ConnectionRefusedError in task credited: {waiting}"
+    eventually(lambda: worker.run_once() is not None and any(waiting in each.what for each in current(harness)))
     (finding,) = (each for each in examine(consumer, consumer_settings(harness)) if each.code == "consumer-failing")
     assert (finding.level, expected in finding.what, dangerous(finding)) == (level, level == "warning", False)
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import threading
+import uuid
 
 import psycopg
 import pytest
@@ -168,7 +169,8 @@ def test_lone_events_take_effect_once_if_the_pool_discards_prepared_statements(s
     def discard(connection, _record, _state):
         connection.rollback()
         connection.autocommit = True
-        connection.cursor().execute("DISCARD ALL")
+        # The comment keeps psycopg 3.2.3 from preparing this statement, which would then discard itself.
+        connection.cursor().execute(f"DISCARD ALL -- {uuid.uuid4()}")
         connection.autocommit = False
 
     states = record_errors(monkeypatch)

@@ -28,6 +28,7 @@ def start(site: ConsumerHarness, **environment: str):
     before = set(site.redis.hkeys(PRESENCE))
     process = site.consumer(CONSUMER_CLAIM_SECONDS="3600", **environment)
     eventually(lambda: set(site.redis.hkeys(PRESENCE)) - before)
+    site.redis.publish(PRESENCE, "")  # a test may kill the worker before it has notified the others
     return process
 
 
