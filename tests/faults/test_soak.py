@@ -121,6 +121,8 @@ TRACEBACK = "\n  Traceback (most recent call last):\n  KeyError: 1"
         ("WARNING consumer: lacks commits action=database_restored", hangs.POSTGRES_FROZEN, True),
         ("WARNING consumer: recreating action=group_lost", "flushes", False),
         ("WARNING consumer: recreating action=group_lost", hangs.REDIS_FROZEN, True),
+        ("WARNING outbox: cluster is down action=backfill_failed", "primaries killed and empty", False),
+        ("WARNING outbox: cluster is down action=backfill_failed", "slots moved", True),
         (f"ERROR consumer: {logs.INJECTED} action=handler_failed" + TRACEBACK, "", False),
         ("ERROR consumer: KeyError action=handler_failed", "relays killed", True),
         ("ERROR consumer: handler failed (start 1 of 5): OperationalError", hangs.POSTGRES_DEAF, False),

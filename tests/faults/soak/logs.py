@@ -14,7 +14,8 @@ JUSTIFIED = {
     "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
     "PostgreSQL|database|frozen|paused": "renewal_suspended",
     "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
-    "Redis .*killed|lagging replica": "backfill_failed registration_failed",  # its connection is closed
+    # Its connection is closed, or the cluster is down.
+    "(Redis|primaries) .*killed|lagging replica|replicas? takes? over": "backfill_failed registration_failed",
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",
     # Redis loses data.
