@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from outbox import clock, embedded, posix
+from outbox import clock, embedded, posix, text
 from outbox.embedded import (
     EmbeddedServerError,
 )
@@ -31,6 +31,7 @@ def copied_wheels(open_dir: Path) -> Iterator[Path]:
     folder.mkdir(parents=True)
     version = f"0+test.{secrets.token_hex(4)}"
     shutil.copytree(Path(embedded.__file__).parent, folder / "outbox" / "embedded")
+    shutil.copytree(Path(text.__file__).parent, folder / "outbox" / "text")
     shutil.copy(clock.__file__, folder / "outbox")
     shutil.copy(posix.__file__, folder / "outbox")
     (folder / "outbox" / "__init__.py").touch()
