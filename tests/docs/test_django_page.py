@@ -14,7 +14,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.support.snippets import ROOT, blocks, shown
-from tests.support.terminal import run, terminal
+from tests.support.terminal import run, terminal, wait_for_startup
 from tests.support.waiting import eventually
 
 PAGE = "docs/how-to/django.md"
@@ -44,8 +44,8 @@ def test_guide_runs_from_an_empty_folder(tmp_path: Path) -> None:
     servers, worker = tmp_path / "servers.log", tmp_path / "worker.log"
     run(commands("project"), tmp_path)
     with ExitStack() as stack:
-        stack.enter_context(terminal("exec " + commands("servers"), tmp_path, servers))
-        eventually(lambda: "REDIS_URL=" in servers.read_text())
+        dev = stack.enter_context(terminal("exec " + commands("servers"), tmp_path, servers))
+        wait_for_startup(dev, servers, "REDIS_URL=")
         write_project(tmp_path, re.findall(r"^export .*:(\d+)/", servers.read_text(), re.MULTILINE))
         run(commands("tables"), tmp_path)
         with terminal("exec " + commands("worker").removesuffix("&"), tmp_path, worker):

@@ -29,7 +29,7 @@ from outbox.postgres import schema
 from outbox.settings import RelaySettings
 from tests.support import cached_cli, forkserver
 from tests.support.snippets import PAGES, ROOT, blocks, shown
-from tests.support.terminal import run, terminal
+from tests.support.terminal import run, terminal, wait_for_startup
 from tests.support.waiting import eventually
 
 
@@ -69,8 +69,8 @@ def test_readme_example_runs_verbatim(tmp_path: Path) -> None:
     (tmp_path / file.name).write_text(file.text)
     services, producer = re.findall(r"^\$ (.*)", shown("README.md", "run"), re.MULTILINE)
     log, expected = tmp_path / "services.log", shown("README.md", "output").splitlines()
-    with terminal(f"exec {services}", tmp_path, log):
-        eventually(lambda: log.read_text().count("action=consumer_started") == 2)
+    with terminal(f"exec {services}", tmp_path, log) as dev:
+        wait_for_startup(dev, log, "action=consumer_started", count=2)
         run(producer, tmp_path)
         eventually(lambda: all(line in log.read_text() for line in expected))
         # A second order follows the duplicate in the stream, so the balance shows that the duplicate was skipped.

@@ -13,7 +13,7 @@ import pytest
 
 from outbox.embedded.system import random_free_port
 from tests.support.snippets import ROOT, blocks, shown
-from tests.support.terminal import terminal
+from tests.support.terminal import terminal, wait_for_startup
 from tests.support.user_project import run_pytest
 from tests.support.waiting import eventually
 
@@ -56,8 +56,8 @@ def test_order_gets_a_receipt_and_points(tmp_path: Path) -> None:
         return done.stdout == expected
 
     with ExitStack() as stack:
-        stack.enter_context(terminal(f"exec {dev}", tmp_path, services))
-        eventually(lambda: services.read_text().count("action=consumer_started") == 2)
+        process = stack.enter_context(terminal(f"exec {dev}", tmp_path, services))
+        wait_for_startup(process, services, "action=consumer_started", count=2)
         stack.enter_context(terminal(start, tmp_path, application))
         requests = re.findall(r"^\$ (.*)\n(.*)", shown(PAGE, "requests"), re.MULTILINE)
         assert len(requests) == 2

@@ -17,8 +17,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from tests.support.terminal import environment as checkout_environment
-from tests.support.terminal import terminal
-from tests.support.waiting import eventually
+from tests.support.terminal import terminal, wait_for_startup
 
 PAGE = ROOT / "docs/tutorial.md"
 TWO_SERVICES = ROOT / "docs/how-to/two-services.md"
@@ -146,8 +145,8 @@ def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
 @pytest.mark.xdist_group("dev")  # `outbox dev` prefers fixed ports
 def test_two_services_keep_a_copy_through_a_deletion_duplicates_and_an_outage(tmp_path: Path) -> None:
     log = tmp_path / "servers.log"
-    with terminal("exec outbox dev", tmp_path, log):
-        eventually(lambda: "Ctrl-C" in log.read_text())
+    with terminal("exec outbox dev", tmp_path, log) as dev:
+        wait_for_startup(dev, log, "Ctrl-C")
         postgres_port, redis_port = re.findall(r"^export .*:(\d+)/", log.read_text(), re.MULTILINE)
         page = TWO_SERVICES.read_text().replace("25432", postgres_port).replace("26379", redis_port)
         with closing(Terminal(tmp_path, checkout_environment())) as user:

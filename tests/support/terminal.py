@@ -7,10 +7,14 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.support.paths import ROOT
+from tests.support.waiting import eventually
+
+#: Only detects hangs. `outbox dev` starts in 6 s on an idle machine, and can need ten times as long on a busy one.
+_STARTUP_SECONDS = 300
 
 
 def environment() -> dict[str, str]:
@@ -42,3 +46,14 @@ def terminal(script: str, folder: Path, log: Path) -> Iterator[subprocess.Popen[
     finally:
         os.killpg(shell.pid, signal.SIGTERM)
         shell.wait()
+
+
+def wait_for_startup(process: subprocess.Popen[bytes], log: Path, text: str, count: int = 1) -> None:
+    """Wait until the log contains the text `count` times. Show the log if the process exits or hangs."""
+
+    def has_started() -> bool:
+        return log.read_text().count(text) == count
+
+    with suppress(AssertionError):
+        eventually(lambda: has_started() or process.poll() is not None, _STARTUP_SECONDS)
+    assert has_started(), f"waiting for {text!r}; exit code {process.poll()}; output:\n{log.read_text()}"

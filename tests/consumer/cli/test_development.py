@@ -20,6 +20,7 @@ from tests.support.probing import refusing_port
 from tests.support.process_tree import HANDLERS, effects, send
 from tests.support.process_tree import site as site
 from tests.support.tagged_processes import TAG_VARIABLE, tagged_processes
+from tests.support.terminal import wait_for_startup
 from tests.support.waiting import eventually
 
 PRINTING = """
@@ -76,8 +77,9 @@ def test_reload_survives_a_syntax_error_and_does_not_count_a_crash(tag: dict[str
 def test_dev_runs_servers_relay_and_consumer_until_ctrl_c(tag: dict[str, str], site: ConsumerHarness) -> None:
     site.hand_out(PRINTING)
     process = site.run("outbox", "dev", "shop:wallet", "--embedded", **tag)
+    wait_for_startup(process, site.folder / "output", "action=consumer_started")
     env_file = site.folder / ".outbox.env"
-    url = eventually(lambda: dotenv_values(env_file).get("DATABASE_URL"))
+    url = dotenv_values(env_file)["DATABASE_URL"]
     with psycopg.connect(url.replace("+psycopg", "")) as connection:
         record(connection, event := credit())
     eventually(lambda: f"handled {event.id}" in site.output())
