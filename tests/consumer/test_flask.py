@@ -341,6 +341,7 @@ UNCOMMITTED = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pushed", ["in the handler", "at import"])
 def test_without_the_integration_uncommitted_work_fails_the_event(bank, app, pushed, caplog, monkeypatch):
     monkeypatch.setattr(other_connections, "_reported", set())

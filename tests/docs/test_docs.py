@@ -97,6 +97,7 @@ def test_readme_code_fits_the_site_width() -> None:
     assert [line for block in blocks for line in block.splitlines() if len(line) > 100] == []
 
 
+@pytest.mark.long
 def test_event_snippets_record_events(engine: Engine, database_url: str) -> None:
     page = "docs/how-to/events.md"
     schema.upgrade(database_url, "outbox", schema="events")

@@ -20,6 +20,7 @@ def test_documented_metrics_exist() -> None:
     assert named - {metric.name for metric in METRICS} == set()
 
 
+@pytest.mark.long
 def test_embedded_relay_exports_to_the_application_registry(
     database_url: str, redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

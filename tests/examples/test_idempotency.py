@@ -151,6 +151,7 @@ def test_invalid_request_stores_no_key(service: Service) -> None:
     assert service.balances == {"w1": 15000}
 
 
+@pytest.mark.long
 def test_repeated_webhook_credits_once(service: Service) -> None:
     with ThreadPoolExecutor(3) as pool:
         with service.wallets_locked():

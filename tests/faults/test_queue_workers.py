@@ -161,6 +161,7 @@ def test_unrelated_consumer_requeues_orphaned_jobs(queue: QueueHarness, reads: s
     assert replacement.wait(60) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["paused", "retry limit reached", "queue owned by another consumer"])
 def test_worker_that_cannot_fetch_still_requeues_orphaned_jobs(
     pipeline: JobPipeline, monkeypatch: pytest.MonkeyPatch, state: str

@@ -217,6 +217,7 @@ def test_incompatible_revision_error_names_the_remedy(empty_database_url: str) -
             schema.check_revision(connection, "outbox", "public")
 
 
+@pytest.mark.long
 def test_consumer_database_is_distinguished_from_an_unmigrated_one(empty_database_url: str) -> None:
     schema.upgrade(empty_database_url, "consumer")
     expected = "DATABASE_URL.*run: outbox migrate"

@@ -21,6 +21,7 @@ def placed(connection: psycopg.Connection[Any]) -> dict[str, int]:
     return dict(connection.execute("SELECT tableoid::regclass::text, count(*) FROM outbox GROUP BY 1").fetchall())
 
 
+@pytest.mark.long
 def test_partitions_are_created_in_advance_once(database: psycopg.Connection[Any]) -> None:
     assert Store().partitions.create(database, 1000, 2) == 3
     assert Store().partitions.create(database, 1000, 2) == 0
@@ -51,6 +52,7 @@ def test_rows_of_the_default_partition_are_moved_as_they_are(database: psycopg.C
     assert len({str(row[1]) for row in rows}) == 3
 
 
+@pytest.mark.long
 def test_too_many_rows_to_move_stay_where_they_are(database: psycopg.Connection[Any]) -> None:
     insert(database, 12_000)
     Store().partitions.create(database, 20_000, 1)

@@ -86,6 +86,7 @@ def test_response_without_the_canary_is_reported_as_not_done(answer: Callable[[d
     assert (code, line.startswith("audit: NOT DONE, ")) == (0, True)
 
 
+@pytest.mark.long
 def test_unreachable_service_is_reported_as_not_done() -> None:
     with mock_service(vulnerable()) as url:
         pass

@@ -282,6 +282,7 @@ def test_past_gap_applies_only_to_the_first_version_of_each_key(cli: DeadLetterC
     ]
 
 
+@pytest.mark.long
 def test_discard_keeps_the_ledger_row_unless_forget_is_given(cli: DeadLetterCommands) -> None:
     kept, purged, applied = ids(3)
     first, second = cli.add_dead_letter(kept, version=3), cli.add_dead_letter(purged)

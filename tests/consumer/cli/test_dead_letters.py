@@ -148,6 +148,7 @@ def test_utf8_payloads_stay_readable_with_only_unsafe_characters_escaped(cli: De
     assert output.splitlines()[-1].endswith(rf": {safe}\x1b[2J\x9b\u202e\u2028\u2029\r\x00")
 
 
+@pytest.mark.long
 def test_untrusted_text_is_escaped(cli: DeadLetterCommands) -> None:
     untrusted = "\x1b]0;owned\x07\x1b[2J\u202e\u2028\x9b31m"
     number = cli.add_dead_letter(

@@ -28,6 +28,7 @@ def failures(cli: DeadLetterCommands) -> None:
         cli.add_waiting(error_class=error_class, error=error)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [("dead", "list"), ("waiting",)])
 def test_each_printed_group_selects_its_members(cli: DeadLetterCommands, command: tuple[str, ...]) -> None:
     groups = [line.split(maxsplit=1) for line in cli.output(*command, NAME, "--groups").splitlines()]

@@ -142,6 +142,7 @@ def test_ctrl_c_stops_between_batches(jobs, monkeypatch):
     assert cancelled_in_ledger(jobs) == set(ids)
 
 
+@pytest.mark.long
 def test_cancellation_survives_a_lost_reply_and_data_loss(jobs, without_transaction, monkeypatch):
     def lose_the_reply():
         raise TransportUnavailable("Redis: no reply", "TimeoutError")
@@ -177,6 +178,7 @@ def test_the_queue_filter_spares_the_other_queues(jobs):
     assert (counts(jobs), counts(jobs, queue="bulk")) == ({("ready", "survey"): 2}, {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from outbox.errors import SettingsError
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
 
 
+@pytest.mark.long
 def test_pause_and_resume_are_idempotent(cli: DeadLetterCommands) -> None:
     cli.db.execute("INSERT INTO consumer_retention (consumer, topic, retention_seconds) VALUES (%s, 't', 1)", (NAME,))
     first = cli.json("pause", NAME)

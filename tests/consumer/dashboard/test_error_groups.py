@@ -69,6 +69,7 @@ def test_each_group_is_requeued_with_one_click(browser: FlaskClient, rows: DeadL
     assert remaining == [[3, 4], [4], []]
 
 
+@pytest.mark.long
 def test_a_group_keeps_the_search(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     page = browser.get("/dead/wallet/?error=KeyError: 'amount'").text
     assert "2 of 4 dead letters" in page
@@ -77,6 +78,7 @@ def test_a_group_keeps_the_search(browser: FlaskClient, rows: DeadLetterCommands
     assert rows.numbers() == [1, 3, 4]
 
 
+@pytest.mark.long
 def test_discarding_a_group_spares_later_dead_letters(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     confirmation = browser.get(link(browser.get("/dead/wallet/").text, "Discard: KeyError at till.py:14 in sell")).text
     assert "Discard 2 dead letters for wallet?" in confirmation
@@ -125,6 +127,7 @@ def test_an_action_continues_where_it_stopped(
     assert second.request.path in ("/dead/wallet/", "/consumers/wallet/")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("action", "noun", "status"),
     [
@@ -146,6 +149,7 @@ def test_an_action_on_jobs_returns_to_their_queue(
     assert f'"status">1 {noun} ' in browser.get("/").text
 
 
+@pytest.mark.long
 def test_skipped_rows_are_explained(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     rows.db.execute("UPDATE dead_letters SET cut = true WHERE id = 2")
     form = csrf_field(browser.get("/")) | {"error": "KeyError"}

@@ -117,6 +117,7 @@ def total(customer: str = "ali") -> Any:
     return Total.objects.create(customer=customer, amount_cents=1, last_order_at=SEEN)
 
 
+@pytest.mark.long
 def test_orm_writes_commit_with_the_ledger_row(shop: Shop) -> None:
     from django.db import connection
 

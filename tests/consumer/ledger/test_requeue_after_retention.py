@@ -16,6 +16,7 @@ from tests.support.ledger_retention import age, aged_id, create_partition, ledge
 from tests.support.relay_harness import RelayHarness
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("partitioned", [False, True])
 def test_event_is_applied_once(harness: RelayHarness, partitioned: bool) -> None:
     def purge() -> None:

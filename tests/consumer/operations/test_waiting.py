@@ -112,6 +112,7 @@ def test_retry_ends_the_backoff_and_keeps_the_order(till: Till, database: Databa
     assert (till.work(), database.effects, database.waiting) == ([APPLIED, APPLIED], 2, {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("resolution", "effects"), [("dead discard", 2), ("dead requeue", 3)])
 def test_give_up_leaves_parked_events_behind_the_dead_letter(
     till: Till, database: Database, resolution: str, effects: int

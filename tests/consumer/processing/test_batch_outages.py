@@ -84,6 +84,7 @@ def test_slow_single_event_does_not_keep_batches_small():
     assert sizes == [1, 4, 16, 60]
 
 
+@pytest.mark.long
 def test_batch_stays_whole_through_an_outage(bank, build):
     lookup = Lookup(is_down=True)
     started = build(lookup)
@@ -128,6 +129,7 @@ def test_duplicate_is_not_postponed(build):
     assert started.process(events) == [DUPLICATE, RETRY, RETRY, RETRY]
 
 
+@pytest.mark.long
 def test_events_that_always_fail_are_isolated(bank, build, probes):
     bad = {0, 1, 9}
     started = build(Lookup(bad=bad))

@@ -98,6 +98,7 @@ def test_finished_job_cannot_be_cancelled(
     assert outcome(db, job) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("waited", [False, True])
 def test_running_job_cannot_be_cancelled_and_runs_once(
     db: psycopg.Connection[Any],

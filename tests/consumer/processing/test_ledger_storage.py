@@ -118,6 +118,7 @@ def test_unusual_schema_names(schema: str, empty_database_url: str) -> None:
         database.connection.close()
 
 
+@pytest.mark.long
 def test_rows_go_to_the_partition_of_their_time(
     database: Database, engine: sqlalchemy.Engine, start: Callable[..., Worker]
 ) -> None:

@@ -79,6 +79,7 @@ def test_slow_scans_are_repeated_less_often(database: Database, start: Callable[
     assert transport.asked[:2] == ["claim 0", "read 0"]
 
 
+@pytest.mark.long
 def test_batch_size_limits_a_group_across_lanes(database: Database, start: Callable[..., Worker]) -> None:
     lanes = {TOPIC: 4}
     transport = MemoryTransport()

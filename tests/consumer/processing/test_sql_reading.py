@@ -96,6 +96,7 @@ def execute(server, text):
     return [tag.split()[0] for tag in tags if tag], server.info.parameter_status("application_name") != "open"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backslash_escapes", [False, True])
 def test_statements_match_the_command_tags(server, seed, backslash_escapes):
     server.execute(f"SET standard_conforming_strings = {not backslash_escapes}")
@@ -115,6 +116,7 @@ def test_statements_match_the_command_tags(server, seed, backslash_escapes):
             assert parsed.effect is Effect.WRITE, text
 
 
+@pytest.mark.long
 def test_savepoint_names_are_equal_if_the_server_says_so(server, seed):
     generator = RandomSql(seed)
     for first in NAMES:

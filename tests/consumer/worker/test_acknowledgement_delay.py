@@ -114,8 +114,9 @@ def long_delay(monkeypatch):
     monkeypatch.setattr(DELAY, 600)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
-@pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.long)])
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_lone_events_share_an_acknowledgement_at_the_stop(service, long_delay, caplog, driver, concurrency):
     with service.running(Application(service.bank, driver), concurrency=concurrency):
         service.apply(1, 2, 3)
@@ -123,6 +124,7 @@ def test_lone_events_share_an_acknowledgement_at_the_stop(service, long_delay, c
     assert (service.pending(), service.calls, actions(caplog)) == (0, [1, 2, 3], set())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_acknowledgement_follows_without_another_event(service, monkeypatch, concurrency):
     monkeypatch.setattr(DELAY, 0.05)
@@ -286,7 +288,7 @@ def test_delay_returns_with_its_barrier_after_an_interruption(service, long_dela
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
+@pytest.mark.parametrize("concurrency", [1, 4])
 @pytest.mark.parametrize("delay_ends", ["before the repair", "after the repair"])
 def test_redis_data_loss_during_the_delay_loses_and_repeats_nothing(
     service, long_delay, monkeypatch, redis_url, prefix, delay_ends, concurrency

@@ -112,6 +112,7 @@ def test_position_does_not_advance_while_checkpoints_are_unread(scene, failing):
     assert positions(scene) != before
 
 
+@pytest.mark.long
 def test_worker_continues_if_the_checkpoint_key_has_the_wrong_type(scene, caplog):
     scene.redis.set(scene.key, "x")
     scene.apply(scene.worker(), 1)

@@ -104,6 +104,7 @@ def counted(database_url, own_valkey, tmp_path, monkeypatch):
         yield counted
 
 
+@pytest.mark.long
 def test_lone_event_takes_one_read_and_one_transaction(counted):
     expected = {
         "Redis round trips": 1,
@@ -118,6 +119,7 @@ def test_lone_event_takes_one_read_and_one_transaction(counted):
         assert "synchronous_commit" not in counted.protocol
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("events", [1, 5])
 def test_acknowledgement_costs_the_same_for_any_number_of_lone_events(counted, events):
     for _ in range(events):
@@ -129,6 +131,7 @@ def test_acknowledgement_costs_the_same_for_any_number_of_lone_events(counted, e
     assert (cost["evalsha"], cost["xack"], cost.get("eval")) == (1, 1, None)
 
 
+@pytest.mark.long
 def test_read_blocks_only_until_the_acknowledgement_is_due(counted):
     counted.cost_of(1)
     with mock.patch.object(counted.worker._transport, "read", return_value=[]) as read:
@@ -137,6 +140,7 @@ def test_read_blocks_only_until_the_acknowledgement_is_due(counted):
     assert block_seconds == pytest.approx(DELAY_SECONDS, rel=0.01)
 
 
+@pytest.mark.long
 def test_backlog_takes_two_round_trips_per_event(counted):
     small = counted.cost_of(25)
     large = counted.cost_of(45)
@@ -146,6 +150,7 @@ def test_backlog_takes_two_round_trips_per_event(counted):
     assert (large["Redis round trips"], large["xack"]) == (3, 1)
 
 
+@pytest.mark.long
 def test_idle_read_is_a_single_command(counted):
     counted.now += QUIET_SECONDS + 1
     for _ in range(3):  # the periodic checks
@@ -153,6 +158,7 @@ def test_idle_read_is_a_single_command(counted):
     assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}
 
 
+@pytest.mark.long
 def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
     fields = delivery("note", "lost", version=100).fields
     receipt = counted.redis.xadd("{bank}", fields)

@@ -218,6 +218,7 @@ VALUES: list[Any] = [
 ]  # fmt: skip
 
 
+@pytest.mark.long
 def test_numbers_arrive_as_they_were_written(site: StreamHarness) -> None:
     """Integers and floats are exact, Decimals become exact strings, and the bytes never change."""
     recorded = event("numbers", {"values": VALUES, "map": {str(n): v for n, v in enumerate(VALUES)}})
@@ -285,6 +286,7 @@ def test_running_processes_continue_after_a_column_is_added(
 # --- clients ---
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("decode", [False, True], ids=["bytes", "decode_responses"])
 @pytest.mark.parametrize(
     ("protocol", "parser"),
@@ -349,6 +351,7 @@ def test_a_topic_over_several_lanes(site: StreamHarness) -> None:
     assert not site.redis.exists(site.key())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("theirs", "ours"), [(4, 1), (1, 4), (4, 2), (2, 4)])
 def test_lanes_that_differ_are_refused(site: StreamHarness, theirs: int, ours: int) -> None:
     site.record(*(event("credited", {"amount": "1.00"}, key=f"k{n}") for n in range(8)))

@@ -64,6 +64,7 @@ def test_worker_names_do_not_accumulate_across_restarts(site: StreamHarness, mon
     assert (site.pending(), site.count("SELECT count(*) FROM public.processed_messages")) == (0, restarts)
 
 
+@pytest.mark.long
 def test_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
     held = entry()
     site.add(held, entry())

@@ -93,6 +93,7 @@ def test_sql_in_arguments_is_not_executed(run: Run, database_url: str) -> None:
         connection.execute("SELECT FROM public.accounts")
 
 
+@pytest.mark.long
 def test_sql_in_environment_variables_is_rejected(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     outbox, consumer = ["outbox status", "outbox top --json", "outbox acl"], ["consumer doctor myapp.handlers:wallet"]
     for variable, lines in (

@@ -123,6 +123,7 @@ def test_reports_cluster_mode_and_renamed_commands(own_valkey: Callable[..., Val
     assert (found.level, found.what.split()[-1]) == ("error", "XCLAIM")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["valkey9", "redis8", "redis7"])
 @pytest.mark.parametrize("missing", [None, "XINFO"])
 def test_missing_commands_are_found_without_command(
@@ -160,6 +161,7 @@ def acl_user_url(server: ValkeyServer, *rules: str) -> str:
     return server.url.replace("redis://", "redis://app:pw@")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["valkey9", "redis8", "redis7"])
 @pytest.mark.parametrize("side", ["relay", "consumer"])
 def test_names_each_denied_command(name: str, side: Any, own_valkey: Callable[..., ValkeyServer]) -> None:

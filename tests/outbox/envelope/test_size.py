@@ -78,6 +78,7 @@ def test_expanding_payloads_are_refused_within_a_gigabyte() -> None:
     subprocess.run(command, cwd=ROOT, check=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [kind for kind in WRAPPERS if kind != "nested"])
 def test_large_payload_below_the_limit_is_encoded_exactly(kind: str) -> None:
     value = [["é" * 100_000, {"n": 1}]] * 100

@@ -200,6 +200,7 @@ def test_extra_unknown_fields_do_no_harm() -> None:
     assert decode("payments", entry(event()) | {b"whatever": b"1"}).payload == {"a": 1}
 
 
+@pytest.mark.long
 @seeded(100)
 @given(st.dictionaries(st.sampled_from([b"id", b"type", b"data", b"version", b"time", b"subject", b"z"]), st.binary()))
 def test_any_entry_is_decoded_or_refused_and_nothing_else(fields: dict[bytes, bytes]) -> None:

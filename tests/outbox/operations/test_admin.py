@@ -73,6 +73,7 @@ def test_dropping_an_active_group_requires_force(harness: RelayHarness) -> None:
     assert transport.inspect(TOPIC).groups == []
 
 
+@pytest.mark.long
 def test_group_stays_registered_if_redis_denies_the_drop(
     database_url: str, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -194,6 +194,7 @@ def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
     assert levels(current(harness)) == {"topic-unread": "warning"}
 
 
+@pytest.mark.long
 def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> None:
     harness.write(1)
     drain(first := harness.relay())
@@ -324,6 +325,7 @@ def test_consumers_of_another_outbox_are_omitted(
         assert (status(other.settings()).consumers, levels(current(other))) == ([], {"topic-unread": "warning"})
 
 
+@pytest.mark.long
 def test_reports_can_be_dropped_and_malformed_ones_are_ignored(harness: RelayHarness) -> None:
     report = json.dumps({"topics": ["retired"], "failures": [], "paused": None})
     values = {"retired": f"1 {report}", "a": "x", "b": "1 []", "c": '1 {"failures": [1]}', b"\xff": f"1 {report}"}
@@ -439,6 +441,7 @@ def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, 
     assert re.search("wallet: .*unacknowledged jobs", run(harness, "status").stdout)
 
 
+@pytest.mark.long
 def test_status_with_a_delayed_job_has_only_json_types(harness: RelayHarness) -> None:
     """Callers serialize it with `json.dumps` and no `default`."""
     record_jobs(harness, 1, run_at=timedelta(hours=1))

@@ -21,6 +21,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import command, server_urls, start_process
 
 
+@pytest.mark.long
 def test_unusable_stream_fails_with_a_resume_command(harness: RelayHarness) -> None:
     harness.write(3)
     drain(harness.relay())

@@ -105,6 +105,7 @@ def test_pauses_at_the_stream_length_limit_and_resumes(
     assert harness.consume() == Counter(dict.fromkeys(ids, 1)) == effects
 
 
+@pytest.mark.long
 def test_pauses_on_low_memory_and_can_be_stopped(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -190,6 +191,7 @@ def test_resuming_after_a_kill_omits_nothing(harness: RelayHarness, tmp_path: Pa
     assert list(dict.fromkeys(harness.ids(side))) == ids
 
 
+@pytest.mark.long
 def test_resumes_after_a_redis_restart(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -258,6 +260,7 @@ def test_restarts_when_redis_loses_the_stream(
         assert harness.consume() == Counter(dict.fromkeys(ids + more, 1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", [None, "x"])
 def test_detects_loss_of_the_latest_steps(
     harness: RelayHarness, consumer: str | None, caplog: pytest.LogCaptureFixture

@@ -194,6 +194,7 @@ def test_status_counts_undelivered_events_after_external_deletion(harness: Relay
     assert group.undelivered == 30, "all are republished, because no progress was persisted"
 
 
+@pytest.mark.long
 def test_status_of_lost_and_unusable_streams(harness: RelayHarness) -> None:
     harness.write(5)
     harness.write(2, topic="other")

@@ -117,6 +117,7 @@ def test_reports_failures_with_remedies(harness: RelayHarness) -> None:
     assert "\x1b" not in shown
 
 
+@pytest.mark.long
 def test_unknown_event_exits_with_code_3(harness: RelayHarness) -> None:
     harness.write(3)
     done = run(harness, str(ABSENT))
@@ -137,6 +138,7 @@ def test_command_finds_a_key_that_is_a_uuid(harness: RelayHarness) -> None:
     assert "--key" in str(run(harness, "123").exception)
 
 
+@pytest.mark.long
 def test_events_of_a_key_get_their_own_batches(harness: RelayHarness) -> None:
     harness.write(11, key="9")
     drain(harness.relay(batch_rows=2))

@@ -368,6 +368,7 @@ def test_maintenance_is_skipped_while_another_process_holds_the_lock(
     assert logged_actions(caplog) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", ["_owner", "present"], ids=["making one", "dropping one"])
 def test_writers_do_not_wait_for_a_process_that_freezes(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, at: str

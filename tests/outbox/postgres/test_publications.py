@@ -21,6 +21,7 @@ from outbox.settings import RelaySettings
 from tests.support.migrations import insert
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("tables", "levels"),
     [

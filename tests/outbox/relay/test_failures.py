@@ -19,6 +19,7 @@ from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_wrong_key_type_does_not_block_other_streams(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = harness.relay(observer=seen.append, check_seconds=60)
@@ -88,6 +89,7 @@ def test_stream_with_exhausted_ids_recovers_after_deletion(
     assert harness.consume() == Counter(dict.fromkeys(ids, 1))
 
 
+@pytest.mark.long
 def test_health_recovers_when_idle_streams_are_fixed_or_removed(harness: RelayHarness) -> None:
     """Idle streams have no successful publish that would clear the failure."""
     harness.db.execute(

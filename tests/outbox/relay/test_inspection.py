@@ -18,6 +18,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds", "per_iteration"), [(60, 3), (0, 1)])
 def test_inspection_covers_all_streams_in_time_slices(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, seconds: float, per_iteration: int
@@ -148,6 +149,7 @@ def test_new_events_do_not_interrupt_a_repair(harness: RelayHarness, monkeypatch
     eventually(all_received)
 
 
+@pytest.mark.long
 def test_restored_stream_catches_up_before_new_events(harness: RelayHarness) -> None:
     """This holds even if the relay first detects the deletion of acknowledged entries."""
     relay, group = harness.relay(trim_seconds=0.001, check_seconds=60), ManualGroup(harness)
@@ -171,6 +173,7 @@ def test_restored_stream_catches_up_before_new_events(harness: RelayHarness) -> 
     assert group.take() == ids
 
 
+@pytest.mark.long
 def test_deleting_acknowledged_entries_republishes_nothing(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)
     harness.write(5)

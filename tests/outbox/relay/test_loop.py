@@ -180,6 +180,7 @@ def test_nothing_counts_as_published_while_redis_is_unavailable(
         assert_all_applied(harness)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("error", "measured"),
     [

@@ -134,6 +134,7 @@ def test_marker_matches_the_newest_published_batch(harness: RelayHarness) -> Non
     assert marker == Marker(1, newest.seq, newest.token)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refused", [0, 1], ids=["the first", "the second"])
 def test_pipelined_batch_never_overtakes_a_rejected_one(
     database_url: str, own_valkey: Callable[..., ValkeyServer], refused: int

@@ -77,6 +77,7 @@ def queue(harness: RelayHarness) -> Iterator[QueueSetup]:
     found.transport.close()
 
 
+@pytest.mark.long
 def test_completed_jobs_are_recorded_as_acknowledged(queue: QueueSetup) -> None:
     ids = queue.record(10)
     assert queue.acked == 0

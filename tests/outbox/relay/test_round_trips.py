@@ -91,6 +91,7 @@ def counted(
             result.result(60)
 
 
+@pytest.mark.long
 def test_lone_event_takes_a_poll_a_seal_and_one_script(counted: CountedRelay) -> None:
     expected = {"SQL round trips": 2, "Redis round trips": 1, "xadd": 1} | dict.fromkeys(PER_BATCH, 1)
     for _ in range(10):
@@ -104,6 +105,7 @@ def test_lease_renewal_takes_two_statements_and_two_scripts(counted: CountedRela
     assert (added["SQL round trips"], added["Redis round trips"]) == (2, 2)
 
 
+@pytest.mark.long
 def test_backlog_takes_a_page_a_seal_and_one_script_per_batch(counted: CountedRelay) -> None:
     batches = 11
     events = batches * BATCH_ROWS - 1

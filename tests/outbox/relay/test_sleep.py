@@ -192,6 +192,7 @@ def test_tasks_that_are_due_close_together_share_an_iteration() -> None:
     assert coalesce([5, 1.04, 1, 1.08, 1.12]) == 1.08
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["", "shop"])
 def test_every_periodic_task_can_end_the_sleep(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, name: str
@@ -265,6 +266,7 @@ def test_relay_keeps_the_lock_between_events(harness: RelayHarness) -> None:
     assert not ends_early(relay, 0.05), "a notification ends only one sleep"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("read_seconds", "seal_seconds", "keeps_lock"), [(0.001, 0.001, True), (0, 0.08, False), (0.08, 0, False)]
 )
@@ -329,6 +331,7 @@ def test_commit_just_before_the_lock_prevents_the_sleep(harness: RelayHarness) -
     assert relay.run_once() == Counts(sealed=1, published=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("thread", ["main", "seal"])
 def test_notification_that_arrives_with_a_result_prevents_the_sleep(harness: RelayHarness, thread: str) -> None:
     relay = locked(harness)
@@ -345,6 +348,7 @@ def test_notification_that_arrives_with_a_result_prevents_the_sleep(harness: Rel
     assert not ends_early(relay, 0.05)
 
 
+@pytest.mark.long
 def test_backlog_releases_the_lock_before_its_first_seal(harness: RelayHarness) -> None:
     holders: list[int | None] = []
     producer = harness.connect(autocommit=True)
@@ -370,6 +374,7 @@ def test_window_that_is_older_than_the_lock_does_not_allow_a_sleep(harness: Rela
     assert relay.run_once().sealed == 1
 
 
+@pytest.mark.long
 def test_relay_releases_the_lock_but_stays_connected_while_redis_is_unavailable(harness: RelayHarness) -> None:
     with Proxy(port_of(harness.redis_url)) as proxy:
         relay = harness.relay(redis_url=through(proxy, harness.redis_url))
@@ -402,6 +407,7 @@ def test_transaction_opened_before_the_sleep_is_found_by_polling(harness: RelayH
         eventually(lambda: harness.ids() == ids)
 
 
+@pytest.mark.long
 def test_long_sleep_needs_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay()
     drain(relay)
@@ -423,6 +429,7 @@ def test_lost_notification_is_covered_by_polling(harness: RelayHarness) -> None:
         eventually(lambda: harness.ids() == ids)
 
 
+@pytest.mark.long
 def test_connection_lost_during_the_sleep_fails_an_iteration(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     with running(harness.relay(observer=seen.append)) as asleep:
@@ -491,6 +498,7 @@ def test_schemas_have_their_own_lock_and_channel(harness: RelayHarness) -> None:
         assert notifications(harness, heard) == 0
 
 
+@pytest.mark.long
 def test_standby_relay_releases_the_lock(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.sleep._RECENT_SECONDS", 1e-9)
     monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)

@@ -21,6 +21,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_group_progress_is_stored(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness, batch_rows=2), ManualGroup(harness)
     harness.write(6)
@@ -165,6 +166,7 @@ def test_group_dropped_during_inspection_stays_dropped(harness: RelayHarness, mo
     assert acked(harness, "gone") is None
 
 
+@pytest.mark.long
 def test_group_queries_do_not_grow_with_idle_streams(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Idle streams have declared groups but no retained batches."""
     groups, calls = GroupQueries.all, list[int]()

@@ -38,6 +38,7 @@ def passwords() -> Iterator[str]:
         yield f"{start}{first}Qv9{second}Wy2"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tail", ["", "?application_name=a@b"])
 def test_postgresql_password_is_parsed_whole_or_rejected_unseen(tail: str) -> None:
     for password in passwords():

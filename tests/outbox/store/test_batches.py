@@ -45,6 +45,7 @@ def test_foreign_batch_labels_are_rejected(harness: RelayHarness) -> None:
     assert Store().batches.known_labels(harness.db, [ours, "1:abcdef01", f"{2**63}:abcdef01"]) == {ours}
 
 
+@pytest.mark.long
 def test_ranges_exclude_the_start_and_include_the_end(harness: RelayHarness) -> None:
     """Applies to both batch numbers and positions."""
     store, db, relay = Store(), harness.db, harness.relay(batch_rows=2)

@@ -98,6 +98,7 @@ def test_quoted_text_cannot_control_the_terminal_or_forge_a_record() -> None:
     assert all(line.startswith("  ") and line.isprintable() for line in others)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("formatter", [JsonFormatter(), TextFormatter()])
 def test_long_exception_is_truncated(formatter: logging.Formatter) -> None:
     line = formatter.format(record("failed", error=ValueError("begins" + "x" * 2**20 + "ends")))
@@ -134,6 +135,7 @@ def test_processes_and_threads_write_whole_lines() -> None:
     assert len({(line["process"], line["thread"]) for line in lines}) == 4
 
 
+@pytest.mark.long
 def test_logging_survives_closed_file_descriptors() -> None:
     code = (
         "import logging, os; from outbox.telemetry.logs import LogFormat, configure_logging, install_console_handler; "

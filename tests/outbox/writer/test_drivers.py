@@ -65,6 +65,7 @@ def test_sync_call_on_asyncpg_names_the_async_form(url: str) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["psycopg2", "connection+psycopg2"])
 def test_migrate_on_psycopg2(empty_database_url: str, kind: str) -> None:
     with opened(kind, empty_database_url) as handle:

@@ -33,6 +33,7 @@ def test_an_empty_search_path_does_no_harm(url: str, kind: str) -> None:
     assert len(rows(url)) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["tenant_a", "TenantA", "tenant-a", "select", "té", "a.b c"])
 def test_events_go_to_the_schema_they_are_meant_for(url: str, name: str) -> None:
     schema.upgrade(url, "outbox", schema=name)

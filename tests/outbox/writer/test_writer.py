@@ -283,6 +283,7 @@ def test_explicit_transaction_on_autocommit_connection_is_accepted(url: str) -> 
     assert [row[-1] for row in rows(url)] == [b'{"n":1}']
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", SYNC + ASYNC)
 def test_events_are_recorded_through_a_transaction_pooler(
     kind: str, url: str, own_bouncer: Callable[..., Bouncer]

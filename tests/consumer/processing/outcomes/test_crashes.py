@@ -172,6 +172,7 @@ def test_abandoned_lease_is_not_starved(
     assert [event.id for event in broken.started].count(suspect) > 1
 
 
+@pytest.mark.long
 def test_old_versions_are_scanned_incrementally(
     database: Database, database_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

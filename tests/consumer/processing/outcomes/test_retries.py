@@ -232,6 +232,7 @@ def raises(state: str) -> Callable[[Envelope, Session], None]:
     return handler
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "handler",
     [raises("40001"), raises("40P01"), raises("55P03"), raises("53200"), FailingHandler(ConnectionError("away"))],

@@ -198,6 +198,7 @@ def test_errors_are_classified_and_show_no_row_values(bank, caplog):
     assert secret not in caplog.text + str(stored)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("using", ["default", "other"])
 def test_orm_on_joins_any_alias_and_runs_on_commit(bank, empty_database_url, add_alias, using):
     add_alias(empty_database_url.rpartition("/")[2].partition("?")[0])

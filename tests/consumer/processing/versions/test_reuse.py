@@ -41,6 +41,7 @@ def test_recreated_key_is_reported_in_any_order_of_delivery(catalog, options):
         catalog.sql("DELETE FROM entity_versions")
 
 
+@pytest.mark.long
 @every_rule
 @pytest.mark.parametrize("clock_errors", [(0, 0, 0), (2, 0, -2)], ids=["one_clock", "skewed_clocks"])
 def test_increasing_versions_are_not_reported_in_any_order_of_delivery(catalog, options, clock_errors):

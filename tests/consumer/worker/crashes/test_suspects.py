@@ -151,6 +151,7 @@ def test_suspects_are_released_with_unchanged_counts(database: Database, start: 
     assert [d.count for d in transport.claim("ledger", "next", TOPIC, 60, 10).deliveries] == [3, 3]
 
 
+@pytest.mark.long
 def test_retries_of_a_dead_worker_do_not_wait_for_the_interval_between_suspects(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

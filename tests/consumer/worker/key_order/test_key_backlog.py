@@ -46,6 +46,7 @@ def test_blocked_key_is_parked_in_a_few_transactions_and_released_in_order(keys)
     assert keys.reasons() == keys.column("SELECT 1 FROM consumer_key_backlog") == []
 
 
+@pytest.mark.long
 def test_event_parked_in_bulk_is_stored_like_one_parked_alone(keys):
     worker, key = keys.worker(), "a'\"\\é😀%s"
     block(keys, worker, key)

@@ -57,6 +57,7 @@ def test_running_jobs_hold_no_connection_and_their_results_are_stored(harness, k
     assert (harness.outcomes(), gate.peak, set(gate.calls.values())) == ({"applied": len(jobs)}, concurrency, {1})
 
 
+@pytest.mark.long
 @sync_and_async
 @any_concurrency
 def test_failures_are_retried_and_then_dead_lettered(harness, kind, concurrency):
@@ -77,6 +78,7 @@ def test_failures_are_retried_and_then_dead_lettered(harness, kind, concurrency)
     assert harness.count("SELECT count(*) FROM message_failures") == 0
 
 
+@pytest.mark.long
 @any_concurrency
 def test_timeout_fails_only_its_own_job(harness, concurrency):
     consumer = Consumer("mailer", queues=["mail"], retry=Retry(attempts=1))
@@ -153,6 +155,7 @@ def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
         eventually(lambda recorded=recorded: harness.outcomes() == {"applied": recorded})
 
 
+@pytest.mark.long
 @any_concurrency
 def test_running_retry_keeps_its_lease(harness, monkeypatch, concurrency):
     monkeypatch.setattr("consumer.worker.renewal._RENEWALS", 12_000)  # every 50 ms
@@ -185,6 +188,7 @@ def test_stop_records_each_job_as_it_finishes(harness):
     assert harness.statuses(jobs) == {"completed": 3, "ready": 2}
 
 
+@pytest.mark.long
 @any_concurrency
 def test_job_that_was_cancelled_in_the_ledger_does_not_run(harness, concurrency):
     gate, jobs = harness.gate(is_open=True), harness.jobs(2)
@@ -194,6 +198,7 @@ def test_job_that_was_cancelled_in_the_ledger_does_not_run(harness, concurrency)
     assert list(gate.calls) == [jobs[1].id]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attempt", ["first", "retry"])
 def test_running_job_is_not_reported_as_cancelled(harness, attempt):
     gate, consumer = harness.gate(), Consumer("mailer", queues=["mail"], retry=Retry(first_seconds=0.01))

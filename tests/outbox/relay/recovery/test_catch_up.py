@@ -40,6 +40,7 @@ def break_marker(harness: RelayHarness) -> None:
     harness.redis.hset(f"{harness.key()}:relay", "batch", "nonsense")
 
 
+@pytest.mark.long
 def test_catch_up_continues_across_iterations(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay(batch_rows=1, check_seconds=60)
     harness.write(5)
@@ -114,6 +115,7 @@ def test_publish_detects_a_lost_stream(harness: RelayHarness) -> None:
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
 def test_catch_up_resumes_from_an_older_marker(harness: RelayHarness) -> None:
     """Simulates a failover to a lagging Redis replica."""
     relay = harness.relay(batch_rows=3)
@@ -247,6 +249,7 @@ def test_new_relay_uses_stored_group_progress(harness: RelayHarness) -> None:
     assert harness.ids() == ids[4:]
 
 
+@pytest.mark.long
 def test_externally_replaced_stream_is_republished(harness: RelayHarness) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)
     ids = harness.write(3)
@@ -261,6 +264,7 @@ def test_externally_replaced_stream_is_republished(harness: RelayHarness) -> Non
     assert group.take()[-3:] == ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recreated", [False, True])
 def test_progress_is_known_after_an_acknowledged_stream_was_lost(harness: RelayHarness, recreated: bool) -> None:
     relay, group = eager_relay(harness), ManualGroup(harness)

@@ -245,6 +245,7 @@ def test_role_without_lease_privileges_publishes_with_one_warning(
     assert len(records(caplog, "lease_denied")) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("current", [True, False])
 def test_redis_user_publishes_with_current_and_previous_rules(
     database_url: str, own_valkey: Callable[..., ValkeyServer], caplog: pytest.LogCaptureFixture, current: bool

@@ -148,6 +148,7 @@ def test_stale_worker_does_not_affect_new_owner(backend: Queue) -> None:
     assert where(backend) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", [each for each in BACKENDS if each.values[0][0] == "queue"], indirect=True)
 def test_a_step_whose_reply_is_lost_loses_no_job(backend: Queue) -> None:
     """A lost reply is equivalent to a crash after the step: other workers continue, or the step is repeated."""
