@@ -27,7 +27,8 @@ def late_statement_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> HandlerClock:
     """The clock of synchronous handlers' timeouts. None expires before the test starts it."""
-    monkeypatch.setattr(timeouts, "clock", stopped := HandlerClock())
+    stopped = HandlerClock()
+    stopped.install(monkeypatch.setattr)
     return stopped
 
 

@@ -27,7 +27,8 @@ from consumer.processing.containment import timeouts
 from outbox import schema
 from outbox.transport import Delivery
 from tests.consumer.processing.handler_clock import HandlerClock
-timeouts._GRACE_SECONDS, timeouts.clock = 0.2, HandlerClock()
+timeouts._GRACE_SECONDS = 0.2
+HandlerClock().install()
 processor._EXIT_SECONDS = 0.2 if "log" in sys.argv else 90
 logging.basicConfig(format="%(levelname)s %(action)s %(event_id)s")
 consumer = Consumer("kinds", topics=["accounts"])

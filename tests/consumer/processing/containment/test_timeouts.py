@@ -223,6 +223,16 @@ def test_logging_locks_are_released_after_reconfiguration() -> None:
         log.removeHandler(handler)
 
 
+def test_stopped_clock_keeps_a_call_from_expiring(clock: HandlerClock) -> None:
+    """Without this, the tests that use the clock would fail only on a busy machine."""
+
+    def work() -> str:
+        time.sleep(0.1)
+        return "finished"
+
+    assert limited(work, 0.005) == "finished"
+
+
 def test_late_interrupt_does_not_reach_the_caller(clock: HandlerClock, monkeypatch: pytest.MonkeyPatch) -> None:
     """The watchdog decides to interrupt, but does so only after the call has finished."""
     raise_in, decided, raised = timeouts._raise_in, threading.Event(), threading.Event()
