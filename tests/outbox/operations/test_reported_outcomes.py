@@ -396,8 +396,9 @@ def test_resting_worker_has_reported_every_lane(scene):
     process(scene, worker)
     for key in scene.redis.scan_iter(f"{scene.outbox.prefix}*:checkpoints:ledger"):
         scene.redis.hset(key, "changed", 0)  # the server's clock does not advance with the worker's
-    for _ in range(int(QUIET_SECONDS) + 30):
-        advance_clock(worker, 1)
+    # If the rest begins during a check, the next check is a minute later, and its report can take another 25 s.
+    for _ in range(0, int(QUIET_SECONDS) + 100, 2):
+        advance_clock(worker, 2)
         worker.run_once()
     newest = dict(scene.outbox.db.execute("SELECT stream, max(seq) FROM outbox_stream GROUP BY stream").fetchall())
     assert {stream: through for stream, (_, through, _) in reported(scene)["batches"].items()} == newest

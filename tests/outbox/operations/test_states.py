@@ -30,6 +30,7 @@ from outbox.postgres import schema
 from outbox.transport import Router
 from outbox.transport.reports import REPORTS_KEY, GapSummary
 from tests.support import cached_cli
+from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -146,7 +147,8 @@ def in_slow_handler(site: OutboxAndConsumer, after: int, count: int) -> Iterator
 @everywhere
 def test_healthy_consumer_is_running_until_its_workers_stop(site: OutboxAndConsumer) -> None:
     site.publish(3)
-    first, second = site.worker(takeover_seconds=0.15), site.worker(takeover_seconds=0.15)
+    first, second = site.worker(), site.worker()
+    advance_clock(first, 2)  # it is counted from its first check after the second has joined
     running = ConsumerState("wallet", "running", "No backlog.", 2, 0, 0, 0, 0)
     eventually(lambda: (first.run_once(), second.run_once(), site.state())[2] == running)
     assert site.outbox("status", "--check") == "ok    events are flowing\n"

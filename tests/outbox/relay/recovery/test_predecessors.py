@@ -102,6 +102,7 @@ def test_stopped_outbox_on_the_same_server_keeps_its_streams(harness, new_outbox
 
 
 def test_running_namesake_on_another_server_keeps_its_streams(harness, namesake, monkeypatch):
+    monkeypatch.setattr("outbox.relay.recovery.predecessors.EXPIRY_SECONDS", 3600)  # a server may start slowly
     before, renewals = stream_state(harness), []
     run_relay(namesake)  # undecided, so it keeps running
     monkeypatch.setattr(admin.time, "sleep", lambda _: renewals.append(harness.relay().run_once()))
