@@ -394,6 +394,7 @@ async def test_a_ledger_in_another_schema(doing: Doing, url: str) -> None:
     assert not await first(doing, doing.kind, schema="else where")
 
 
+@pytest.mark.long
 def test_duplicates_are_detected_through_a_transaction_pooler(url: str, own_bouncer: Callable[..., Bouncer]) -> None:
     pooled = own_bouncer(url, pool_size=1).through(url)
     for kind, options in (("session", {"connect_args": {"prepare_threshold": None}}), ("psycopg", {})):

@@ -198,6 +198,7 @@ def test_command_has_help(command: str) -> None:
     assert (result.exit_code, "Usage" in result.stdout) == (0, True)
 
 
+@pytest.mark.long
 def test_help_wraps_at_the_terminal_width() -> None:
     result = forkserver.run(
         [sys.executable, "-m", "consumer", "run", "--help"],

@@ -56,6 +56,7 @@ def test_each_order_is_added_to_the_total_once(
     assert list(Total.objects.values_list("customer", "amount_cents")) == [("ali", 1230)]
 
 
+@pytest.mark.long
 def test_examples_own_test_passes(django_database_url: str) -> None:
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromName("examples.django.orders.tests").run(result)

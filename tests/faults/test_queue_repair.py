@@ -169,6 +169,7 @@ def test_foreign_entries_in_the_queue_registry_are_ignored(pipeline: JobPipeline
     assert pipeline.lists.reclaim() == 0
 
 
+@pytest.mark.long
 def test_job_missing_from_all_lists_can_be_enqueued_again(pipeline: JobPipeline) -> None:
     """The relay cannot restore a directly enqueued job."""
     lost, queued = job(), job()

@@ -47,6 +47,7 @@ def test_migrations_wait_for_each_other(empty_database_url: str, level: str, fir
             assert schema.check_revision(watcher, branch, "shared") == schema.head(branch)
 
 
+@pytest.mark.long
 def test_script_upgrades_existing_tables(empty_database_url: str) -> None:
     with psycopg.connect(empty_database_url, autocommit=True) as connection:
         for statement in schema.upgrade_statements("outbox"):

@@ -84,6 +84,7 @@ def test_producers_are_not_blocked_by_migrations_or_new_partitions(database_url:
         eventually(lambda: Store().partitions.create(connection, 100_000, 3))
 
 
+@pytest.mark.long
 def test_the_upgrade_of_an_older_outbox_reads_none_of_its_rows(empty_database_url: str) -> None:
     """Its locks therefore block producers only briefly, whatever the size of the outbox."""
     migrate_to_first_revision(empty_database_url)

@@ -174,6 +174,7 @@ def test_a_name_that_cannot_be_used_is_refused_by_every_command(empty_database_u
     assert tables(empty_database_url) == {"public": {"accounts"}}
 
 
+@pytest.mark.long
 def test_migrating_again_changes_nothing(database_url: str) -> None:
     with psycopg.connect(database_url) as connection:
         record(connection, Event(topic="a", type="b", payload=1))
@@ -201,6 +202,7 @@ def test_sql_script_creates_the_same_tables(
     assert set(tables(empty_database_url)) == {name}
 
 
+@pytest.mark.long
 def test_incompatible_revision_error_names_the_remedy(empty_database_url: str) -> None:
     with psycopg.connect(empty_database_url, autocommit=True) as connection:
         with pytest.raises(SchemaError, match="run: outbox migrate"):

@@ -156,6 +156,7 @@ def test_cancel_job_returns_whether_the_job_will_not_run(jobs, worker):
     assert outcomes(jobs) == {completed: "applied", failed: "dead"} | dict.fromkeys([waiting, ready, new], "cancelled")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("environment")
 def test_a_job_that_may_run_without_a_transaction_is_not_cancelled_after_data_loss(jobs):
     job_id = uuid.UUID(jobs.job())

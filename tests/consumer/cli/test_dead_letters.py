@@ -96,6 +96,7 @@ def test_list_applies_its_limit_and_explains_empty_results(cli: DeadLetterComman
     assert len(cli.output("dead", "list", NAME, "--limit", "2400").splitlines()) == 2400
 
 
+@pytest.mark.long
 def test_invalid_arguments_are_rejected(cli: DeadLetterCommands) -> None:
     for arguments, expected in [
         (("list", NAME, "--since", "2026-01-31T12:00:00"), "time zone"),

@@ -55,11 +55,13 @@ def test_error_accepts_names_places_and_messages(cli: DeadLetterCommands) -> Non
     assert {text: cli.numbers("--error", text) for text in expected} == expected
 
 
+@pytest.mark.long
 def test_error_accepts_what_the_list_printed(cli: DeadLetterCommands) -> None:
     printed = [line.split("attempts  ")[1].split("  ")[0] for line in cli.output("dead", "list", NAME).splitlines()]
     assert [cli.numbers("--error", text) for text in printed] == [[number] for number in range(1, 9)]
 
 
+@pytest.mark.long
 def test_actions_change_only_the_selected_error(cli: DeadLetterCommands) -> None:
     exported = cli.output("dead", "export", NAME, "--error", "Declined").splitlines()
     assert [json.loads(line)["number"] for line in exported] == [6, 7]

@@ -58,6 +58,7 @@ def test_one_task_is_cancelled_in_every_unstarted_status(jobs, worker, monkeypat
     assert jobs.listed("--status", "completed") == [("completed", kept)]
 
 
+@pytest.mark.long
 def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
     """The first job's ledger row is locked, as by a worker that has claimed the job since it was selected."""
     ids = surveys(jobs, 4)
@@ -68,6 +69,7 @@ def test_a_job_that_starts_during_the_cancellation_is_skipped(jobs, worker):
     assert list(jobs.lists.bulk.types("mail", "ready")) == [str(ids[0])]
 
 
+@pytest.mark.long
 def test_a_job_without_a_transaction_that_starts_during_the_cancellation_completes(jobs, monkeypatch):
     """It starts after it was selected, and before its cancellation begins."""
     consumer, ran, started, cancelled = Consumer("mailer", queues=["mail"]), [], threading.Event(), threading.Event()
@@ -128,6 +130,7 @@ def cancelled_in_ledger(jobs):
     return {row[0] for row in jobs.db.execute("SELECT event_id FROM processed_messages WHERE outcome = 'cancelled'")}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("without_transaction")
 def test_ctrl_c_stops_between_batches(jobs, monkeypatch):
     monkeypatch.setattr("consumer.operations.jobs.by_task._BATCH_JOBS", 2)
@@ -171,6 +174,7 @@ def test_a_job_that_has_left_redis_is_cancelled_in_the_ledger_after_a_crash(jobs
     assert (counts(jobs), cancelled_in_ledger(jobs)) == ({}, set(ids))
 
 
+@pytest.mark.long
 def test_the_queue_filter_spares_the_other_queues(jobs):
     jobs.worker(mailer(queues=["mail", "bulk"])).run_once()
     surveys(jobs, 2), surveys(jobs, 3, "bulk")

@@ -12,6 +12,7 @@ import pytest
 from tests.support.dead_letter_commands import NAME, DeadLetterCommands
 
 
+@pytest.mark.long
 def test_waiting_events_are_listed_and_summarized(cli: DeadLetterCommands) -> None:
     event = uuid.uuid4()
     cli.add_waiting(
@@ -59,6 +60,7 @@ def test_filters_accept_the_printed_and_the_stored_reason(cli: DeadLetterCommand
             assert [found["reason"] for found in cli.json("waiting", NAME, option, word)] == [stored]
 
 
+@pytest.mark.long
 def test_status_reports_a_pause_at_the_dead_letter_limit(
     cli: DeadLetterCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -157,6 +157,7 @@ def test_skipped_rows_are_explained(browser: FlaskClient, rows: DeadLetterComman
     assert ("2 dead letters requeued." in page, "1 skipped (2): they were stored truncated" in page) == (True, True)
 
 
+@pytest.mark.long
 def test_dead_letters_and_their_groups_are_paged(browser: FlaskClient, rows: DeadLetterCommands) -> None:
     for n in range(30):
         rows.add_dead_letter(uuid.uuid4(), error_class=f"Error{n:02}", error="no", type="refund")

@@ -94,6 +94,7 @@ def test_report_combines_the_types_that_do_not_fit(site):
     assert [(each.type, each.calls) for each in worker.handlers[50:]] == [("", 10)]
 
 
+@pytest.mark.long
 def test_workers_are_summed_and_the_most_time_is_first():
     reports = [
         _report(HandlerTotals("fast", 1000, 0, 2.5, 0.04), HandlerTotals("slow", 1, 1, 2.0, 2.0)),
@@ -117,6 +118,7 @@ def test_workers_of_earlier_versions_are_pointed_out():
     assert "not counted: 1" in _page(lambda: [replace(_report(), handlers=None), _report()])
 
 
+@pytest.mark.long
 def test_unavailable_redis_is_not_an_idle_consumer():
     def fail():
         raise OutboxError("refused")

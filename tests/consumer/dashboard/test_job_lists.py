@@ -167,6 +167,7 @@ def test_cancellation_continues_after_the_time_limit(mailer, monkeypatch):
     assert list(map(mailer.status, ids)) == ["cancelled", "cancelled", "ready", "cancelled"]
 
 
+@pytest.mark.long
 def test_an_empty_selection_is_not_the_whole_list(mailer):
     mailer.enqueue("a")
     page = mailer.client().get("/jobs/mail/cancel?status=ready&selected=1")

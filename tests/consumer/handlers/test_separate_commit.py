@@ -137,6 +137,7 @@ def test_other_pools_keep_the_callers_transaction(new_shop, database_url, kind):
     assert (jobs(database_url), shop.open_connections()) == (1, 1)
 
 
+@pytest.mark.long
 def test_burst_on_a_full_pool_opens_two_connections_at_most(new_shop, database_url):
     shop = new_shop(**ONE_CONNECTION)
     shop.session.execute(SELECT)

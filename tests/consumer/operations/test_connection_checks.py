@@ -103,6 +103,7 @@ def test_the_limit_is_the_lower_of_the_servers_and_the_databases(database_url: s
             assert database_facts(connection).connection_limit == 7
 
 
+@pytest.mark.long
 def test_a_strict_start_logs_the_warnings_and_continues(
     facts: DatabaseFacts, settings: Callable[..., ConsumerSettings], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -169,6 +169,7 @@ def test_the_consumer_that_determines_retention_is_reported(harness: RelayHarnes
     assert re.search("outbox drop-group ledger.*consumer forget ledger", found.do)
 
 
+@pytest.mark.long
 def test_an_operators_pause_is_reported_with_its_time(harness: RelayHarness) -> None:
     assert check(harness, "operator-pause").level == "ok"
     harness.db.execute("INSERT INTO public.consumer_pauses VALUES ('ledger', '2020-01-02 06:04:05+03')")

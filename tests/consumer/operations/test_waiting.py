@@ -89,6 +89,7 @@ def jobs(database_url: str, redis_url: str, prefix: str) -> Iterator[JobCommands
         yield JobCommands(database_url, redis_url, prefix, stack)
 
 
+@pytest.mark.long
 def test_commands_need_a_filter_and_a_dry_run_changes_nothing(till: Till, database: Database) -> None:
     till.receive(entry(payload=BAD))
     before = database.all("SELECT f::text FROM message_failures f")
@@ -100,6 +101,7 @@ def test_commands_need_a_filter_and_a_dry_run_changes_nothing(till: Till, databa
     assert database.all("SELECT f::text FROM message_failures f") == before
 
 
+@pytest.mark.long
 def test_retry_ends_the_backoff_and_keeps_the_order(till: Till, database: Database) -> None:
     till.receive(entry("keyed", BAD), entry("keyed"))
     assert till.work() == []
@@ -133,6 +135,7 @@ def test_give_up_leaves_parked_events_behind_the_dead_letter(
     assert (database.effects, database.waiting, till.blocked()) == (effects, {}, [])
 
 
+@pytest.mark.long
 def test_parked_events_that_are_given_up_keep_their_order(till: Till, database: Database) -> None:
     entries = [entry("keyed", BAD), entry("keyed"), entry("keyed")]
     till.receive(*entries)
@@ -146,6 +149,7 @@ def test_parked_events_that_are_given_up_keep_their_order(till: Till, database: 
     assert database.all("SELECT event_id::text FROM effects ORDER BY ctid") == [e[b"id"].decode() for e in entries]
 
 
+@pytest.mark.long
 def test_versions_block_their_keys_until_they_are_skipped(till: Till, database: Database) -> None:
     till.receive(*(entry("numbered", version=n) for n in (1, 3, 4)))
     till.receive(entry("numbered", BAD, subject="B", version=1), entry("numbered", subject="B", version=2))
@@ -215,6 +219,7 @@ def test_give_up_waits_for_a_running_attempt(
     assert (progress.done, progress.kept, database.effects, database.dead) == expected
 
 
+@pytest.mark.long
 def test_an_interrupted_give_up_changes_whole_pages(
     till: Till, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:

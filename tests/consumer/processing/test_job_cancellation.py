@@ -56,6 +56,7 @@ def test_cancellation_survives_redis_data_loss(
     assert queue.settled[job] == queue.settled[unpublished] == [Settled("cancelled")]
 
 
+@pytest.mark.long
 def test_retry_can_be_cancelled_even_when_leased(
     db: psycopg.Connection[Any],
     queue: RecordingQueue,

@@ -52,6 +52,7 @@ def test_job_result_survives_an_outage_at_the_barrier(
     engine.dispose()
 
 
+@pytest.mark.long
 def test_job_status_is_reported_to_the_queue(
     db: psycopg.Connection[Any], queue: RecordingQueue, start: Callable[..., Worker]
 ) -> None:

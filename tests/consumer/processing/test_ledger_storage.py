@@ -152,6 +152,7 @@ def test_partitions_are_created_once_and_receive_existing_rows(database: Databas
     assert database.processed == {"applied": 2}
 
 
+@pytest.mark.long
 def test_an_empty_search_path(database: Database, database_url: str) -> None:
     url = f"{database_url}?options=-c%20search_path%3D"
     engine = connections.engine(url, "lost")

@@ -47,6 +47,7 @@ class CallRecordingTransport(MemoryTransport):
         return found
 
 
+@pytest.mark.long
 def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, start: Callable[..., Worker]) -> None:
     transport = CallRecordingTransport()
     for _ in range(8):
@@ -63,6 +64,7 @@ def test_new_events_do_not_wait_for_a_long_pending_list(database: Database, star
     assert transport.asked == ["claim 2", "read 2"] * 4
 
 
+@pytest.mark.long
 def test_pending_list_is_scanned_at_the_check_interval(database: Database, start: Callable[..., Worker]) -> None:
     transport = CallRecordingTransport()
     worker = start(wallet(), transport, claim_seconds=60)

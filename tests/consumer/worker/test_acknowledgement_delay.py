@@ -134,6 +134,7 @@ def test_acknowledgement_follows_without_another_event(service, monkeypatch, con
             eventually(lambda: service.pending() == 0)
 
 
+@pytest.mark.long
 def test_run_once_acknowledges_at_once(service, long_delay):
     worker = service.worker()
     service.publish(1)
@@ -141,12 +142,14 @@ def test_run_once_acknowledges_at_once(service, long_delay):
     assert service.pending() == 0
 
 
+@pytest.mark.long
 def test_no_more_than_the_batch_size_waits(service, long_delay):
     with service.running(batch_size=2):
         service.apply(1, 2)
         eventually(lambda: service.pending() == 0)
 
 
+@pytest.mark.long
 def test_key_order_acknowledges_at_once(service, long_delay):
     with service.running(order=Order.KEY):
         service.apply(1)
@@ -191,6 +194,7 @@ def test_delayed_delivery_keeps_its_claim_during_a_slow_handler(service, monkeyp
         eventually(lambda: first_entry()["time_since_delivered"] < 10**9)
 
 
+@pytest.mark.long
 def test_abandoning_releases_the_delayed_deliveries(service, long_delay):
     released = threading.Event()
     service.then = lambda event: event.payload == 2 and released.wait(60)

@@ -200,6 +200,7 @@ def test_leaked_timeout_costs_one_attempt_of_one_event(database: Database, engin
     assert processor.process(deliveries(entry("bad"), entry("later"), entry("later"))) == [APPLIED, RETRY, APPLIED]
 
 
+@pytest.mark.long
 def test_failing_call_is_not_repeated_behind_a_pooler(database: Database, database_url: str, own_bouncer: Any) -> None:
     """The pooler logs in under another name than its client, which looks like an earlier handler's SET ROLE."""
     calls = []

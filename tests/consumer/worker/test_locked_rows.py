@@ -222,6 +222,7 @@ def test_ledger_lock_timeout_never_applies_to_handlers(database: Database) -> No
             connection.rollback()
 
 
+@pytest.mark.long
 def test_parked_and_locked_deliveries_do_not_become_suspects(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     held = entry()
@@ -237,6 +238,7 @@ def test_parked_and_locked_deliveries_do_not_become_suspects(database: Database,
     assert database.waiting == {"no_handler": 1}
 
 
+@pytest.mark.long
 def test_locked_deliveries_do_not_cause_a_busy_loop(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     held = entry()

@@ -34,6 +34,7 @@ def test_oversized_entry_is_dead_lettered_truncated(
     assert len(error) < 1200
 
 
+@pytest.mark.long
 def test_normal_entry_is_dead_lettered_in_full(database: Database, engine: sqlalchemy.Engine) -> None:
     fields = {b"a": b"x" * (TRUNCATED_BYTES - 1002), **{b"%03d" % n: b"" for n in range(333)}, b"bc": b""}
     assert sum(len(n) + len(v) for n, v in fields.items()) == TRUNCATED_BYTES

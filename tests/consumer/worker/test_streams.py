@@ -389,6 +389,7 @@ def test_new_topic_and_first_success_are_logged_once(site: StreamHarness, caplog
     assert "reports" in reports
 
 
+@pytest.mark.long
 def test_replacement_registers_its_topic_if_redis_was_down_at_the_first_start(site: StreamHarness) -> None:
     state, unreachable = WorkerState.private(), {"redis_url": f"redis://127.0.0.1:{refusing_port()}"}
     first = Worker(wallet(), ConsumerSettings(**site.addresses | unreachable), note=state)

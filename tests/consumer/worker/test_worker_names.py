@@ -81,6 +81,7 @@ def test_name_with_pending_deliveries_is_kept(site: StreamHarness) -> None:
     assert (site.effects, site.pending(), names(site)) == (2, 0, {"keeps"})
 
 
+@pytest.mark.long
 def test_idle_names_of_crashed_workers_are_removed(site: StreamHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.worker.loop.INTERVAL_SECONDS", 0)
     site.add(entry(), entry())

@@ -40,12 +40,14 @@ def test_missing_or_outdated_tables_are_errors(empty_database_url: str, harness:
     assert "outbox_0001" in other.what
 
 
+@pytest.mark.long
 def test_read_only_database_is_an_error(harness: RelayHarness) -> None:
     assert finding_for(harness, "database-writable").level == "ok"
     url = with_setting(harness.database_url, "default_transaction_read_only=on")
     assert finding_for(harness, "database-writable", database_url=url).level == "error"
 
 
+@pytest.mark.long
 def test_asynchronous_commit_is_a_warning(harness: RelayHarness) -> None:
     assert finding_for(harness, "database-synchronous-commit").level == "ok"
     url = with_setting(harness.database_url, "synchronous_commit=off")

@@ -84,6 +84,7 @@ def test_unavailable_servers_are_findings() -> None:
     assert "geheim" not in done.stdout + str(findings)
 
 
+@pytest.mark.long
 def test_one_outage_does_not_skip_the_other_server(
     harness: RelayHarness, own_valkey: Callable[..., ValkeyServer]
 ) -> None:

@@ -55,6 +55,7 @@ def test_ledger_cleanup_continues_after_the_last_outbox_is_retired(shards):
     assert shards.own.db.execute(advanced).fetchone() == (True,)
 
 
+@pytest.mark.long
 def test_lease_reveals_a_relay_behind_a_pooler(shards, monkeypatch):
     shard = shards.add("eu")
     monkeypatch.setattr("outbox.postgres.poolers.is_pooled", lambda connection: True)
@@ -65,6 +66,7 @@ def test_lease_reveals_a_relay_behind_a_pooler(shards, monkeypatch):
     assert retire(shard.settings()) == ("eu", [])
 
 
+@pytest.mark.long
 def test_resting_relay_behind_a_pooler_prevents_the_retirement(shards, monkeypatch):
     shard = shards.add("eu")
     monkeypatch.setattr("outbox.postgres.poolers.is_pooled", lambda connection: True)

@@ -31,6 +31,7 @@ def test_status_counts_unsealed_events_before_any_relay_runs(harness: RelayHarne
     assert all(0 <= age < 60 for _, age in found.unsealed.values())
 
 
+@pytest.mark.long
 def test_lag_excludes_events_acknowledged_since_the_relays_inspection(harness: RelayHarness) -> None:
     transport = harness.transport()
     transport.open(GROUP, [TOPIC])
@@ -209,6 +210,7 @@ def test_status_of_lost_and_unusable_streams(harness: RelayHarness) -> None:
     assert "WRONGTYPE" in other.error
 
 
+@pytest.mark.long
 def test_status_timeout_applies_per_request(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """The PostgreSQL timeout is not running while status waits for Redis."""
     harness.write()

@@ -238,6 +238,7 @@ def test_command_prints_the_payload_only_on_request(harness: RelayHarness) -> No
     assert json.loads(run(harness, event_id, "--json", "--payload").stdout)["payload"] == '{"secret":1}'
 
 
+@pytest.mark.long
 def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     harness.write(25, key="8")
     written = harness.write(25, key="9")
@@ -255,6 +256,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: p
         assert "--topic" in str(run(harness, *words).exception)
 
 
+@pytest.mark.long
 def test_completes_names_from_the_database(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     harness.transport().open("reports", [TOPIC])
     harness.write(1)

@@ -351,6 +351,7 @@ def test_partition_in_another_tablespace_is_managed(
         assert "outbox_0_1000" not in names(harness), "the partition is still managed"
 
 
+@pytest.mark.long
 def test_maintenance_is_skipped_while_another_process_holds_the_lock(
     harness: RelayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:

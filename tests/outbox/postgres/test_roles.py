@@ -280,6 +280,7 @@ def test_monitor_and_operator_can_run_their_commands(role_env: RoleEnvironment) 
     assert [act[1:] for act in acts if role_env.run("operator1", *act) != 0] == []
 
 
+@pytest.mark.long
 def test_operator_can_run_a_schedule(role_env: RoleEnvironment) -> None:
     with psycopg.connect(role_env.url("operator1"), autocommit=True) as connection:
         assert not Schedules(ledger.name).run_now(connection, "unknown", datetime.now(UTC), None)

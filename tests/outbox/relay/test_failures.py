@@ -115,6 +115,7 @@ def test_health_recovers_when_idle_streams_are_fixed_or_removed(harness: RelayHa
         running.join()
 
 
+@pytest.mark.long
 def test_health_recovers_when_inspection_succeeds(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     refuses, inspect = threading.Event(), StreamTransport.inspect
 

@@ -43,6 +43,7 @@ def test_inspection_covers_all_streams_in_time_slices(
     assert sorted(inspected) == ["one", "three", "two"]
 
 
+@pytest.mark.long
 def test_inspection_stops_when_redis_is_unavailable(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay()
     harness.write(topic="one")

@@ -24,6 +24,7 @@ from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_run_once_returns_counts(harness: RelayHarness) -> None:
     relay = harness.relay(batch_rows=4)
     assert relay.run_once() == Counts()
@@ -35,6 +36,7 @@ def test_run_once_returns_counts(harness: RelayHarness) -> None:
     assert relay.run_once() == Counts(repaired=10)
 
 
+@pytest.mark.long
 def test_backlog_does_not_starve_marker_checks(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
     relay = harness.relay(batch_rows=1, check_seconds=0.001)

@@ -32,6 +32,7 @@ TOPICS = ["a", "a.processing", "a/delayed", "a-dead", "relay", "0", "a/0"]
 SEPARATED = ["a:processing", "a:0", "a:@reports", "a:relay", "b{x}", "{a}", " ", "a b", "", "\n", "a\x00"]
 
 
+@pytest.mark.long
 def test_all_event_fields_are_published_unchanged(harness: RelayHarness) -> None:
     raw = bytes(range(256))
     full = harness.event(
@@ -106,6 +107,7 @@ def test_lanes_keep_each_key_in_order_and_cannot_be_changed(harness: RelayHarnes
     assert {harness.redis.hget(harness.key(stream) + ":relay", "lanes") for stream in lanes} == {b"3"}
 
 
+@pytest.mark.long
 def test_published_batches_are_measured(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = harness.relay(observer=seen.append, batch_rows=3)
@@ -124,6 +126,7 @@ def test_published_batches_are_measured(harness: RelayHarness) -> None:
     assert all(m.seconds > 0 for m in published)
 
 
+@pytest.mark.long
 def test_marker_matches_the_newest_published_batch(harness: RelayHarness) -> None:
     relay = harness.relay()
     harness.write(3)

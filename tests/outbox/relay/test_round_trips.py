@@ -98,6 +98,7 @@ def test_lone_event_takes_a_poll_a_seal_and_one_script(counted: CountedRelay) ->
         assert counted.cost_of(1) == expected
 
 
+@pytest.mark.long
 def test_lease_renewal_takes_two_statements_and_two_scripts(counted: CountedRelay) -> None:
     alone = Counter(counted.cost_of(1))
     counted.relay._lease._timer.trigger()

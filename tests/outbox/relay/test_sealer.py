@@ -21,6 +21,7 @@ from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually, flush_statistics
 
 
+@pytest.mark.long
 def test_batches_for_many_streams_are_larger(harness: RelayHarness) -> None:
     relay = harness.relay(batch_rows=4)
     with harness.db.transaction():

@@ -237,6 +237,7 @@ def test_closed_relay_has_no_pipe_and_can_be_stopped(harness: RelayHarness) -> N
         assert not os.path.samestat(os.fstat(reader), pipe)
 
 
+@pytest.mark.long
 def test_commit_wakes_the_relay_and_rollback_does_not(harness: RelayHarness) -> None:
     heard, producer = listener(harness), harness.connect()
     with running(harness.relay()) as asleep:
@@ -249,6 +250,7 @@ def test_commit_wakes_the_relay_and_rollback_does_not(harness: RelayHarness) -> 
         assert notifications(harness, heard) == 1
 
 
+@pytest.mark.long
 def test_stop_ends_the_sleep(harness: RelayHarness) -> None:
     with running(harness.relay()) as asleep:
         assert asleep.wait(30)
@@ -256,6 +258,7 @@ def test_stop_ends_the_sleep(harness: RelayHarness) -> None:
     assert not harness.one(HOLDERS)
 
 
+@pytest.mark.long
 def test_relay_keeps_the_lock_between_events(harness: RelayHarness) -> None:
     relay = locked(harness)
     for _ in range(3):
@@ -301,6 +304,7 @@ def test_relay_measures_the_read_and_the_seal(
     assert pauses == [Pause(0.002, pytest.approx(1, abs=0.01) if keeps_lock else None)]
 
 
+@pytest.mark.long
 def test_relay_with_asynchronous_commits_waits_for_flushes_while_it_holds_the_lock(harness: RelayHarness) -> None:
     harness.db.execute(f"ALTER DATABASE {harness.db.info.dbname} SET synchronous_commit = off")
     relay = locked(harness)
@@ -309,6 +313,7 @@ def test_relay_with_asynchronous_commits_waits_for_flushes_while_it_holds_the_lo
     assert session_state(relay)[2] == "off"
 
 
+@pytest.mark.long
 def test_relay_that_only_polls_is_not_notified(harness: RelayHarness) -> None:
     harness.db.execute(f"ALTER DATABASE {harness.db.info.dbname} SET synchronous_commit = on")
     heard = listener(harness)
@@ -363,6 +368,7 @@ def test_backlog_releases_the_lock_before_its_first_seal(harness: RelayHarness) 
     assert holders == [None] * 3
 
 
+@pytest.mark.long
 def test_window_that_is_older_than_the_lock_does_not_allow_a_sleep(harness: RelayHarness) -> None:
     relay = locked(harness, batch_rows=10)
     harness.fill(15)
@@ -387,6 +393,7 @@ def test_relay_releases_the_lock_but_stays_connected_while_redis_is_unavailable(
             assert harness.one("SELECT true FROM pg_stat_activity WHERE pid = %s", session)
 
 
+@pytest.mark.long
 def test_lock_outlasts_a_sleep_and_a_redis_timeout(harness: RelayHarness) -> None:
     relay = locked(harness, poll_max_seconds=60, redis_timeout_seconds=100)
     assert session_state(relay)[:2] == ("165s", "165s")
@@ -421,6 +428,7 @@ def test_long_sleep_needs_the_lock(harness: RelayHarness, monkeypatch: pytest.Mo
     assert session_state(relay) == before
 
 
+@pytest.mark.long
 def test_lost_notification_is_covered_by_polling(harness: RelayHarness) -> None:
     harness.db.execute("ALTER TABLE public.outbox DISABLE TRIGGER outbox_wake")
     with running(harness.relay(), 0.05) as asleep:

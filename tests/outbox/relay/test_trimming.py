@@ -101,6 +101,7 @@ def test_stopped_consumer_prevents_trimming(harness: RelayHarness) -> None:
     assert harness.length() <= 1
 
 
+@pytest.mark.long
 def test_group_missing_from_redis_prevents_trimming(harness: RelayHarness) -> None:
     relay, group, lost = eager_relay(harness, stream_keep_seconds=0), ManualGroup(harness), ManualGroup(harness, "lost")
     ids = harness.write(10)
@@ -145,6 +146,7 @@ def test_an_entry_copied_from_another_installation_acknowledges_nothing(harness:
     assert acked(harness) == 6
 
 
+@pytest.mark.long
 def test_group_dropped_during_inspection_stays_dropped(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relay that has just seen the group registers it again while `drop_group` waits."""
     relay = eager_relay(harness, stream_keep_seconds=0)
@@ -194,6 +196,7 @@ def test_group_queries_do_not_grow_with_idle_streams(harness: RelayHarness, monk
     assert count_queries(2) == count_queries(40)
 
 
+@pytest.mark.long
 def test_missing_group_prevents_trimming_a_new_stream(harness: RelayHarness) -> None:
     """The stream was created after the last inspection."""
     relay, group = harness.relay(trim_seconds=3600, check_seconds=60, stream_keep_seconds=0), ManualGroup(harness)

@@ -36,6 +36,7 @@ def test_a_number_that_retention_has_deleted_is_not_sealed_again(harness: RelayH
     assert store.batches.oldest_seq(connection) == 3
 
 
+@pytest.mark.long
 def test_foreign_batch_labels_are_rejected(harness: RelayHarness) -> None:
     harness.write()
     harness.relay().run_once()

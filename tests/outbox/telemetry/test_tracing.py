@@ -318,6 +318,7 @@ def test_tracing_failure_does_not_affect_processing(
     assert len(warnings) in ((0, 1) if component == "processor" else (1,)), "logged once, unless the SDK handles it"
 
 
+@pytest.mark.long
 def test_rejected_publish_sets_error_status(harness: StreamHarness, spans: InMemorySpanExporter) -> None:
     harness.redis.set(harness.key(), "x")
     harness.record(event())

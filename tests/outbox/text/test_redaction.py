@@ -105,6 +105,7 @@ def test_other_texts_stay_as_they_are(text: str) -> None:
     assert redact(text) == text
 
 
+@pytest.mark.long
 def test_redaction_does_not_backtrack_excessively() -> None:
     remember(PASSWORD)
     started = time.thread_time()

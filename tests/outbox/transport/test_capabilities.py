@@ -89,6 +89,7 @@ def test_replaced_pending_entries_takes_effect(monkeypatch: pytest.MonkeyPatch) 
     assert pending_entries("wallet", {"payments": 1}) == entries
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("transport", "warnings"), [(MemoryTransport(), 0), (wrap(MemoryTransport()), 1)])
 def test_relay_warns_once_about_an_undeclared_transport(
     database_url: str, redis_url: str, caplog: pytest.LogCaptureFixture, transport: Transport, warnings: int

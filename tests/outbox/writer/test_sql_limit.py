@@ -10,6 +10,7 @@ from outbox.postgres import schema
 from tests.support.recording import event, rows
 
 
+@pytest.mark.long
 def test_sql_function_limits_the_payload(url: str) -> None:
     call = "SELECT outbox_record('a', 'b', to_json(repeat(%s, %s)))"
     with psycopg.connect(url, autocommit=True) as connection:

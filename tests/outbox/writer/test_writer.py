@@ -319,6 +319,7 @@ def test_events_are_recorded_through_a_transaction_pooler(
     ]
 
 
+@pytest.mark.long
 def test_the_sql_function_records_events_through_a_transaction_pooler(
     url: str, own_bouncer: Callable[..., Bouncer]
 ) -> None:

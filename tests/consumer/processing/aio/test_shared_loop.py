@@ -114,6 +114,7 @@ def test_waiting_for_a_row_lock_does_not_block_its_holder(
     assert (first.result(), second.result()) == (None, None)
 
 
+@pytest.mark.long
 def test_tasks_that_share_the_session_lose_no_changes(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     async def handler(event: Envelope, session: AsyncSession) -> None:
         account = await session.get_one(Account, "A")

@@ -135,6 +135,7 @@ def test_raw_and_batch_handlers_time_out(call: CallHandler, engine: sqlalchemy.E
     assert balance(engine) == 1
 
 
+@pytest.mark.long
 def test_handler_within_its_timeout_succeeds(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     def handler(event: Envelope, session: Session) -> None:
         session.get_one(Account, "A").balance += 1
@@ -210,6 +211,7 @@ def test_interrupted_handler_is_not_overdue(call: CallHandler) -> None:
     assert notified == []
 
 
+@pytest.mark.long
 def test_forked_process_has_its_own_watchdog_and_loop(call: CallHandler, engine: sqlalchemy.Engine) -> None:
     """Otherwise the child would consume its parent's loop wake-ups and wait for a missing thread."""
     loops: list[asyncio.AbstractEventLoop] = []

@@ -89,6 +89,7 @@ def test_crash_is_recorded_against_the_running_event(database: Database, engine:
     assert database.effects == 1
 
 
+@pytest.mark.long
 def test_lost_connections_are_limited_by_max_deliveries(
     database: Database, engine: sqlalchemy.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

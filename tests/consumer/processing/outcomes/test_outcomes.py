@@ -130,6 +130,7 @@ def test_event_is_applied_once_per_consumer_name(database: Database, engine: sql
     assert Processor(wallet(name="mailer"), engine).process(batch) == [DUPLICATE, DUPLICATE]
 
 
+@pytest.mark.long
 def test_events_of_unknown_types_wait_for_a_handler(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     transport.add(TOPIC, entry("debited"))

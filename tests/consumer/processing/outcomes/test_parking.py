@@ -45,6 +45,7 @@ from tests.support.wallet import (
 )
 
 
+@pytest.mark.long
 def test_unknown_type_is_parked_until_a_deploy(database: Database, start: Callable[..., Worker]) -> None:
     """The old version of a service parks type B; the new one handles it if deployed in time."""
     transport = MemoryTransport()

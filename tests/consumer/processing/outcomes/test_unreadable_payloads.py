@@ -135,6 +135,7 @@ def test_event_is_dead_lettered_when_the_newer_worker_has_gone(fleet, database):
     assert database.dead == ["payload"]
 
 
+@pytest.mark.long
 def test_repeated_leases_keep_the_deadline(fleet, database):
     old = fleet.start("paid")
     fleet.start("paid", "refunded")

@@ -77,6 +77,7 @@ def test_only_applied_events_leave_rows(bank, raw):
     assert connection.connection is own
 
 
+@pytest.mark.long
 def test_atomic_is_a_savepoint(bank):
     def work(number):
         with transaction.atomic(durable=True):
@@ -116,6 +117,7 @@ def test_on_commit_does_not_run_if_the_commit_fails(bank):
     assert (bank.run(handle), bank.notes) == (["retry"], [])
 
 
+@pytest.mark.long
 def test_async_orm_joins(bank):
     async def handle(event, session):
         await totals().acreate(customer=str(event.payload), **FIELDS)
@@ -136,11 +138,13 @@ def test_signal_receivers_join(bank, request):
     assert bank.notes == ["1"]
 
 
+@pytest.mark.long
 def test_closing_connections_does_not_leave_the_transaction(bank):
     fail_then_succeed(bank, lambda n: (note(n), close_old_connections(), connections.close_all(), note(n)))
     assert bank.notes == ["1", "1"]
 
 
+@pytest.mark.long
 def test_pooled_alias_joins(bank, add_alias):
     add_alias(pool={"min_size": 1})
     fail_then_succeed(bank, lambda n: (note(n, "other"), close_old_connections(), note(n, "other")))
@@ -155,12 +159,14 @@ def test_another_database_keeps_its_own_connection(bank, empty_database_url, add
         assert (bank.notes, other.notes) == (["1"], ["0", "1"])
 
 
+@pytest.mark.long
 def test_each_alias_keeps_its_search_path(bank, add_alias):
     add_alias(options="-c search_path=tenant")
     fail_then_succeed(bank, lambda n: (note("a", "other"), note("b"), note("c", "other")))
     assert (bank.notes, bank.column("SELECT body FROM tenant.notes ORDER BY id")) == (["b"], ["a", "c"])
 
 
+@pytest.mark.long
 def test_unreachable_alias_delays_only_its_events_until_it_is_available(bank, add_alias, monkeypatch):
     monkeypatch.setattr("consumer.processing.own.django_orm._RETRY_SECONDS", 0)
     add_alias("no_such_database")
@@ -214,6 +220,7 @@ def test_orm_on_joins_any_alias_and_runs_on_commit(bank, empty_database_url, add
     assert seen == [["1"]]
 
 
+@pytest.mark.long
 def test_on_commit_callback_reconnects_after_an_outage(bank):
     connection.ensure_connection()
     bank.connection.execute("SELECT pg_terminate_backend(%s, 10000)", [connection.connection.info.backend_pid])
@@ -221,11 +228,13 @@ def test_on_commit_callback_reconnects_after_an_outage(bank):
     assert customers(bank) == ["ali"]
 
 
+@pytest.mark.long
 def test_commit_statement_fails_the_event(bank):
     assert bank.run(lambda *_: (create("ali"), connection.cursor().execute("COMMIT"))) == ["retry"]
     assert customers(bank) == []
 
 
+@pytest.mark.long
 def test_alias_without_a_driver_is_skipped(bank, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(connections.settings, "legacy", connections.settings["default"] | {"ENGINE": "not.installed"})
@@ -233,6 +242,7 @@ def test_alias_without_a_driver_is_skipped(bank, monkeypatch):
     assert customers(bank) == ["1"]
 
 
+@pytest.mark.long
 def test_async_orm_and_session_overlap_on_one_connection(bank):
     async def handle(event, session):
         await asyncio.gather(
@@ -245,6 +255,7 @@ def test_async_orm_and_session_overlap_on_one_connection(bank):
     assert (len(customers(bank)), len(bank.notes)) == (5, 5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("engine", "warnings"), [("postgresql", 1), ("sqlite3", 1), ("dummy", 0), (None, 0)], ids=str)
 def test_warning_when_no_database_joins(bank, engine, warnings, empty_database_url, monkeypatch, caplog):
     if engine:

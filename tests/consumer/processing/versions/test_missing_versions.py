@@ -84,6 +84,7 @@ def test_report_names_the_awaited_version_and_the_usual_causes(catalog):
         assert "Order.KEY" in text
 
 
+@pytest.mark.long
 def test_overdue_successors_wait_for_a_requeued_predecessor(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(change(41), change(42), change(43))
@@ -112,6 +113,7 @@ def test_events_behind_one_missing_version_all_time_out(catalog):
     assert catalog.run_due() == ["dead", "dead"]
 
 
+@pytest.mark.long
 def test_skipped_versions_stay_stale(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(change(1))
@@ -128,6 +130,7 @@ def test_skipped_versions_stay_stale(catalog):
     assert catalog.reported_keys == ["lamp"], "version 4 was recorded after version 5"
 
 
+@pytest.mark.long
 def test_switch_to_key_order_releases_parked_events_before_new_ones(catalog, start):
     catalog.deploy(NEXT)
     catalog.deliver(change(42), change(41))
@@ -138,6 +141,7 @@ def test_switch_to_key_order_releases_parked_events_before_new_ones(catalog, sta
     assert catalog.applied == [41, 42, 43]
 
 
+@pytest.mark.long
 def test_switch_to_key_order_keeps_the_place_of_an_event_that_timed_out(catalog, start):
     catalog.deploy(NEXT)
     catalog.deliver(change(41), change(42))
@@ -162,6 +166,7 @@ def test_switch_to_latest_releases_only_the_types_that_left_the_sequence(catalog
     assert catalog.database.one(untouched) == before
 
 
+@pytest.mark.long
 def test_switch_to_key_order_keeps_a_retry_before_its_parked_successor(catalog, start):
     catalog.deploy(NEXT)
     catalog.fail_once(change(1))

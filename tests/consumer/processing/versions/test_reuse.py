@@ -147,6 +147,7 @@ def test_parked_events_with_one_version_are_both_woken(catalog):
     assert catalog.run_due() == ["applied", "dead"]
 
 
+@pytest.mark.long
 def test_only_a_restart_applies_the_events_of_a_recreated_key(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(*life(1, 2, 3, 1, 2))
@@ -201,6 +202,7 @@ def test_restart_waits_for_a_dead_letter_of_the_earlier_sequence(catalog):
     assert catalog.applied == [1, 2, 1]
 
 
+@pytest.mark.long
 def test_restart_does_not_wait_for_a_failing_event_of_the_new_sequence(catalog):
     catalog.deploy(NEXT)
     catalog.deliver(*life(1, 2, 1, 2))
@@ -210,6 +212,7 @@ def test_restart_does_not_wait_for_a_failing_event_of_the_new_sequence(catalog):
     assert catalog.applied == [1, 2, 1, 2, 3]
 
 
+@pytest.mark.long
 def test_key_that_was_recreated_twice_is_restarted_one_lifetime_at_a_time(catalog):
     catalog.deploy(NEXT)
     history = [1, 2, 3, 1, 2, 1, 2, 3]

@@ -93,6 +93,7 @@ def scenario(database_url, start, monkeypatch):
     found.engine.dispose()
 
 
+@pytest.mark.long
 def test_crash_counts_only_against_the_running_delivery(scenario):
     record = scenario.crash_record(scenario.deliveries[1])
     expected = [("failed", 1, 1)], {0: ("replacement-1", 1), 2: ("replacement-1", 1)}
@@ -171,6 +172,7 @@ def test_unexplained_crash_increments_every_delivery_count(scenario):
     assert scenario.resume(scenario.recover(CrashRecord("dead"))) == [{0: 2, 1: 2, 2: 2}]
 
 
+@pytest.mark.long
 def test_second_unexplained_crash_makes_every_delivery_a_suspect(scenario):
     scenario.recover(CrashRecord("dead"))
     assert scenario.resume(scenario.recover(CrashRecord("replacement-1"))) == [{0: 3}, {1: 3}, {2: 3}]
@@ -186,6 +188,7 @@ def leased(scenario: CrashScenario) -> tuple[Any, list[int]]:
     return rows[0].lease, [row.id for row in rows]
 
 
+@pytest.mark.long
 def test_crash_counts_against_the_running_retry_and_releases_the_rest(scenario: CrashScenario) -> None:
     token, ids = leased(scenario)
     record = CrashRecord("dead", token, rows=frozenset(ids[:1]), explained=True)

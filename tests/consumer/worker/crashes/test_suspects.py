@@ -115,6 +115,7 @@ def test_suspects_run_in_isolation_and_are_acknowledged_individually(
     assert pending == [3, 2, 1]
 
 
+@pytest.mark.long
 def test_suspects_yield_to_new_deliveries_without_starving(database: Database, start: Callable[..., Worker]) -> None:
     transport = MemoryTransport()
     ran: list[str] = []

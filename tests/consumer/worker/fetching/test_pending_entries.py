@@ -48,6 +48,7 @@ def test_deliveries_deleted_while_pending_do_not_block_reclaiming(
         assert site.effects == 21
 
 
+@pytest.mark.long
 def test_own_pending_deliveries_that_were_deleted_are_skipped(site: StreamHarness) -> None:
     """A previous process with the same name read five entries, of which two were then deleted."""
     ids = site.add(*(entry() for _ in range(5)))

@@ -162,6 +162,7 @@ def test_prefetched_deliveries_are_renewed(database: Database, start: Callable[.
         eventually(lambda: mock.call("ledger", "me", prefetched) in renew.call_args_list)
 
 
+@pytest.mark.long
 def test_worker_reads_on_demand_if_no_thread_can_start(
     database: Database, start: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,6 +208,7 @@ def test_lost_prefetch_reply_only_delays_deliveries(database: Database, start: C
     assert database.effects == EVENTS
 
 
+@pytest.mark.long
 def test_prefetch_survives_a_deleted_group(database: Database, start: Callable[..., Worker]) -> None:
     transport = filled(MemoryTransport())
     worker = start(batch_consumer(), transport, claim_seconds=60)

@@ -92,6 +92,7 @@ def test_run_in_progress_blocks_the_schedule_only_if_it_is_long(started):
     assert seen[:2] == [("due", "running"), ("blocked", "running")]
 
 
+@pytest.mark.long
 def test_run_with_an_expired_lease_is_running_only_while_its_row_is_locked(started):
     scene, _ = started(periodic())
     assert run_now(scene)
@@ -111,6 +112,7 @@ def test_tick_without_a_worker_is_due_and_then_overdue(started):
     assert json.loads(output(scene, app, "status", "ledger", "--json"))["schedules"][0]["state"] == "overdue"
 
 
+@pytest.mark.long
 def test_table_without_the_topic_is_listed(started):
     scene, _ = started(periodic())
     scene.production.db.execute("ALTER TABLE consumer_schedules DROP COLUMN topic")

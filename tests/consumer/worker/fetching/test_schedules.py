@@ -312,6 +312,7 @@ def test_queue_with_only_schedules_is_not_reported_as_misspelt(started):
     assert "topic-unknown" not in report
 
 
+@pytest.mark.long
 def test_outbox_run_adds_no_ticks(outbox_run, outbox_database_url):
     consumer = periodic(lambda: None)
     with psycopg.connect(outbox_database_url) as connection:

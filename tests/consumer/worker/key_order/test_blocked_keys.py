@@ -96,6 +96,7 @@ def test_forgotten_event_can_be_delivered_again(keys):
     keys.expect({"a": [1, 3, 4, 2], "b": [1, 2]}, worker)
 
 
+@pytest.mark.long
 def test_blocked_key_is_shown_to_operators(keys):
     block(keys, keys.worker())
     summary = {(each.state, each.cause): each.count for each in summarize_failures(keys.db, "public", GROUP)}
@@ -156,6 +157,7 @@ def test_event_parked_while_the_last_retry_commits_is_woken(keys):
     keys.expect({"a": [1, 2]}, owner)
 
 
+@pytest.mark.long
 def test_replayed_event_waits_for_the_running_handler_of_its_key(keys):
     worker, seen = keys.worker(), []
     engine = sqlalchemy.create_engine(
@@ -181,6 +183,7 @@ def test_unknown_type_holds_its_key_until_it_has_a_handler(keys):
     keys.expect({"a": [1, 2]}, keys.worker(keys.consumer("opened", "changed")))
 
 
+@pytest.mark.long
 def test_unordered_and_ignored_types_pass_a_blocked_key(keys):
     consumer, noted = keys.consumer(), []
     consumer.on("noted")(lambda event, _: noted.append(event.payload))
@@ -202,6 +205,7 @@ def test_backlog_drains_after_the_handler_stops_being_ordered(keys):
     keys.expect({"a": [1, 3, 4], "b": [1, 2]}, keys.worker(keys.consumer(order=Order.ANY)))
 
 
+@pytest.mark.long
 def test_event_without_a_key_is_dead_lettered(keys):
     keys.add(None, 1)
     keys.add("a", 1)

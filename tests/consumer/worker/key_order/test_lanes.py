@@ -72,6 +72,7 @@ def test_standby_reads_nothing_until_the_lease_expires(keys):
     keys.expect({"a": [1]}, standby)
 
 
+@pytest.mark.long
 def test_lease_is_renewed_during_a_slow_handler(keys):
     def wait_for_renewal(_event):
         before = keys.column("SELECT expires_at FROM consumer_workers")

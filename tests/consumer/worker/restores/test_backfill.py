@@ -426,6 +426,7 @@ def test_malformed_requests_are_ignored(site: BackfillHarness) -> None:
     assert site.applied() == ids
 
 
+@pytest.mark.long
 def test_transport_without_backfill_keeps_delivering(site: BackfillHarness) -> None:
     transport = MemoryTransport()
     site.start_relay(transport=transport)

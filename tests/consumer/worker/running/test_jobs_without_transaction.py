@@ -139,6 +139,7 @@ def test_outcome_survives_a_lost_commit_or_reply(harness, concurrency, when):
     assert [harness.queues.job("mail", job.id).result for job in jobs] == [b"%d" % n for n in range(12)]
 
 
+@pytest.mark.long
 def test_jobs_that_finish_during_a_redis_outage_are_recorded(harness):
     """Their claims expire meanwhile, so only the ledger keeps another worker from repeating them."""
     url, first, second = harness.addresses["redis_url"], harness.gate(), harness.gate()
@@ -172,6 +173,7 @@ def test_running_retry_keeps_its_lease(harness, monkeypatch, concurrency):
     harness.completed(jobs)
 
 
+@pytest.mark.long
 def test_stop_records_each_job_as_it_finishes(harness):
     slow, quick, consumer = harness.gate(), harness.gate(), Consumer("mailer", queues=["mail"])
     consumer.job("slow")(slow.hold)

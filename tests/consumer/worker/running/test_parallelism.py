@@ -92,6 +92,7 @@ def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, 
     harness.applied(8)
 
 
+@pytest.mark.long
 def test_the_estimate_gets_the_times_of_each_chunk(harness, monkeypatch):
     recorded = []
     monkeypatch.setattr(Parallelism, "record", lambda _, *times: recorded.append(times))

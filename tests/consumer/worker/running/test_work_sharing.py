@@ -10,6 +10,7 @@ from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("processes", "order", "released"), [(2, Order.ANY, 9), (1, Order.ANY, 0), (2, Order.KEY, 0)], ids=str
 )

@@ -54,6 +54,7 @@ def test_catch_up_continues_across_iterations(harness: RelayHarness, monkeypatch
     assert harness.ids() == harness.outbox()
 
 
+@pytest.mark.long
 def test_catch_up_updates_the_heartbeat(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     steps: list[int] = []
     relay = harness.relay(batch_rows=1)
@@ -153,6 +154,7 @@ def test_reverted_stream_is_complete_for_a_group_that_the_outbox_does_not_know(
     assert ManualGroup(harness, "returning").take() == ids
 
 
+@pytest.mark.long
 def test_data_loss_is_repaired_during_oversized_batch_backoff(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

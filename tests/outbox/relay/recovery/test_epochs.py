@@ -218,6 +218,7 @@ def test_stream_of_another_outbox_is_untouched_until_new_epoch(
         assert first._failures.codes == {"accounts": "OtherOutbox"}
 
 
+@pytest.mark.long
 def test_frozen_adoption_does_not_block_other_relays(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """PostgreSQL terminates the session that holds the lock, and the resulting error is retryable."""
 

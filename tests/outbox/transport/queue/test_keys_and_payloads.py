@@ -30,6 +30,7 @@ from tests.outbox.transport.transports import SERVERS, Queue, label, marker
 from tests.support.waiting import eventually
 
 
+@pytest.mark.long
 def test_names_with_separators_do_not_collide(dedicated_backend: Callable[[str], Queue]) -> None:
     """Validation rejects such names, but their keys would not collide. Neither do different prefixes."""
     backend, started = dedicated_backend(SERVERS[-1]), 1

@@ -15,6 +15,7 @@ from tests.outbox.transport.queue.harness import GROUP, MAIL, WAITING, add, batc
 from tests.outbox.transport.transports import Queue
 
 
+@pytest.mark.long
 def test_concurrent_reclaimers_requeue_each_job_once(backend: Queue) -> None:
     job_ids = add(backend, *[job() for _ in range(100)])
     take(backend, process="dead")

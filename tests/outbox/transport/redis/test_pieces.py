@@ -200,6 +200,7 @@ def test_oversized_event_is_named_and_retries_add_nothing(target: Target) -> Non
         assert target.ids() == ids(part)[:2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("setting", ["proto-max-bulk-len", "client-query-buffer-limit"])
 def test_server_limit_is_found_without_config(own_valkey: Callable[..., ValkeyServer], name: str, setting: str) -> None:
     with redis.Redis.from_url(own_valkey(settings={setting: "1mb", "rename-command": 'CONFIG ""'}).url) as client:
