@@ -44,7 +44,8 @@ def terminal(script: str, folder: Path, log: Path) -> Iterator[subprocess.Popen[
     try:
         yield shell
     finally:
-        os.killpg(shell.pid, signal.SIGTERM)
+        with suppress(ProcessLookupError):  # they have all exited
+            os.killpg(shell.pid, signal.SIGTERM)
         shell.wait()
 
 
