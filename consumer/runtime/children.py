@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -49,7 +48,7 @@ def run_workers(
     forker: Forker, load: Load, settings: ConsumerSettings, slots: Sequence[ConsumerSlot], forwarder: Forwarder | None
 ) -> int:
     """Run one worker per consumer. A failed import is not fatal: it has worked before, and may need a server."""
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
+    # SIGTERM keeps its default action during startup: Python discards an exception that is raised in a finalizer.
     consumers, _ = load(settings)
     try:
         pool = WorkerPool(consumers, slots, settings, observer=forwarder.send if forwarder else None)

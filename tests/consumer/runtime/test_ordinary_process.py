@@ -171,6 +171,29 @@ def test_a_replacement_whose_import_fails_is_started_again(app):
     assert len(set(app.lines("pids", 2))) == 2
 
 
+@pytest.mark.parametrize("app", [("sync", "supervised")], indirect=True)
+def test_sigterm_ends_workers_that_are_running_a_finalizer_during_the_import(app):
+    """Python discards an exception that a signal handler raises in a finalizer or a weak reference's callback."""
+    source = """
+        class Client:
+            def __del__(self):
+                log("finalizing")
+                wait_for("go")
+
+        if Path("checked").exists():
+            Client()
+        Path("checked").touch()
+
+        @wallet.job("report")
+        JOB report(ARGUMENTS):
+            pass
+    """
+    parent = app.start(source, CONSUMER_DRAIN_SECONDS="1")
+    app.lines("finalizing", 2)
+    parent.terminate()
+    assert parent.wait(60) == 0
+
+
 @modes()
 def test_each_call_starts_from_the_same_context(app):
     send(app.site, *["set"] * 12)
