@@ -110,6 +110,8 @@ class Actor(ABC):
     """A session or connection."""
 
     has_unflushed = False
+    #: Whether a rollback listener has run after a commit of work that was stored before the first transaction.
+    has_ambiguous_work = False
 
     @abstractmethod
     def perform(self, step: Step) -> object:
@@ -173,6 +175,8 @@ class DirectRun:
                 self._step(number, operation, log)
             if self._writers or any(actor.has_unflushed for actor in self._actors):
                 self.hazards.add("left open")
+            if any(actor.has_ambiguous_work for actor in self._actors):
+                self.hazards.add("work that looks like settings")
             self.log = Log(list(log.steps), list(log.hooks))
         finally:
             for number, actor in enumerate(self._actors):

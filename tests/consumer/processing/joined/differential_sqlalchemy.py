@@ -75,7 +75,8 @@ class SessionActor(ConnectionActor):
         self._skips_savepoints = chance.random() < 0.5
         session.autoflush, session.expire_on_commit = chance.random() < 0.5, chance.random() < 0.5
         session.tags, session.added = set(), None
-        for name in ("before_commit", "after_flush", "after_commit", "after_rollback"):
+        self._has_begun = self._has_early_work = self._has_committed = False
+        for name in ("after_transaction_create", "before_commit", "after_flush", "after_commit", "after_rollback"):
             sa.event.listen(session, name, getattr(self, f"_{name}"))
 
     @property
@@ -98,6 +99,10 @@ class SessionActor(ConnectionActor):
     def _remember(self, key: int) -> None:
         self._session.info.setdefault("mails", []).append(key)
         self._session.tags.add(key)
+        self._has_early_work |= not self._has_begun
+
+    def _after_transaction_create(self, _session: Any, _transaction: object) -> None:
+        self._has_begun = True
 
     def _before_commit(self, session: Any) -> None:
         self._log.steps.append(("before_commit", self._number))
@@ -108,6 +113,7 @@ class SessionActor(ConnectionActor):
         session.info.setdefault("flushed", {}).update({item.id: item.actor for item in session.new})
 
     def _after_commit(self, session: Any) -> None:
+        self._has_committed = True
         if self._skips_savepoints and session.in_nested_transaction():
             return
         state = (session.added, session.info.pop("committing", False), *self._take(session))
@@ -118,6 +124,7 @@ class SessionActor(ConnectionActor):
         """Log no state, which includes the work of released savepoints. `test_listener_state` compares it."""
         self._log.steps.append(("after_rollback", self._number))
         if self._forgets_on_rollback:
+            self.has_ambiguous_work |= self._has_early_work and self._has_committed
             self._take(session)
 
     def _take(self, session: Any) -> list[list[int]]:
