@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+import psycopg
+
 #: The actions that a fault justifies, by a pattern for its tally key. No fault changes a permission, so none justifies
 #: an action such as `checkpoints_denied`.
 JUSTIFIED = {
@@ -36,8 +38,14 @@ JUSTIFIED = {
 }
 #: The error that the handlers raise at random.
 INJECTED = "injected failure"
+#: If the server or PgBouncer explains a lost connection, the error is named after its SQLSTATE.
+_DISCONNECTS = ["OperationalError"] + [
+    error.__name__
+    for error in psycopg.OperationalError.__subclasses__()
+    if (error.sqlstate or "").startswith(("08", "57P"))
+]
 #: An event is rerun silently after its first lost connection. The second is logged as a failure.
-_LOST_CONNECTION = re.compile(r"handler failed \(start \d.*OperationalError")
+_LOST_CONNECTION = re.compile(rf"handler failed \(start \d.*({'|'.join(_DISCONNECTS)})")
 _RECORD = re.compile(r"^\S.*(?:\n[ \t].*)*", re.MULTILINE)  # continuation lines are indented
 _LEVEL = re.compile(r"[\d-]+ [\d:,]+ ([A-Z]+) ")
 _ACTION = re.compile(r" action=(\w+)$", re.MULTILINE)
