@@ -9,13 +9,13 @@ import json
 import logging
 import os
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
 from psycopg import sql
 from sqlalchemy.orm import Session
 
+import outbox.clock
 from consumer import Consumer, Envelope, Order, Retry
 from outbox import Job, record
 from tests.support.backfill import BackfillHarness
@@ -46,8 +46,9 @@ class Clock:
     """Steps libfaketime's wall clock in all processes, and the monotonic clock in this one."""
 
     def __init__(self) -> None:
-        self._file, self._offset, monotonic = Path(os.environ["FAKETIME_TIMESTAMP_FILE"]), 0, time.monotonic
-        time.monotonic = lambda: monotonic() + self._offset
+        self._file, self._offset = Path(os.environ["FAKETIME_TIMESTAMP_FILE"]), 0
+        monotonic = outbox.clock.monotonic
+        outbox.clock.monotonic = lambda: monotonic() + self._offset
 
     def step(self, seconds: int) -> None:
         self._offset += seconds
