@@ -48,7 +48,7 @@ def run_workers(
     forker: Forker, load: Load, settings: ConsumerSettings, slots: Sequence[ConsumerSlot], forwarder: Forwarder | None
 ) -> int:
     """Run one worker per consumer. A failed import is not fatal: it has worked before, and may need a server."""
-    # SIGTERM keeps its default action during startup: Python discards an exception that is raised in a finalizer.
+    # SIGTERM keeps its default action during startup. A handler's SystemExit would be discarded inside a finalizer.
     consumers, _ = load(settings)
     try:
         pool = WorkerPool(consumers, slots, settings, observer=forwarder.send if forwarder else None)
