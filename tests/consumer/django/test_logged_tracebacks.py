@@ -34,10 +34,12 @@ def test_tracebacks_start_at_the_task(project, tmp_path):
     project.manage("migrate")
     project.shell("from shop.tasks import *; divide.enqueue(); divide_later.enqueue(); query.enqueue()")
     project.start("outbox_worker")
+    # Each task logs three tracebacks: for its first attempt, its dead letter, and Django's record of the failure.
+    expected = sorted(["divide", "divide_later", "query"] * 3)
 
     def first_functions():
         text = (tmp_path / "tracebacks.log").read_text()
         found = re.findall(r'most recent call last\):\n *File ".*", line \d+, in (\w+)', text)
-        return len(found) >= 6 and set(found)
+        return len(found) >= len(expected) and sorted(found)
 
-    assert eventually(first_functions, ignoring=(FileNotFoundError,)) == {"divide", "divide_later", "query"}
+    assert eventually(first_functions, ignoring=(FileNotFoundError,)) == expected
