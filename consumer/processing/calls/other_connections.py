@@ -101,7 +101,7 @@ class OtherConnections:
 
     @property
     def _handler(self) -> tuple[str, str]:
-        return _name(self._function), self._event_type
+        return function_name(self._function), self._event_type
 
     def report(self, fix: str) -> None:
         if self._handler in _reported:
@@ -142,7 +142,7 @@ def _on_rollback(connection: Connection) -> None:
         call.uncommitted.discard(connection)
 
 
-def _name(function: Any) -> str:
+def function_name(function: Any) -> str:
     function = getattr(function, "func", function)  # a partial
     named = function if hasattr(function, "__qualname__") else type(function)
     return f"{named.__module__}.{named.__qualname__}"

@@ -4,7 +4,7 @@ In a direct call, a commit's listeners remove their work from ``session.info`` a
 handler they wait for the event's commit, so that work is still there when a later transaction is rolled back or closed.
 The listeners for that end cannot wait too, because the next transaction relies on what they discard. They therefore get
 stand-ins for the containers, without the items that committed transactions have added. Older items and other values may
-be settings, so they stay. The event fails if a listener shows that to be wrong.
+be settings, so they stay. Only the application knows which is which, so nothing here fails the event.
 """
 
 from __future__ import annotations
@@ -80,12 +80,12 @@ class PendingCommits:
     """The commits of a Session whose listeners have yet to run.
 
     Args:
-        fail: Fails the event with a message.
+        advise: Called with the cause and the text of a warning.
         initial: The Session's `containers_of` when its first transaction began. Their items belong to no commit.
     """
 
-    def __init__(self, fail: Callable[[str], object], initial: dict[Entry, Snapshot]) -> None:
-        self._fail = fail
+    def __init__(self, advise: Callable[[str, str], None], initial: dict[Entry, Snapshot]) -> None:
+        self._advise = advise
         self._initial = initial
         #: The last commit directly inside each transaction, and under None the last of a whole transaction.
         self._commits: dict[SessionTransaction | None, _Commit] = {}
@@ -127,18 +127,12 @@ class PendingCommits:
             yield
         finally:
             state = entries(session)
-            for entry in substitution.misjudged(state):
-                self._fail(
-                    f"at a rollback or close, a listener read {entry}, whose items may be the work of an earlier "
-                    "commit or the Session's settings: store settings before the Session's first transaction begins, "
-                    "and work after that, or use a new Session after the commit"
-                )
             substitution.end(state)
             _write(session, state)
 
     @contextmanager
     def _observe(self, session: Session, commit: _Commit) -> Iterator[None]:
-        """Fail the event if a listener takes an object that has collected the work of both transactions."""
+        """Warn if a listener takes an object that may have collected the work of both transactions."""
         values = {entry: old for entry, old in commit.values.items() if entry.get(session) is old.value}
         items = {entry: _items(old.value) for entry, old in values.items()}
         try:
@@ -148,7 +142,7 @@ class PendingCommits:
                 is_removed = is_unset(entry.get(session))
                 is_emptied = not items[entry].keys() <= _items(old.value).keys()
                 if (is_removed or is_emptied) and old.has_changed:
-                    self._refuse(entry, old.value)
+                    self._warn_of_shared_object(entry, old.value)
 
     def _last_outside(self, ended: SessionTransaction | None) -> _Commit | None:
         while ended and ended.parent and not ended.nested:  # a failed flush rolls back the transaction around it
@@ -158,11 +152,12 @@ class PendingCommits:
                 return self._commits[transaction]
         return None
 
-    def _refuse(self, entry: Entry, value: object) -> None:
-        self._fail(
-            f"at a rollback or close, a listener took {entry} ({type(value).__name__}), which also belongs to an "
-            "earlier commit whose after_commit listeners wait for the event's commit: keep the work in a list, set or "
-            "dict, or use a new Session after the commit"
+    def _warn_of_shared_object(self, entry: Entry, value: object) -> None:
+        self._advise(
+            type(value).__qualname__,
+            f"at a rollback or close, a listener took {entry} ({type(value).__name__}), which may also hold the work "
+            "of an earlier commit whose after_commit listeners wait for the event's commit. If it does, keep the work "
+            "in a list, set or dict, or use a new Session after the commit",
         )
 
 

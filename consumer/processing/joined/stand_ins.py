@@ -12,40 +12,42 @@ from consumer.processing.joined.snapshots import Snapshot, snapshot
 
 
 class _StandIn:
-    """The base class of a stand-in, whose ``clear()`` also removes the hidden items."""
+    """The base class of a stand-in, whose ``clear()`` also removes the hidden items.
+
+    The hidden items may be settings, so asking for one of them must not raise an exception.
+    """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self.hidden: Any = {}
-        self.was_read = False
         super().__init__(*arguments, **options)
-
-    def __iter__(self) -> Any:
-        self.was_read = True
-        return super().__iter__()  # type: ignore[misc]  # the container's
-
-    def __repr__(self) -> str:
-        self.was_read = True
-        return super().__repr__()
 
     def clear(self: Any) -> None:
         self.hidden.clear()
         super().clear()  # type: ignore[misc]  # the container's
 
 
+class _CollectionStandIn(_StandIn):
+    """Still removes a hidden item by its value."""
+
+    def remove(self: Any, item: Any) -> None:
+        if item not in self and item in self.hidden:
+            self.hidden.remove(item)
+        else:
+            super().remove(item)  # type: ignore[misc]  # the container's
+
+
+class _SequenceStandIn(_CollectionStandIn):
+    """Continues with the hidden items if an index is out of range."""
+
+    def __getitem__(self: Any, index: Any) -> Any:
+        try:
+            return super().__getitem__(index)  # type: ignore[misc]  # the container's
+        except IndexError:
+            return [*self, *self.hidden][index]
+
+
 class _DictStandIn(_StandIn, dict[Any, Any]):
-    """Still finds a hidden entry by its key, because the dictionary may hold settings."""
-
-    def items(self) -> Any:
-        self.was_read = True
-        return super().items()
-
-    def values(self) -> Any:
-        self.was_read = True
-        return super().values()
-
-    def keys(self) -> Any:
-        self.was_read = True
-        return super().keys()
+    """Still finds a hidden entry by its key."""
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key) or key in self.hidden
@@ -81,9 +83,10 @@ class _DictStandIn(_StandIn, dict[Any, Any]):
 
 #: The class of each container's stand-in. Other subclasses have none, because filling one could have side effects.
 _CLASSES: dict[type, type] = {
-    **{kind: type(kind.__name__, (_StandIn, kind), {}) for kind in (list, deque, set)},
+    **{kind: type(kind.__name__, (_SequenceStandIn, kind), {}) for kind in (list, deque)},
     **{kind: type(kind.__name__, (_DictStandIn, kind), {}) for kind in (defaultdict, OrderedDict, Counter)},
     dict: _DictStandIn,
+    set: type("set", (_CollectionStandIn, set), {}),
 }
 
 
@@ -100,10 +103,6 @@ class Substitution:
             if old.content and entries.get(key) is old.value and has_stand_in(old.value):
                 self._splits[key] = _Split(old, initial.get(key))
                 entries[key] = self._splits[key].stand_in
-
-    def misjudged(self, entries: dict[Any, Any]) -> list[Any]:
-        """Return the keys whose hidden items were wanted as settings, or whose initial items were taken as work."""
-        return [key for key, split in self._splits.items() if split.is_misjudged(entries.get(key))]
 
     def end(self, entries: dict[Any, Any]) -> None:
         """Put the originals back, with the changes to their stand-ins."""
@@ -133,16 +132,6 @@ class _Split:
             self._split_sequence(earlier.content, initial_items or [])
         self.stand_in.hidden = self._hidden.copy()
         self._shown = snapshot(self.stand_in, 1)
-        self.stand_in.was_read = False
-
-    def is_misjudged(self, current: Any) -> bool:
-        """Work is read and then removed, whereas settings are read and left. `current` is what the listener left."""
-        if not self.stand_in.was_read:
-            return False
-        is_emptied = not self.stand_in and (self._shown.content or not self.stand_in.hidden)
-        if current is not self.stand_in or is_emptied:
-            return self._initial_count > 0
-        return bool(self.stand_in.hidden)
 
     def merge(self) -> None:
         hidden = self.stand_in.hidden

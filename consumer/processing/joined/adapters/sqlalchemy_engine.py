@@ -355,8 +355,8 @@ def _on_begin(session: Session, _transaction: SessionTransaction, connection: Co
 def _on_before_commit(session: Session) -> None:
     if (scope := _scope()) and (tracked := scope.sessions.get(session)):
         scope.unflushed.discard(session)
-        tracked.before_commit()
         dispatch = session.dispatch
+        tracked.before_commit([each for each in dispatch.before_commit if each is not _on_before_commit])
         dispatch.after_commit.for_modify(dispatch).__class__ = _AfterCommit
         if dispatch.after_transaction_end:
             dispatch.after_transaction_end.for_modify(dispatch).__class__ = _AfterTransactionEnd

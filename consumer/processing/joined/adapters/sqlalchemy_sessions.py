@@ -13,6 +13,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy.exc import IllegalStateChangeError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 
+from consumer.processing.calls.other_connections import function_name
 from consumer.processing.joined.hook_state import AttributeHistory
 from consumer.processing.joined.leftovers import STILL_IN_USE
 from consumer.processing.joined.loan import Hook, Loan
@@ -26,8 +27,13 @@ from consumer.processing.joined.pending_commits import (
     is_unset,
 )
 from consumer.processing.joined.snapshots import Snapshot, is_container
+from outbox.loggers import Logger
+
+_log = Logger("consumer.process")
 
 _ABSENT = object()
+#: The causes of the warnings that this process has logged.
+_reported: set[str] = set()
 Listeners = list[Callable[..., None]]
 
 
@@ -63,6 +69,7 @@ class TrackedSession:
         self._initial: dict[Entry, Snapshot] | None = None  # see `PendingCommits`
         self._committed: SessionTransaction | None = None
         self._listener_state = _ListenerState(session)
+        self._advice: dict[str, str] = {}  # by cause. It waits for `finish`, because a log handler may use the Session
 
     @property
     def is_ours(self) -> bool:
@@ -78,9 +85,11 @@ class TrackedSession:
         if self._initial is None and self._session.dispatch.after_commit:
             self._initial = containers_of(self._session)
 
-    def before_commit(self) -> None:
+    def before_commit(self, listeners: Listeners) -> None:
+        """Prepare for a commit, whose other ``before_commit`` listeners are `listeners`."""
         if self.pending:
             self.pending.restore_state()
+            self._warn_of_repeated_work(listeners)
         self._listener_state.before_commit()
 
     def defer_after_commit(self, listeners: Listeners) -> None:
@@ -90,7 +99,7 @@ class TrackedSession:
         self._defer(listeners, (), savepoint, self._changed_values())
         if self._listener_state.unset(is_savepoint=savepoint is not None):
             self.history.skip_changes()
-        self.pending = self.pending or PendingCommits(self._loan.fail, self._initial or {})
+        self.pending = self.pending or PendingCommits(self._advise, self._initial or {})
         self.pending.add(session, savepoint and savepoint.parent)
 
     def defer_transaction_end(self, listeners: Listeners, transaction: SessionTransaction) -> bool:
@@ -135,6 +144,25 @@ class TrackedSession:
         self._listener_state.close()
         self.context = None
         self.rollback_hooks.clear()
+        for cause, text in self._advice.items():
+            if cause not in _reported:
+                _reported.add(cause)
+                _log.warning("%s", text, extra={"action": "handler_advice"})
+
+    def _advise(self, cause: str, text: str) -> None:
+        self._advice[cause] = text
+
+    def _warn_of_repeated_work(self, listeners: Listeners) -> None:
+        if not listeners:
+            return
+        names = ", ".join(map(function_name, listeners))
+        self._advise(
+            names,
+            f"a Session with before_commit listeners ({names}) committed again while its after_commit listeners were "
+            "waiting for the event's commit. If an after_commit listener clears what a before_commit listener writes, "
+            "the earlier commit's work was written twice: clear it in before_commit, commit only once, or use a new "
+            "Session after each commit",
+        )
 
     def _defer(self, listeners: Listeners, arguments: tuple[object, ...], savepoint: Any, values: Any) -> None:
         restores: list[Callable[[], None]] = [self.history.record(), partial(_restore_values, values)]

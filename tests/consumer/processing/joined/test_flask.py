@@ -24,10 +24,16 @@ def consumer(db):
 
 
 @pytest.fixture
-def web(bank, db, consumer):
+def tracks_modifications():
+    return False
+
+
+@pytest.fixture
+def web(bank, db, consumer, tracks_modifications):
     """An app that is created after the consumer, as by an application factory."""
     web = flask.Flask("shop")
     web.config["SQLALCHEMY_DATABASE_URI"] = make_url(bank.url).set(drivername="postgresql+psycopg2")
+    web.config["SQLALCHEMY_TRACK_MODIFICATIONS"] = tracks_modifications
     db.init_app(web)
     yield web
     with web.app_context():
@@ -88,6 +94,17 @@ def test_hook_has_an_app_context(bank, db, consumer, web):
 
     assert run(bank, consumer, work) == ["applied"]
     assert seen == [("ali", 1)]
+
+
+@pytest.mark.parametrize(("tracks_modifications", "commits", "warnings"), [(True, 2, 1), (True, 1, 0), (False, 2, 0)])
+def test_commit_signals_that_may_repeat_a_change_are_reported(bank, db, consumer, web, advice, commits, warnings):
+    def work(event):
+        for _ in range(commits):
+            db.session.add(Note(body="a"))
+            db.session.commit()
+
+    assert run(bank, consumer, work, work) == ["applied"] * 2
+    assert len(advice()) == warnings
 
 
 def test_separate_transaction(bank, db, consumer, web):

@@ -10,7 +10,7 @@ from sqlalchemy import exc
 from sqlalchemy.event import listen
 from sqlalchemy.orm import sessionmaker
 
-from tests.consumer.processing.application import Application, error
+from tests.consumer.processing.application import Application
 from tests.support.bank import Note, Wallet
 
 
@@ -245,12 +245,13 @@ def test_rollback_leaves_the_file_of_an_earlier_commit(app, kind):
 
 
 @pytest.mark.parametrize("removal", ["clears", "deletes"])
-def test_object_that_holds_two_transactions_fails_the_event(app, bank, removal):
+def test_object_that_holds_two_transactions_is_reported_once(app, bank, advice, removal):
     options = {"kind": "tracker", "in_flush": False, "removal": removal}
-    outcomes, [files] = handle(app, [(options, ["add", "commit", "add", "rollback"])])
-    assert outcomes == ["retry"]
-    assert "session.info['files']" in error(bank)
-    assert files.kept == []
+    outcomes, _ = handle(app, [(options, ["add", "commit", "add", "rollback"])] * 2)
+    assert outcomes == ["applied"] * 2
+    assert bank.notes == ["n0"] * 2
+    [warning] = advice()
+    assert "session.info['files']" in warning
 
 
 def commit_then_roll_back(app, info, **listeners):
@@ -298,30 +299,92 @@ def test_rollback_listener_reads_the_sessions_context(app):
     assert seen == [(json.dumps(info, default=list), "admin")] * 2
 
 
-@pytest.mark.parametrize("read", [list, repr, lambda caches: caches.values()], ids=["keys", "repr", "values"])
-def test_settings_that_a_rollback_listener_misses_fail_the_event(app, bank, read):
-    outcomes = commit_then_roll_back(
-        app,
-        {},
-        after_flush=lambda session, _: session.info.setdefault("caches", {"prices": object()}),
-        after_commit=lambda _: None,
-        after_rollback=lambda session: read(session.info["caches"]),
-    )
-    assert outcomes == ["retry"]
-    assert "session.info['caches']" in error(bank)
+@pytest.mark.parametrize("read", [repr, lambda info: list(info.get("files", []))], ids=["log", "iterate"])
+def test_listener_that_only_reads_changes_nothing(app, advice, read):
+    kept = []
+
+    def work(_event):
+        with app.Session() as session:
+            listen(session, "after_commit", lambda _: kept.extend(session.info.pop("files")))
+            listen(session, "after_transaction_end", lambda *_: read(session.info))
+            session.add(note := Note(body="a"))
+            session.flush()
+            session.info["files"] = ["a.pdf"]
+            session.commit()
+            assert note.id  # begins a transaction, which closing the Session ends
+
+    assert app.run(work) == ["applied"]
+    assert kept == ["a.pdf"]
+    assert advice() == []
 
 
-@pytest.mark.parametrize(("discard", "outcome"), [(list, "retry"), (bool, "applied")], ids=["read", "unread"])
-def test_work_from_before_the_first_transaction_must_not_be_read_by_a_rollback(app, discard, outcome):
+@pytest.mark.parametrize(
+    ("create", "use", "left"),
+    [
+        (list, lambda roles: roles[0], ["admin"]),
+        (deque, lambda roles: roles[-1], ["admin"]),
+        (dict.fromkeys, lambda roles: roles["admin"], ["admin"]),
+        (list, lambda roles: roles.remove("admin"), []),
+        (set, lambda roles: roles.remove("admin"), []),
+    ],
+    ids=["index", "last", "key", "remove_from_list", "remove_from_set"],
+)
+def test_rollback_listener_asks_for_a_setting_that_was_stored_late(app, create, use, left):
+    roles = create(["admin"])
+    seen = []
+
+    def work(_event):
+        with app.Session() as session:
+            listen(session, "after_commit", lambda _: None)
+            listen(session, "after_rollback", lambda _: seen.append(use(session.info["roles"])))
+            session.connection()
+            session.info["roles"] = roles
+            session.commit()
+            session.connection()
+            session.rollback()
+
+    assert app.run(work) == ["applied"]
+    assert seen == [use(create(["admin"]))]
+    assert list(roles) == left
+
+
+def test_commit_listener_gets_work_from_before_the_first_transaction(app):
     kept = []
     outcomes = commit_then_roll_back(
         app,
         {"files": ["a.pdf"]},
         after_commit=lambda session: kept.extend(session.info.pop("files", [])),
-        after_rollback=lambda session: discard(session.info.pop("files", [])),
+        after_rollback=lambda session: list(session.info.pop("files", [])),
     )
-    assert outcomes == [outcome]
-    assert kept == (["a.pdf"] if outcome == "applied" else [])
+    assert outcomes == ["applied"]
+    assert kept == ["a.pdf"]
+
+
+@pytest.mark.parametrize(
+    ("listeners", "commits", "warnings"),
+    [
+        (["before_commit", "after_commit"], 2, 1),
+        (["before_commit", "after_commit"], 1, 0),
+        (["before_commit"], 2, 0),
+        (["after_commit"], 2, 0),
+        ([], 2, 0),
+    ],
+)
+def test_commit_that_may_repeat_a_listeners_work_is_reported_once(app, advice, listeners, commits, warnings):
+    def write_queue(_session):
+        pass
+
+    def work(_event):
+        with app.Session() as session:
+            for name in listeners:
+                listen(session, name, write_queue)
+            for _ in range(commits):
+                session.add(Note(body="note"))
+                session.commit()
+
+    assert app.run(work, work) == ["applied"] * 2
+    assert len(advice()) == warnings
+    assert all("write_queue" in warning for warning in advice())
 
 
 def test_rollback_listener_uses_the_sessions_settings(app):
