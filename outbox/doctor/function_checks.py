@@ -56,6 +56,7 @@ _FUNCTIONS: Final = {
                 "pg_try_advisory_lock(bigint)",
                 "pg_advisory_unlock_all()",
                 "pg_try_advisory_xact_lock_shared(bigint)",
+                "pg_lock_status()",
                 "pg_notification_queue_usage()",
                 "pg_notify(text, text)",
             ),

@@ -18,6 +18,7 @@ from psycopg import Notify
 
 from outbox import clock
 from outbox.relay.context import Counts, RelayContext
+from outbox.scheduler import Timer
 from outbox.settings import RelaySettings
 from outbox.store import Connection, wakeups
 from outbox.transport import Wait
@@ -36,6 +37,15 @@ _BUSY_LOAD = 0.5
 
 #: The shortest turn that an event counts for. Above 200 events per second, the relay therefore polls on any disk.
 _MIN_TURN_SECONDS = 0.0025
+
+#: The number of commits that wait for NOTIFY's lock at which the relay only polls. A single one often waits by chance.
+_BUSY_QUEUE = 2
+
+#: How long the relay then polls. The queue is gone once nobody notifies, so only another try shows whether it returns.
+_QUEUE_BACKOFF_SECONDS = 2.0
+
+#: The largest fraction of the time spent reading that queue, which is slow on a server with very many locks.
+_QUEUE_CHECK_FRACTION = 0.05
 
 #: The longest sleep while producers notify, and thus the delay that a lost notification can cause.
 _LONGEST_SLEEP_SECONDS = 1.0
@@ -140,6 +150,9 @@ class _Pipe:
 class Sleeper:
     """Sleeps until a commit. Keeps the wake-up lock from one sleep to the next, until `release` or a disconnection.
 
+    `Activity` knows only this outbox's load, but all databases of the server share NOTIFY's lock. After a notification,
+    the sleeper therefore asks the server whether commits queue for that lock.
+
     Invariant: the relay waits for a notification only if it has held the lock since before its last poll.
     """
 
@@ -149,6 +162,9 @@ class Sleeper:
         self._key: int | None = None
         self._is_locked = False
         self._was_notified = False  # since the last sleep
+        self._was_woken = False  # a notification ended the last sleep
+        self._queue_check = Timer()
+        self._backoff = Timer()  # the lock is not taken until it is due
         self._pipe: _Pipe | None = None  # opened by the first wait, so that it belongs to the process that runs
 
     @property
@@ -161,11 +177,13 @@ class Sleeper:
 
         Returns at once after taking the lock, because a commit between the last poll and the lock sent no notification.
         """
+        if self.has_lock and self._was_woken and self._queue_check.is_due():
+            self._release_if_commits_queue(connection)
         if self.has_lock:
-            self._wait_for_commit(connection, notified_seconds)
+            self._was_woken = self._wait_for_commit(connection, notified_seconds)
             return
         next_poll = clock.monotonic() + seconds
-        self._is_locked = self._acquire(connection)
+        self._is_locked = self._backoff.is_due() and self._acquire(connection)
         if not self._is_locked:
             self._context.stopping.wait(max(next_poll - clock.monotonic(), 0))
 
@@ -194,12 +212,24 @@ class Sleeper:
         self._was_notified = False
         return wakeups.acquire(connection, self._key, _lock_timeout_seconds(self._context.settings))
 
+    def _release_if_commits_queue(self, connection: Connection) -> None:
+        started = clock.monotonic()
+        queued = wakeups.count_queued_commits(connection)
+        read_seconds = clock.monotonic() - started
+        self._queue_check.reset(max(_RECENT_SECONDS, read_seconds / _QUEUE_CHECK_FRACTION))
+        if queued >= _BUSY_QUEUE:
+            self._backoff.reset(_QUEUE_BACKOFF_SECONDS)
+            self.release()
+
     def _on_notification(self, _notification: Notify) -> None:
         """Record a notification that arrived with a statement's result. The last poll may have missed its commit."""
         self._was_notified = True
 
-    def _wait_for_commit(self, connection: Connection, seconds: float) -> None:
-        """Wait for a notification. The next poll covers all that have arrived, so they do not end the next sleep."""
+    def _wait_for_commit(self, connection: Connection, seconds: float) -> bool:
+        """Wait for a notification, and return whether one arrived.
+
+        The next poll covers all that have arrived, so they do not end the next sleep.
+        """
         deadline = clock.monotonic() + seconds
         pipe = self._pipe or _Pipe()
         self._pipe = pipe
@@ -209,10 +239,11 @@ class Sleeper:
         while not wakeups.read_notifications(connection) and not self._was_notified:
             remaining = deadline - clock.monotonic()
             if remaining <= 0 or self._context.stopping.is_set():
-                break
+                return False
             if (pipe.reader, select.POLLIN) in descriptors.poll(remaining * 1000):
                 pipe.clear()  # the stop request may have been for a forked child
         self._was_notified = False
+        return True
 
 
 def _longest_sleep_seconds(settings: RelaySettings) -> float:

@@ -1,6 +1,7 @@
 """The lock and channel with which a relay asks producers for a notification.
 
-NOTIFY serializes commits, so the trigger ``outbox_wake`` notifies only if it cannot take the lock in shared mode.
+NOTIFY serializes commits, so the trigger ``outbox_wake`` notifies only if it cannot take the lock in shared mode, and
+then once per transaction.
 
 Invariants:
 
@@ -52,6 +53,7 @@ def prepare_session(connection: Connection, schema: str) -> int | None:
         SELECT hashtextextended(%s, 14) WHERE current_setting('max_prepared_transactions') = '0'
             AND has_function_privilege('pg_try_advisory_lock(bigint)', 'EXECUTE')
             AND has_function_privilege('pg_advisory_unlock_all()', 'EXECUTE')
+            AND has_function_privilege('pg_lock_status()', 'EXECUTE')
         """,
         (schema,),
     ).fetchone()
@@ -87,6 +89,19 @@ def acquire(connection: Connection, key: int, timeout_seconds: float) -> bool:
 def release(connection: Connection) -> None:
     """Undo `acquire`."""
     connection.execute(_RELEASE, prepare=False)
+
+
+def count_queued_commits(connection: Connection) -> int:
+    """Count the commits, in every database of the server, that wait for NOTIFY's lock: the one on "database 0".
+
+    Briefly blocks the lock manager, for a time that grows with the number of locks. The function behind pg_locks is
+    called directly, so that only one privilege is needed.
+    """
+    [(queued,)] = connection.execute("""
+        SELECT count(*) FROM pg_lock_status()
+        WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = 0 AND NOT granted
+    """)
+    return int(queued)
 
 
 def read_notifications(connection: Connection) -> bool:

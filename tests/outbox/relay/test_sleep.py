@@ -49,9 +49,9 @@ def running(relay: Relay, interval: float = FOREVER) -> Iterator[threading.Event
     sleep = relay._sleeper.sleep
     wait = relay._sleeper._wait_for_commit
 
-    def announce_and_wait(*arguments: Any) -> None:
+    def announce_and_wait(*arguments: Any) -> bool:
         asleep.set()
-        wait(*arguments)
+        return wait(*arguments)
 
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as pool:
         patch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
@@ -553,7 +553,9 @@ def test_producers_can_prepare_transactions(
         assert not asleep.is_set()
 
 
-@pytest.mark.parametrize("function", ["pg_try_advisory_xact_lock_shared(bigint)", "pg_notify", "public.outbox_wake"])
+@pytest.mark.parametrize(
+    "function", ["pg_try_advisory_xact_lock_shared(bigint)", "pg_notify", "set_config", "public.outbox_wake"]
+)
 def test_producer_needs_no_privilege_on_functions(harness: RelayHarness, function: str) -> None:
     role, producer = f"writer_{secrets.token_hex(4)}", harness.connect()
     harness.db.execute("SELECT pg_advisory_lock(hashtextextended('public', 14))")
