@@ -26,7 +26,7 @@ def migrate(
     Example: consumer migrate
     """
     warn_of_unknown_variables(ConsumerSettings, RelaySettings)
-    run_migrate("consumer", ROLES, schema or consumer_schema_name(), sql, as_json)
+    run_migrate("consumer", ROLES, schema, sql, as_json)
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:

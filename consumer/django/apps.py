@@ -55,6 +55,8 @@ def _migrate_tables(using: str, **_: Any) -> None:
     if using == configuration.database():
         _migrate_branch(using, "outbox", configuration.schema("OUTBOX_SCHEMA"))
         _migrate_branch(using, "consumer", configuration.schema("CONSUMER_SCHEMA"))
+        _report_search_path(using, "outbox")
+        _report_search_path(using, "consumer")
 
 
 def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
@@ -72,6 +74,21 @@ def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
                 migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
 
     schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
+
+
+def _report_search_path(using: str, branch: schemas.Branch) -> None:
+    """Warn, as `outbox migrate` and `consumer migrate` do, if the tables are not in the connection's schema."""
+    if connections[using].vendor != "postgresql":
+        return
+    from outbox.doctor.search_path import search_path_finding
+
+    with connections[using].cursor() as cursor:
+        cursor.execute(schemas.CURRENT_SCHEMA)
+        [(current,)] = cursor.fetchall()
+    configured = configuration.value(f"{branch.upper()}_SCHEMA")
+    finding = search_path_finding(current, branch, is_schema_set=bool(configured))
+    if finding.level != "ok":
+        print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 
 
 def _report_unrecorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:

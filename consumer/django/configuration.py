@@ -59,7 +59,12 @@ def _text(value: object) -> str:
 
 def schema(variable: str) -> str:
     """Return the value of ``OUTBOX_SCHEMA`` or ``CONSUMER_SCHEMA``."""
-    return check_schema(variables().get(variable) or clean(os.environ.get(variable, "")) or "public")
+    return check_schema(value(variable) or "public")
+
+
+def value(variable: str) -> str:
+    """Return a variable from the setting or the environment, or an empty string if neither has it."""
+    return variables().get(variable) or clean(os.environ.get(variable, ""))
 
 
 def database_url() -> str:

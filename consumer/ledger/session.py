@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from consumer.ledger.statements import Connection, execute, milliseconds
+from outbox.postgres.schema import CURRENT_SCHEMA
 
 #: The settings that handlers inherit from the application's engine.
 _INHERITED = ("transaction_isolation", "search_path", "TimeZone", "statement_timeout", "lock_timeout")
@@ -97,6 +98,12 @@ def describe(connection: Connection) -> Description:
     address = "format('%I on port %s', current_database(), current_setting('port'))"
     [row] = execute(connection, f"SELECT {_IDENTITY}, {address}, current_user::text")
     return Description(*row)
+
+
+def current_schema(connection: Connection) -> str | None:
+    """Return the schema that the connection's search path selects, if any."""
+    [(name,)] = execute(connection, CURRENT_SCHEMA)
+    return cast("str | None", name)
 
 
 def database_identity(cursor: Any) -> str:

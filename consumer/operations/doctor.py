@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from typing import cast
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger, Operations, RetentionHolder
@@ -11,10 +12,12 @@ from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import pauses, summarize_failures
 from consumer.ledger.outboxes import KnownOutbox
 from consumer.ledger.roles import CONSUMING, DEAD_LETTERS, MAINTENANCE, ROLES
+from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.publishers import published_outboxes
 from consumer.operations.views import printed_reason
+from consumer.processing.joined.startup import open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import pauses_at_limits
@@ -38,11 +41,13 @@ from outbox.doctor.redis_checks import (
     query_servers,
     stream_unusable,
 )
+from outbox.doctor.search_path import has_schema, search_path_finding
 from outbox.doctor.verdicts import group_missing
 from outbox.errors import StreamUnusable, TransportError
 from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
+from outbox.postgres.schema import CURRENT_SCHEMA
 from outbox.store import DatabaseFacts, read_only_transaction
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import Router, StreamInfo
@@ -61,7 +66,8 @@ def examine(
     """Run all consumer checks. They are read-only, and an unavailable server is reported as a finding.
 
     Args:
-        hosted: All consumers of the process, whose connections add up. Default: only `consumer`.
+        hosted: All consumers of a starting process, whose connections add up. Their workers check each ``database``,
+            which a lifespan may have yet to configure. Default: only `consumer`.
     """
     examination, limits, facts = Examination(), limits or Limits(), None
     has_tables = False
@@ -80,6 +86,7 @@ def examine(
             ):
                 examination.add(transactions(connection, facts, limits))
                 examination.add(_prepared(connection, settings))
+                examination.add(_search_path(connection, settings, None if hosted else consumer.database))
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
@@ -128,6 +135,27 @@ def _prepared(connection: Connection, settings: ConsumerSettings) -> Iterator[Fi
         )
     else:
         yield ok("prepared-statements", "prepared statements are not shared between clients")
+
+
+def _search_path(connection: Connection, settings: ConsumerSettings, target: object) -> Iterator[Finding]:
+    """Check our connection, and then that of `target`, the consumer's ``database``, which may set its own path."""
+    is_schema_set = has_schema(settings)
+    finding = search_path_finding(current_schema(connection), "consumer", is_schema_set=is_schema_set)
+    if finding.level == "ok" and not is_schema_set and target is not None:
+        with suppress(Exception):  # it may need the lifespan, which only a worker runs
+            finding = search_path_finding(_application_schema(target), "consumer", is_schema_set=False)
+    yield finding
+
+
+def _application_schema(target: object) -> str | None:
+    """Return the current schema of a consumer's ``database``. Raises the application's errors."""
+    with closing(open_database(target)) as application:
+        driver = application.check_out()
+        try:
+            [(name,)] = driver.call(driver.watched, driver.query, CURRENT_SCHEMA)
+        finally:
+            driver.release(discard=True)
+    return cast("str | None", name)
 
 
 def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:

@@ -212,14 +212,22 @@ def warn_of_unknown_variables(*read: type[Settings]) -> None:
         )
 
 
-def run_migrate(branch: schemas.Branch, roles: Mapping[str, Role], schema: str, sql: bool, as_json: bool) -> None:
-    """Run ``outbox migrate`` or ``consumer migrate``, and warn about grants from default privileges."""
+def run_migrate(
+    branch: schemas.Branch, roles: Mapping[str, Role], option: str | None, sql: bool, as_json: bool
+) -> None:
+    """Run ``outbox migrate`` or ``consumer migrate``, and warn about default privileges and an ignored search path.
+
+    Args:
+        option: The value of ``--schema``.
+    """
     from outbox.doctor import check_grants
+    from outbox.doctor.search_path import check_search_path
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
     from outbox.settings import database_url_from_environment
 
-    check_schema(schema)
+    configured = option or os.environ.get(f"{branch.upper()}_SCHEMA")
+    schema = check_schema(configured or "public")
     if sql:
         sys.stdout.write(schemas.upgrade_sql(branch, schema=schema))
         return
@@ -228,6 +236,7 @@ def run_migrate(branch: schemas.Branch, roles: Mapping[str, Role], schema: str, 
         revision = schemas.upgrade(url, branch, schema=schema)
         with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
             findings = list(check_grants(connection, branch, schema, roles))
+            findings += check_search_path(connection, branch, is_schema_set=bool(configured))
     for finding in findings:
         if finding.level != "ok":
             typer.echo(f"warning: {finding.what}\n  -> {finding.do}", err=True)

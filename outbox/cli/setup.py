@@ -29,7 +29,7 @@ def migrate(
     from outbox.settings import RelaySettings
 
     warn_of_unknown_variables(RelaySettings)
-    run_migrate("outbox", ROLES, outbox_schema_name(schema), sql, as_json)
+    run_migrate("outbox", ROLES, schema, sql, as_json)
 
 
 def roles(schema: Schema = None, prefix: Prefix = "outbox", keep: KeepRoles = None, revoke: RevokeRoles = None) -> None:

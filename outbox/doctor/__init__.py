@@ -7,6 +7,7 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `verdicts`: the problems that `outbox status` also reports.
 - `examination`: connections for the checks, and the collector of their findings.
 - `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
+- `search_path`: the check for a search path that the library's tables do not follow.
 - `function_checks`: checks of the built-in PostgreSQL functions that hosted services may refuse.
 - `redis_checks`: checks of Redis settings, persistence, replication and ACL permissions.
 - `clock_checks`: the check for clock skew.

@@ -87,7 +87,15 @@ _UNSAFE_WARNINGS: Final = frozenset({"database-synchronous-commit", "redis-clust
 _ADVISORY_ERRORS: Final = frozenset({"consumer-gap", "default-partition-missing", "table-unrecorded"})
 #: Warnings that startup checks log, but that allow a strict start.
 _ADVISORY_WARNINGS: Final = frozenset(
-    {"publication", "connection-limit", "concurrency-limit", "database-fsync", "database-rights", "database-copy"}
+    {
+        "concurrency-limit",
+        "connection-limit",
+        "database-copy",
+        "database-fsync",
+        "database-rights",
+        "publication",
+        "search-path",
+    }
 )
 
 

@@ -82,6 +82,17 @@ def examine(check: Callable[[], list[Finding]], *, strict: bool, stopping: Stop)
         _log.exception("the startup check could not run; starting without it", extra={"action": "start_check_failed"})
 
 
+def log_finding(finding: Finding) -> None:
+    """Log a problem that a startup check has found."""
+    _log.warning(
+        "startup check: %s: %s -> %s",
+        finding.code,
+        finding.what,
+        finding.do,
+        extra={"action": "start_danger", "code": finding.code},
+    )
+
+
 def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *, strict: bool) -> list[Finding]:
     """Check until every server has responded, logging each unsafe condition once.
 
@@ -98,13 +109,7 @@ def _check_until_available(check: Callable[[], list[Finding]], stopping: Stop, *
                 unsafe.setdefault(finding.code, finding)
             if finding.code not in logged and (is_advisory(finding) or (dangerous(finding) and not strict)):
                 logged.add(finding.code)
-                _log.warning(
-                    "startup check: %s: %s -> %s",
-                    finding.code,
-                    finding.what,
-                    finding.do,
-                    extra={"action": "start_danger", "code": finding.code},
-                )
+                log_finding(finding)
         missing = [finding for finding in findings if is_outage(finding)]
         if not missing or (strict and unsafe):
             if not unsafe and not logged:

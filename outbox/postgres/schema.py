@@ -35,6 +35,8 @@ COLUMNS: Final = ("event_id", "topic", "type", "key", "version", "data", "conten
 LIMIT_LOCK_WAITS: Final = "SET LOCAL lock_timeout = '300ms'"
 #: A frozen migration must not keep its table locks.
 LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
+#: The first usable schema in the search path, or NULL. As text, every driver can read it.
+CURRENT_SCHEMA: Final = "SELECT pg_catalog.current_schema()::text"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
 
