@@ -1,8 +1,9 @@
-"""Connection URLs from environment variables and files."""
+"""Connection URLs from environment variables and files, and the variables that Kubernetes sets."""
 
 from __future__ import annotations
 
 import os
+import re
 
 from outbox.errors import SettingsError
 from outbox.settings.credentials import ConnectionUrl, CredentialSource, callback_variable, read_secret
@@ -19,6 +20,19 @@ OVERRIDES = {"DATABASE_URL": "_OUTBOX_DATABASE_URL", "REDIS_URL": "_OUTBOX_REDIS
 
 def _value(variable: str) -> str:
     return clean(os.environ.get(variable, ""))
+
+
+def is_service_address(variable: str) -> bool:
+    """Return whether Kubernetes has set `variable` to the address of a Service.
+
+    A Service named ``outbox-dashboard`` sets ``OUTBOX_DASHBOARD_PORT=tcp://HOST:PORT`` in every pod of its namespace.
+    Its other variables cannot have a setting's name. One gives the host, which a mistaken value would not match.
+    """
+    host = _value(f"{variable.removesuffix('_PORT')}_SERVICE_HOST")
+    if not (host and variable.endswith("_PORT")):
+        return False
+    address = rf"(tcp|udp|sctp)://\[?{re.escape(host)}\]?:\d+"
+    return re.fullmatch(address, _value(variable)) is not None
 
 
 def is_address_set(variable: str) -> bool:

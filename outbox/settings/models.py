@@ -12,7 +12,7 @@ from pydantic_settings import BaseSettings, EnvSettingsSource, PydanticBaseSetti
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES
 from outbox.errors import SettingsError
 from outbox.settings.credentials import ConnectionUrl, CredentialSource, source_of
-from outbox.settings.environment import address_from_environment, not_set_message
+from outbox.settings.environment import address_from_environment, is_service_address, not_set_message
 from outbox.settings.validation import (
     KEY_PREFIX_PATTERN,
     Callback,
@@ -29,9 +29,14 @@ _SECOND = 1.0
 
 
 class _Environment(EnvSettingsSource):
-    """Environment variables without enclosing quotes and whitespace. An empty value counts as unset."""
+    """Environment variables without enclosing quotes and whitespace.
+
+    An empty value counts as unset, and so does the address of a Kubernetes Service.
+    """
 
     def prepare_field_value(self, field_name: str, field: FieldInfo, value: Any, value_is_complex: bool) -> Any:
+        if is_service_address(f"{self.env_prefix}{field_name}".upper()):
+            return None
         cleaned = clean(value) or None if isinstance(value, str) else value
         return super().prepare_field_value(field_name, field, cleaned, value_is_complex)
 
