@@ -34,6 +34,11 @@ spec:
             - {name: CONSUMER_DRAIN_SECONDS, value: "20"}
           ports:
             - {name: http, containerPort: 9464}
+          startupProbe: # allows 5 minutes for imports and the lifespan, during which /livez may not answer
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 2
+            failureThreshold: 60
           livenessProbe: # fails on a stalled loop, but not while PostgreSQL or Redis is unavailable
             httpGet: {path: /livez, port: http}
             periodSeconds: 10

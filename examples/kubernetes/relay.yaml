@@ -33,6 +33,11 @@ spec:
             - {name: OUTBOX_LOG_FORMAT, value: json}
           ports:
             - {name: http, containerPort: 9464}
+          startupProbe: # allows 5 minutes for a start on a busy node
+            httpGet: {path: /livez, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 2
+            failureThreshold: 60
           livenessProbe: # fails on a stalled loop, but not while PostgreSQL or Redis is unavailable
             httpGet: {path: /livez, port: http}
             periodSeconds: 10

@@ -38,6 +38,7 @@ OBJECTS = {
 }
 WORKLOADS = {name: spec for name, spec in OBJECTS.items() if spec["kind"] in ("Deployment", "Job")}
 DEPLOYMENTS = [name for name, spec in WORKLOADS.items() if spec["kind"] == "Deployment"]
+PROBES = ("startupProbe", "readinessProbe", "livenessProbe")
 
 
 def pod(name: str) -> tuple[dict[str, Any], dict[str, Any], dict[str, str]]:
@@ -96,7 +97,7 @@ def test_ports_probes_grace_periods_and_labels_are_consistent(name: str) -> None
     assert str(port["containerPort"]) == variables[f"{prefix}_HTTP_PORT"]
     template = WORKLOADS[name]["spec"]["template"]["metadata"]
     assert template["annotations"]["prometheus.io/port"] == variables[f"{prefix}_HTTP_PORT"]
-    assert {container[probe]["httpGet"]["port"] for probe in ("livenessProbe", "readinessProbe")} == {port["name"]}
+    assert {container[probe]["httpGet"]["port"] for probe in PROBES} == {port["name"]}
     drain = float(variables.get("CONSUMER_DRAIN_SECONDS", ConsumerSettings.model_fields["drain_seconds"].default))
     assert spec["terminationGracePeriodSeconds"] >= drain + 5
     budget = OBJECTS[name.replace("Deployment", "PodDisruptionBudget")]
@@ -106,6 +107,14 @@ def test_ports_probes_grace_periods_and_labels_are_consistent(name: str) -> None
     monitor = yaml.safe_load(shown(PAGE, "podmonitor"))["spec"]
     assert monitor["selector"]["matchLabels"].items() <= template["labels"].items()
     assert [endpoint["port"] for endpoint in monitor["podMetricsEndpoints"]] == [port["name"]]
+
+
+@pytest.mark.parametrize("name", DEPLOYMENTS)
+def test_startup_probe_allows_a_slow_start_and_needs_no_server(name: str) -> None:
+    _, container, _ = pod(name)
+    probe = container["startupProbe"]
+    assert probe["periodSeconds"] * probe["failureThreshold"] >= 300
+    assert probe["httpGet"] == container["livenessProbe"]["httpGet"]
 
 
 def test_guide_references_existing_workloads_and_files() -> None:
@@ -153,7 +162,7 @@ def test_container_command_passes_probes_and_exits_on_sigterm(
         stderr=subprocess.PIPE,
     )
     try:
-        for probe in ("readinessProbe", "livenessProbe"):
+        for probe in PROBES:
             url = f"http://127.0.0.1:{port}{container[probe]['httpGet']['path']}"
             eventually(lambda url=url: urlopen(url).status == 200, 60, ignoring=(URLError,))  # type: ignore[misc]
         process.send_signal(signal.SIGTERM)
