@@ -11,6 +11,7 @@ import sqlalchemy
 
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
+from consumer.ledger.session import current_schema
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
 from consumer.processing.calls.direct_jobs import DirectCaller
@@ -57,6 +58,8 @@ class Processor:
         url: The URL of `engine`, whose source has the current password.
         delays_barrier: Asked before each run; see `Durability`.
         workers: Lists the workers that may read a payload which this one cannot.
+        on_other_schema: Called at startup with the current schema of the consumer's ``database``, if it is not that of
+            `engine`.
 
     Attributes:
         handler_seconds: Time that the last `run` spent on handlers that take one event, with their transactions.
@@ -77,9 +80,11 @@ class Processor:
         url: str = "",
         delays_barrier: Callable[[], bool] = lambda: False,
         workers: WorkerRegistry | None = None,
+        on_other_schema: Callable[[str | None], None] = lambda _: None,
     ) -> None:
         install_listeners(consumer)
         self._workers = workers
+        self._on_other_schema = on_other_schema
         self._delays_barrier = delays_barrier
         self._url = url
         self._on_overdue = on_overdue
@@ -235,7 +240,10 @@ class Processor:
             with closing(transactions), self.gateway.autocommit() as raw:
                 transactions.connect()
                 check_database(self._consumer.name, transactions.raw, raw, self._ledger.schema)
+                application_schema = current_schema(transactions.raw)
                 JoinCheck(self._consumer, database, transactions).run()
+                if application_schema != current_schema(raw):
+                    self._on_other_schema(application_schema)
         self._is_checked = True
 
     def close(self) -> None:

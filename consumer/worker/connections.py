@@ -12,6 +12,8 @@ from consumer.processing.outcomes import Item
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.context import WorkerContext
+from outbox.doctor.preflight import log_finding
+from outbox.doctor.search_path import has_schema, search_path_finding
 from outbox.postgres import connections, watchdog
 from outbox.transport import Router
 
@@ -69,4 +71,12 @@ def create_processor(
         url=settings.database_url.get_secret_value(),
         delays_barrier=lambda: context.acknowledgement_delay.is_active,
         workers=context.capabilities.workers,
+        on_other_schema=partial(_check_application_schema, settings),
     )
+
+
+def _check_application_schema(settings: ConsumerSettings, current: str | None) -> None:
+    """Check a search path that the consumer's ``database`` sets itself. The startup checks see only our connections."""
+    finding = search_path_finding(current, "consumer", is_schema_set=has_schema(settings))
+    if finding.level != "ok":
+        log_finding(finding)
