@@ -6,12 +6,10 @@ import shlex
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
-from typing import Any
 
 import psycopg
 import pytest
 import redis
-from psycopg import sql
 
 import consumer.cli
 import outbox.cli
@@ -21,6 +19,7 @@ from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support import cached_cli
 from tests.support.snippets import shown
+from tests.support.stored_values import tables_containing
 from tests.support.waiting import eventually
 
 RETENTION = "docs/how-to/retention.md"
@@ -39,17 +38,6 @@ def run_command(line: str) -> None:
     program, *arguments = shlex.split(line.removeprefix("$ "))
     result = cached_cli.invoke({"outbox": outbox.cli.app, "consumer": consumer.cli.app}[program], arguments)
     assert result.exit_code == 0, result.output
-
-
-def tables_containing(connection: psycopg.Connection[Any], value: str) -> set[str]:
-    """Search every table, so that a new copy of the payload fails the test until the recipe covers it."""
-    tables = connection.execute(
-        "SELECT relname FROM pg_class "
-        "WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p') AND NOT relispartition"
-    ).fetchall()
-    query = sql.SQL("SELECT 1 FROM {} AS t WHERE t::text LIKE ANY (%s)")
-    patterns = [f"%{value}%", f"%{value.encode().hex()}%"]  # bytea is rendered as hex
-    return {name for (name,) in tables if connection.execute(query.format(sql.Identifier(name)), [patterns]).fetchone()}
 
 
 @pytest.mark.long
