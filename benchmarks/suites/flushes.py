@@ -7,6 +7,8 @@ flush. Each variant has its own database on the same server:
 * The control has a relay that cannot get the wake-up lock, so its producers never notify. It shares the cores and the
   flushes with them, and its seals have the same effects on ``commit_delay``.
 * The last has an ordinary relay, which is idle and holds the lock when the producers start.
+
+In the last rows, each variant has four databases like that one, and its producers are spread over them.
 """
 
 from __future__ import annotations
@@ -36,6 +38,8 @@ from outbox.postgres import schema
 POSTGRES_SETTINGS = {"commit_siblings": "0", "autovacuum": "off"}
 _FLUSH_MS = (1, 4, 8)
 _PRODUCERS = (1, 2, 4, 16)
+#: For each number of outboxes, the flush times and the numbers of producers.
+_LOADS = {1: (_FLUSH_MS, _PRODUCERS), 4: ((8,), (4, 16))}
 #: Time for the relay to notice the load, and for the commits that have already notified to finish.
 _WARMUP_SECONDS = 0.4
 _MEASURED_SECONDS = 1.0
@@ -45,7 +49,7 @@ _DENY_WAKE_UP_LOCK = "SELECT pg_advisory_lock_shared(hashtextextended('public', 
 
 @dataclass(frozen=True)
 class _Variant:
-    """`name` is also that of the database. `role` is as in `Bench.measure`."""
+    """`role` is as in `Bench.measure`."""
 
     name: str
     role: str
@@ -62,26 +66,47 @@ def run(bench: Bench) -> None:
     Raises:
         Unavailable: A relay did not publish every event.
     """
-    with ExitStack() as stack:
-        admin = stack.enter_context(psycopg.connect(bench.postgres, autocommit=True))
-        connections = {variant: stack.enter_context(_deploy(bench, admin, variant)) for variant in _VARIANTS}
-        for flush_ms, producers in itertools.product(_FLUSH_MS, _PRODUCERS):
-            admin.execute(sql.SQL("ALTER SYSTEM SET commit_delay = {}").format(1000 * flush_ms))
-            admin.execute("SELECT pg_reload_conf()")
-            load = f"{flush_ms} ms, {producers} {'producer' if producers == 1 else 'producers'}"
-            for variant in bench.order(_VARIANTS):
-                _measure(bench, f"{load}: {variant.name}", variant.role, connections[variant][:producers])
+    with psycopg.connect(bench.postgres, autocommit=True) as admin:
+        for outboxes, (flush_times, producer_counts) in _LOADS.items():
+            with ExitStack() as stack:
+                connections = {variant: _deploy_all(stack, bench, admin, variant, outboxes) for variant in _VARIANTS}
+                for flush_ms, producers in itertools.product(flush_times, producer_counts):
+                    _delay_flushes(admin, flush_ms)
+                    load = f"{flush_ms} ms, {producers} {'producer' if producers == 1 else 'producers'}"
+                    if outboxes > 1:
+                        load += f", {outboxes} outboxes"
+                    for variant in bench.order(_VARIANTS):
+                        _measure(bench, f"{load}: {variant.name}", variant.role, connections[variant][:producers])
+                _delay_flushes(admin, 0)
+
+
+def _delay_flushes(admin: psycopg.Connection[Any], milliseconds: int) -> None:
+    admin.execute(sql.SQL("ALTER SYSTEM SET commit_delay = {}").format(1000 * milliseconds))
+    admin.execute("SELECT pg_reload_conf()")
+
+
+def _deploy_all(
+    stack: ExitStack, bench: Bench, admin: psycopg.Connection[Any], variant: _Variant, outboxes: int
+) -> list[psycopg.Connection[Any]]:
+    """Return a connection for each producer. Consecutive connections are to different outboxes."""
+    deployments = []
+    for number in range(outboxes):
+        name = f"{variant.name}_{number}_of_{outboxes}"
+        deployments.append(stack.enter_context(_deploy(bench, admin, variant, name, max(_PRODUCERS) // outboxes)))
+    return list(itertools.chain.from_iterable(zip(*deployments, strict=True)))
 
 
 @contextmanager
-def _deploy(bench: Bench, admin: psycopg.Connection[Any], variant: _Variant) -> Iterator[list[psycopg.Connection[Any]]]:
-    """Create the variant's database, run its relay if it has one, and yield a connection for each producer."""
+def _deploy(
+    bench: Bench, admin: psycopg.Connection[Any], variant: _Variant, name: str, producers: int
+) -> Iterator[list[psycopg.Connection[Any]]]:
+    """Create a database, run its relay if the variant has one, and yield a connection for each producer."""
     server = conninfo_to_dict(bench.postgres)
-    url = f"postgresql://{server['user']}@{server['host']}:{server['port']}/{variant.name}"
-    admin.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(variant.name)))
+    url = f"postgresql://{server['user']}@{server['host']}:{server['port']}/{name}"
+    admin.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
     schema.upgrade(url, "outbox")
     with ExitStack() as stack:
-        connections = [stack.enter_context(psycopg.connect(url)) for _ in range(max(_PRODUCERS))]
+        connections = [stack.enter_context(psycopg.connect(url)) for _ in range(producers)]
         for connection in connections:
             _commit_event(connection)
         if variant is _BASELINE:
@@ -91,7 +116,7 @@ def _deploy(bench: Bench, admin: psycopg.Connection[Any], variant: _Variant) -> 
         db = stack.enter_context(psycopg.connect(url, autocommit=True))
         if variant is _CONTROL:
             db.execute(_DENY_WAKE_UP_LOCK)
-        prefix = f"{variant.name}:"
+        prefix = f"{name}:"
         stack.enter_context(running("outbox relay", OURS.environment(url, bench.valkey, OUTBOX_KEY_PREFIX=prefix)))
         _wait_until_published(db, bench.valkey, prefix)
         yield connections
