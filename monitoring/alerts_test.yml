@@ -1,4 +1,5 @@
 # promtool test rules monitoring/alerts_test.yml
+# tests/outbox/metrics/test_alert_services.py repeats these tests with a second service.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
@@ -8,6 +9,10 @@ tests:
     input_series:
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="a"}', values: '0x60'}
       - {series: 'outbox_relay_standing_by{job="outbox-relay", instance="b"}', values: '1x60'}
+      - {series: 'outbox_identity_info{job="outbox-relay", instance="a", identity="1"}', values: '1x60'}
+      - {series: 'outbox_identity_info{job="outbox-relay", instance="b", identity="1"}', values: '1x60'}
+      - {series: 'outbox_problems{code="consumer-retrying", level="warning", consumer="wallet"}', values: '1x60'}
+      - {series: 'outbox_problems{code="consumer-failing", level="error", consumer="wallet"}', values: '_x57 1 1 1'}  # a short outage
       - {series: 'outbox_relay_lost_events_total{stream="payments"}', values: '0x60'}
       - {series: 'outbox_redis_loss_seconds{recovery="complete"}', values: '7200+60x60'}
       - {series: 'outbox_server_up{server="redis"}', values: '1x60'}
@@ -37,6 +42,7 @@ tests:
       - {eval_time: 1h, alertname: OutboxStreamPaused}
       - {eval_time: 1h, alertname: OutboxGroupStill}
       - {eval_time: 1h, alertname: OutboxGroupBehind}
+      - {eval_time: 1h, alertname: OutboxConsumerFailing}
       - {eval_time: 1h, alertname: OutboxConsumerPaused}
       - {eval_time: 1h, alertname: OutboxOperatorPause}
       - {eval_time: 1h, alertname: OutboxDeadLetters}
@@ -44,8 +50,9 @@ tests:
       - {eval_time: 1h, alertname: OutboxScheduleOverdue}
       - {eval_time: 1h, alertname: OutboxRedisMemory}
       - {eval_time: 1h, alertname: OutboxOldTransaction}
+      - {eval_time: 1h, alertname: OutboxStatusError}
 
-  - name: a stopped consumer with dead letters, and no relay
+  - name: a stopped consumer with dead letters
     interval: 1m
     input_series:
       # Two relays report the same group.
@@ -75,13 +82,65 @@ tests:
             exp_annotations:
               summary: Consumer wallet has dead letters in topic payments
               description: 3 events were not applied and will not be retried automatically. Requeue or discard them.
-      - eval_time: 20m
+
+  - name: no relay has ever run
+    interval: 1m
+    input_series: []
+    alert_rule_test:
+      - eval_time: 3m
         alertname: OutboxRelayMissing
         exp_alerts:
-          - exp_labels: {severity: critical}
+          - &no_relay
+            exp_labels: {severity: critical}
             exp_annotations:
               summary: No relay is running
               description: Recorded events are not being published. Start a relay.
+
+  - name: the last relay stops
+    interval: 1m
+    input_series:
+      - {series: 'outbox_relay_standing_by{instance="a"}', values: '0x5 stale'}
+      - {series: 'outbox_relay_standing_by{instance="b"}', values: '1x5 0x4 stale'}
+      - {series: 'outbox_identity_info{instance="a", identity="1"}', values: '1x5 stale'}
+      - {series: 'outbox_identity_info{instance="b", identity="1"}', values: '1x10 stale'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: OutboxRelayMissing}
+      - {eval_time: 14m, alertname: OutboxRelayMissing, exp_alerts: [*no_relay]}
+
+  - name: a relay that cannot reach PostgreSQL is not missing
+    interval: 1m
+    input_series:
+      - {series: 'outbox_relay_standing_by{instance="a"}', values: '0x20'}
+      - {series: 'outbox_identity_info{instance="a", identity="1"}', values: '1x5 stale'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: OutboxRelayMissing}
+
+  - name: endless retries, and errors without an alert of their own
+    interval: 1m
+    input_series:
+      - {series: 'outbox_problems{code="consumer-failing", level="error", consumer="wallet", instance="a"}', values: '1x10'}
+      - {series: 'outbox_problems{code="consumer-failing", level="error", consumer="wallet", instance="b"}', values: '1x10'}
+      - {series: 'outbox_problems{code="consumer-outdated", level="error", consumer="audit"}', values: '2x10'}
+      - {series: 'outbox_problems{code="table-unrecorded", level="error"}', values: '1x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: OutboxConsumerFailing
+        exp_alerts:
+          - exp_labels: {severity: critical, consumer: wallet}
+            exp_annotations:
+              summary: Consumer wallet keeps failing
+              description: "Its events or jobs are being retried without success. To see the errors, run: consumer waiting wallet"
+      - eval_time: 6m
+        alertname: OutboxStatusError
+        exp_alerts:
+          - exp_labels: {severity: critical, code: consumer-outdated, consumer: audit}
+            exp_annotations:
+              summary: The status reports consumer-outdated for consumer audit
+              description: "To see the problem and its remedy, run: outbox status"
+          - exp_labels: {severity: critical, code: table-unrecorded}
+            exp_annotations:
+              summary: The status reports table-unrecorded
+              description: "To see the problem and its remedy, run: outbox status"
 
   - name: a slow consumer is lagging but not stalled
     interval: 1m
@@ -101,6 +160,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'outbox_group_unacknowledged_seconds{topic="payments", group="wallet"}', values: '0+60x30'}
+      - {series: 'outbox_problems{code="operator-pause", level="warning", consumer="wallet"}', values: '1x30'}
       - {series: 'outbox_consumer_operator_pause_seconds{consumer="wallet", instance="a"}', values: '0+60x30'}
       - {series: 'outbox_consumer_operator_pause_seconds{consumer="wallet", instance="b"}', values: '0+60x30'}
       - {series: 'outbox_consumer_operator_pause_seconds{consumer="audit", instance="a"}', values: '0x30'}
@@ -121,9 +181,9 @@ tests:
       - {series: 'outbox_schedule_overdue_seconds{consumer="reports", type="invoice", instance="a"}', values: '0+60x10'}
       - {series: 'outbox_schedule_overdue_seconds{consumer="reports", type="invoice", instance="b"}', values: '0+60x10'}
       - {series: 'outbox_schedule_overdue_seconds{consumer="mailer", type="digest", instance="a"}', values: '0+60x10'}
-      - {series: 'outbox_consumer_paused{consumer="mailer", reason="waiting", instance="c"}', values: '0x10'}
+      - {series: 'outbox_problems{code="schedule-overdue", level="error", consumer="reports", instance="a"}', values: '_ _ 1x8'}
+      - {series: 'outbox_problems{code="schedule-overdue", level="warning", consumer="mailer", instance="a"}', values: '_ _ 1x8'}
       - {series: 'outbox_schedule_overdue_seconds{consumer="crm", type="sync", instance="a"}', values: '3600+60x10'}
-      - {series: 'outbox_consumer_paused{consumer="crm", reason="waiting", instance="d"}', values: '0x10'}
     alert_rule_test:
       - eval_time: 5m
         alertname: OutboxScheduleOverdue
@@ -141,8 +201,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'outbox_server_up{server="redis", instance="a"}', values: '0x20'}
-      - {series: 'outbox_server_up{server="postgresql", instance="a"}', values: '0x20'}
-      - {series: 'outbox_server_up{server="postgresql", instance="b"}', values: '1x20'}  # reachable from one instance
+      - {series: 'outbox_server_up{server="postgresql", instance="a"}', values: '1x11 0x8'}  # briefly, and from one instance
+      - {series: 'outbox_server_up{server="postgresql", instance="b"}', values: '1x20'}
       - {series: 'outbox_loop_stands_still{job="outbox-consumer", instance="a", loop="worker-0"}', values: '1x20'}
       - {series: 'outbox_loop_operation_seconds{job="outbox-consumer", instance="a", loop="worker-0"}', values: '0+60x20'}
       - {series: 'outbox_backlog_seconds{topic="payments"}', values: '0+60x20'}
@@ -167,7 +227,7 @@ tests:
           - exp_labels: {severity: critical, server: redis}
             exp_annotations:
               summary: redis is unavailable
-              description: No relay or consumer can reach the server. No events are lost; processing resumes when it recovers.
+              description: Relays or consumers cannot reach the server. No events are lost; processing resumes when it recovers.
       - eval_time: 15m
         alertname: OutboxLoopStandsStill
         exp_alerts:

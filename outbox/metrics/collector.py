@@ -1,7 +1,7 @@
 """The Prometheus collector, which combines measurements, loop health and server gauges.
 
 Each label has at most `MAX_LABEL_VALUES` values; further values are aggregated as ``other``. Labels never contain
-IDs or process names, so restarts create no new series. Series of deleted streams are removed.
+event IDs or process names, so restarts create no new series. Series of deleted streams are removed.
 """
 
 from __future__ import annotations

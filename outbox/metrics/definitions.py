@@ -211,6 +211,24 @@ METRICS: Final = (
         "The name of the outbox that this relay's series describe. Absent for an unnamed outbox.",
     ),
     Metric(
+        "outbox_identity_info",
+        "gauge",
+        ("identity",),
+        "1",
+        "state",
+        "The identity of this relay's outbox. It survives failovers and restores, and changes if the tables are"
+        " recreated.",
+    ),
+    Metric(
+        "outbox_problems",
+        "gauge",
+        ("code", "level", "consumer"),
+        "problems",
+        "both",
+        "Problems of outbox status, with its default thresholds; absent if there are none. level is error or warning."
+        " A relay reports those of its outbox, and a consumer those that its own tables show.",
+    ),
+    Metric(
         "outbox_server_up",
         "gauge",
         ("server",),
@@ -272,7 +290,8 @@ METRICS: Final = (
         ("topic", "group"),
         "seconds",
         "state",
-        "Time since a relay read the oldest unacknowledged event from the outbox.",
+        "Time since a relay read the oldest unacknowledged event from the outbox. For a queue, time that the oldest"
+        " due job has waited for a worker.",
     ),
     Metric(
         "outbox_group_pending_events",

@@ -7,17 +7,21 @@ with very many streams, the previous result is served.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
 import psycopg
 
 from outbox import clock, operations
+from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.loggers import Logger
 from outbox.operations.cache import BackgroundCache
 from outbox.operations.failures import describe_pause
+from outbox.operations.problems import consumer_problems, problems
+from outbox.operations.states import backlogs
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
 from outbox.transport import topic_of
@@ -64,7 +68,7 @@ class Gauges:
 
     Args:
         settings: With `RelaySettings`, all gauges are collected. With consumer settings, only server availability,
-            Redis memory use, dead letters and waiting events.
+            Redis memory use, dead letters, waiting events and the problems that the consumer tables show.
         consumer_schema: Schema of the consumer tables.
     """
 
@@ -102,10 +106,13 @@ class Gauges:
         is_redis_up, share = operations.redis_memory(self._settings)
         self._partial = _server_gauges(is_redis_up, share)
         if isinstance(self._settings, RelaySettings):
-            return _relay_gauges(operations.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS))
+            overview = operations.overview(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
+            return _relay_gauges(overview, self._settings.name)
         failures = operations.failure_counts(self._settings, self._consumer_schema, _DATABASE_TIMEOUT_SECONDS)
         values = _server_gauges(is_redis_up, share, is_database_up=True)
         _add_failures(values, failures)
+        for consumer in failures.consumers:
+            _add_problems(values, consumer_problems(consumer))
         return values
 
     def _log_once(self, problem: str) -> None:
@@ -128,16 +135,21 @@ def _server_gauges(
     return values
 
 
-def _relay_gauges(overview: operations.Overview) -> GaugeValues:
+def _relay_gauges(overview: operations.Overview, configured_name: str | None) -> GaugeValues:
     status = overview.status
     values = _server_gauges(status.redis_error is None, status.memory_share, is_database_up=True)
     values.streams = frozenset(stream.stream for stream in status.streams)
     _add_failures(values, overview.failures)
+    _add_problems(values, problems(overview))
     for topic, (events, seconds) in status.unsealed.items():
         values.add("outbox_backlog_events", (topic,), events)
         values.set_max("outbox_backlog_seconds", (topic,), seconds)
     for stream in status.streams:
         _add_stream(values, stream)
+    for backlog in backlogs(status):  # unlike a group's progress, a backlog omits the jobs that are not yet due
+        if backlog.consumer:
+            labels = (topic_of(backlog.stream), backlog.consumer)
+            values.set_max("outbox_group_unacknowledged_seconds", labels, backlog.seconds)
     for queue in status.queues or ():
         counts = queue.counts | {"orphaned": queue.orphaned}
         counts["running"] = max(0, counts.get("running", 0) - queue.orphaned)
@@ -157,6 +169,8 @@ def _relay_gauges(overview: operations.Overview) -> GaugeValues:
     values.add("outbox_relays", (), status.relays)
     if status.outbox:
         values.add("outbox_name_info", (status.outbox,), 1)
+    if status.outbox or not configured_name:  # storing the name can change the identity
+        values.add("outbox_identity_info", (overview.identity,), 1)
     return values
 
 
@@ -172,11 +186,15 @@ def _add_stream(values: GaugeValues, stream: operations.StreamStatus) -> None:
     for group in stream.groups:
         labels = (topic, group.name)
         values.add("outbox_group_unacknowledged_events", labels, group.unacknowledged)
-        values.set_max("outbox_group_unacknowledged_seconds", labels, group.unacknowledged_seconds)
         if group.there:
             values.add("outbox_group_pending_events", labels, group.pending)
             if not is_queue(topic):  # queues record when claims expire, not when they began
                 values.set_max("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
+
+
+def _add_problems(values: GaugeValues, findings: Iterable[Finding]) -> None:
+    for finding in findings:
+        values.add("outbox_problems", (finding.code, finding.level, finding.consumer or ""), 1)
 
 
 def _add_failures(values: GaugeValues, failures: operations.FailureCounts) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal
@@ -256,11 +256,13 @@ class FailureCounts:
     Attributes:
         readers: Registered (consumer, topic) pairs.
         dead, waiting: Counts by stream and consumer. None if the consumer tables are missing or inaccessible.
+        consumers: The consumers according to their tables. Only `failure_counts` reads them.
     """
 
     readers: list[tuple[str, str]]
     dead: Mapping[tuple[str, str], int] | None
     waiting: Mapping[tuple[str, str], int] | None
+    consumers: Sequence[ConsumerStatus] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,6 +275,7 @@ class Overview:
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
         sealed: Events per stream sealed after the batches given in `since`.
+        identity: See `EpochQueries.identity`. Empty without an outbox, and in `detailed_overview`.
     """
 
     status: Status
@@ -280,6 +283,7 @@ class Overview:
     table_bytes: Mapping[str, int]
     oldest_transaction_seconds: float
     sealed: Mapping[str, int] = field(default_factory=dict)
+    identity: str = ""
 
 
 @dataclass(frozen=True, slots=True)

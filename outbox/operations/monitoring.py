@@ -18,7 +18,7 @@ from outbox.operations.connections import (
     opened,
     opened_site,
 )
-from outbox.operations.consumer_status import count_workers, listed_workers, merge_consumers
+from outbox.operations.consumer_status import count_workers, listed_workers, merge_consumers, stored_consumers
 from outbox.operations.leftovers import current_counts, leftover_consumers, read_leftover_consumers
 from outbox.operations.models import FailureCounts, Overview
 from outbox.operations.states import ConsumerState, backlogs, consumer_states, state_without_outbox
@@ -50,10 +50,12 @@ def failure_counts(
     ):
         dead, waiting = count_failures(connection, consumer_schema)
         readers = _subscriptions(connection, consumer_schema)
+        stored = stored_consumers(connection, consumer_schema)
         names = {name for name, _ in readers} | {name for _, name in (*(dead or ()), *(waiting or ()))}
         leftovers = read_leftover_consumers(connection, consumer_schema, settings, names)
     readers = [(name, topic) for name, topic in readers if name not in leftovers]
-    return FailureCounts(readers, current_counts(dead, leftovers), current_counts(waiting, leftovers))
+    consumers = [each for name, each in stored.items() if name not in leftovers]
+    return FailureCounts(readers, current_counts(dead, leftovers), current_counts(waiting, leftovers), consumers)
 
 
 def _subscriptions(connection: Connection, schema: str, leftovers: Collection[str] = ()) -> list[tuple[str, str]]:
@@ -113,7 +115,7 @@ def _overview(site: Site, since: Mapping[str, int], *, with_foreign: bool) -> Ov
         parts = {(each.stream, since[each.stream], each.batch) for each in own}
         totals = store.batches.range_totals(connection, parts) if store else {}
     sealed = {stream: events for (stream, _, _), (events, _) in totals.items()}
-    return Overview(found, failures, sizes, oldest, sealed)
+    return Overview(found, failures, sizes, oldest, sealed, known.outbox.identity)
 
 
 def detailed_overview(

@@ -7,6 +7,7 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import psycopg
@@ -14,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy.orm import Session
 
-from consumer import Consumer, Envelope, Reject
+from consumer import Consumer, Envelope, Reject, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
@@ -23,6 +24,7 @@ from outbox import Event, Job, operations, record
 from outbox.embedded import ValkeyServer
 from outbox.embedded.system import random_free_port
 from outbox.metrics import Metrics, gauges
+from outbox.operations.problems import BY_HARM
 from outbox.postgres import connections
 from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router
@@ -35,13 +37,14 @@ Labels = frozenset[tuple[str, str]]
 
 #: The allowed labels and values. Any other might create a series per event, job, batch or process.
 BOUNDED = {
-    "code": set[str](),
+    "code": set(BY_HARM),
     "condition": {"backfilling", "stalled", "skipped", "expired"},
-    "consumer": {"wallet", "mailer", "ledger"},
+    "consumer": {"wallet", "mailer", "ledger", ""},
     "group": {"wallet", "mailer", "ledger"},
     "handler": {"paid", "send", "credited"},
     "kind": {"new", "again"},
     "le": {*map(str, LIMITS_SECONDS), "+Inf"},
+    "level": {"error", "warning"},
     "loop": {"relay", "worker-0", "worker-1"},
     "outcome": set(Outcome),
     "queue": {"mail"},
@@ -83,8 +86,9 @@ def series(exported: bytes) -> dict[tuple[str, Labels], float]:
 
 
 def unbounded(samples: Iterable[tuple[str, Labels]]) -> set[tuple[str, str, str]]:
-    """Return (metric, label, value) for each label value outside `BOUNDED`."""
-    return {(name, *label) for name, labels in samples for label in labels if label[1] not in BOUNDED.get(label[0], ())}
+    """Return (metric, label, value) for each label value outside `BOUNDED`. An outbox has one identity."""
+    used = {(name, *label) for name, labels in samples if name != "outbox_identity_info" for label in labels}
+    return {(name, label, text) for name, label, text in used if text not in BOUNDED.get(label, ())}
 
 
 def value(metrics: Metrics, name: str, **labels: str) -> float | None:
@@ -138,7 +142,8 @@ def test_restarts_and_events_create_no_new_series(harness: RelayHarness) -> None
             worker.close()
         if number in (2, restarts):
             relay.run_once()
-            samples.append(set(scraped(relays)) | set(scraped(workers)))
+            exported = set(scraped(relays)) | set(scraped(workers))
+            samples.append({each for each in exported if each[0] != "outbox_problems"})  # problems come and go
     assert unbounded(samples[1]) == set()
     assert samples[0] ^ samples[1] == set()
     assert value(workers, "outbox_consumer_deliveries_total", consumer="wallet", outcome="applied") == 50 * restarts
@@ -201,6 +206,61 @@ def test_dead_letters_and_backlogs_match_the_servers(harness: RelayHarness, capl
     consumer_metrics = Metrics(settings(harness))
     assert value(consumer_metrics, "outbox_dead_letters", consumer="ledger", topic="payments") == 3
     assert value(consumer_metrics, "outbox_waiting_events", consumer="ledger", topic="payments") == 0
+
+
+@pytest.mark.long
+def test_relay_and_consumer_export_endless_retries_as_a_problem(harness: RelayHarness) -> None:
+    retry = Retry(retry_on=(ConnectionError,), first_seconds=600)
+    wallet = Consumer("wallet", topics=["payments"], retry=retry)
+
+    @wallet.on("paid")
+    def charge(_event: Envelope, _session: Session) -> None:
+        raise ConnectionError("the bank is down")
+
+    exporters = (Metrics(harness.settings()), Metrics(settings(harness)))
+    failing = {"code": "consumer-failing", "level": "error", "consumer": "wallet"}
+    harness.write(10, topic="payments", type="paid")
+    drain(harness.relay())
+    assert [value(each, "outbox_problems", **failing) for each in exporters] == [None, None]
+
+    run_worker(wallet, harness)
+
+    assert [value(each, "outbox_problems", **failing) for each in exporters] == [1, 1]
+
+
+@pytest.mark.long
+def test_only_due_jobs_count_towards_the_lag_of_a_queue(harness: RelayHarness) -> None:
+    mailer = Consumer("mailer", queues=["mail"])
+    mailer.ignore("send")
+    metrics = Metrics(harness.settings())
+    relay = harness.relay(trim_seconds=0.001, check_seconds=0.001)
+    later = datetime.now(UTC) + timedelta(minutes=45)
+    with harness.db.transaction():
+        record(harness.db, Job(queue="mail", type="send", payload={}, run_at=later))
+    drain(relay)
+    run_worker(mailer, harness)
+    assert value(metrics, "outbox_group_unacknowledged_events", topic="queue/mail", group="mailer") == 1
+    assert value(metrics, "outbox_group_unacknowledged_seconds", topic="queue/mail", group="mailer") == 0
+
+    with harness.db.transaction():
+        record(harness.db, Job(queue="mail", type="send", payload={}))
+    drain(relay)
+
+    eventually(lambda: value(metrics, "outbox_group_unacknowledged_seconds", topic="queue/mail", group="mailer"))
+
+
+@pytest.mark.long
+def test_identity_is_exported_only_once_it_is_final(harness: RelayHarness) -> None:
+    def identities(metrics: Metrics) -> list[str]:
+        return [dict(labels)["identity"] for name, labels in scraped(metrics) if name == "outbox_identity_info"]
+
+    named = Metrics(harness.settings(name="eu"))
+    assert len(identities(Metrics(harness.settings()))) == 1
+    assert identities(named) == []
+
+    harness.relay(name="eu").run_once()
+
+    assert identities(named) == [harness.one("SELECT identity FROM public.outbox_name")]
 
 
 @pytest.mark.long
