@@ -72,22 +72,29 @@ class Fetcher:
         )
         self._scanner = self._sequencer or self._reclaimer
         self._turns = Turns(context.settings.concurrency)
-        self._reclaimed_from: set[str] = set()  # the sources of the last reclaimed page
         self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
-        self._redelivery_sources: list[Callable[[], list[Delivery]]] = [self._reclaim, self._lease]
+        self._redelivery_sources: list[Callable[[set[str]], list[Delivery]]] = [self._reclaim, self._lease]
         self._redeliveries_first = False
 
     def fetch(self, max_wait_seconds: float = math.inf) -> list[Delivery]:
-        """Fetch a page of new, reclaimed or due deliveries, in rotation, from the sources whose turn it is.
+        """Fetch a page for a pool of handlers, from the sources whose turn it is, or else from the next with work."""
+        self._turns.readmit_due()
+        while True:
+            spent = self._turns.spent
+            found = self._fetch(spent, max_wait_seconds)
+            if not found:
+                self._turns.readmit_next()
+            if found or not spent:
+                return found
 
-        If they have none, start the next round. Suspected poison messages run when there is no other work, or join the
-        rotation after half the claim period.
-        """
-        found = self.screen(self._fetch(max_wait_seconds))
-        if not found:
-            self._turns.start_round()
-        return found
+    @property
+    def has_spent_sources(self) -> bool:
+        return bool(self._turns.spent)
+
+    def fetch_out_of_turn(self) -> list[Delivery]:
+        """Fetch a page from all sources without blocking, for handlers that would otherwise stay idle."""
+        return self._fetch(set(), 0.0)
 
     def in_turn(self) -> list[Delivery]:
         """Return the fetched deliveries whose turn it is. They come either from Redis or from PostgreSQL."""
@@ -98,19 +105,22 @@ class Fetcher:
 
     def fetch_in_turn(self) -> list[Delivery]:
         """Fetch until `in_turn` has deliveries or no source has work. Those of a spent source wait, in their order."""
+        # Sources return only here, before a read. Otherwise two slow ones could alternate, and no other would be read.
+        self._turns.readmit_due()
         while True:
-            is_last = not self._turns.spent
             waiting = self._deliveries.of(FETCHED)
-            if bytes_of(waiting) >= READ_BYTES:
-                self._turns.start_round()
-            else:
-                found = self.fetch()
+            skipped = self._turns.spent | set(map(source_of, waiting))
+            if bytes_of(waiting) < READ_BYTES:
+                found = self._fetch(skipped, math.inf)
                 self._sizer.record_read(found)
                 # A suspect runs at once. The lock may outlast its suspect, so check that nothing is overtaken.
                 if found and self._suspect_lock.is_held and not waiting:
                     return found
+            if fetched := self.in_turn():
+                return fetched
+            self._turns.readmit_next()
             fetched = self.in_turn()
-            if fetched or is_last:
+            if fetched or not skipped:
                 return fetched
 
     def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
@@ -122,7 +132,14 @@ class Fetcher:
             return [delivery for delivery in found if delivery.stream not in unchecked]
         return found
 
-    def _fetch(self, max_wait_seconds: float) -> list[Delivery]:
+    def _fetch(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
+        return self.screen(self._next_page(spent, max_wait_seconds))
+
+    def _next_page(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
+        """Fetch new, reclaimed or due deliveries, in rotation, from the sources that are not `spent`.
+
+        Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
+        """
         if self._sequencer:
             self._sequencer.run_due()
         self._gaps.run_due()
@@ -132,21 +149,20 @@ class Fetcher:
             return self._next_suspect()
         self._suspect_ran = False
         self._redeliveries_first = not self._redeliveries_first
-        if self._redeliveries_first and (found := self._redeliver()):
+        if self._redeliveries_first and (found := self._redeliver(spent)):
             return found
         self._redeliveries_first = False
-        spent = self._turns.spent
         found = self._read(spent, 0.0 if spent else max_wait_seconds)
         self._idle = not found and spent <= {RETRIES}
         if self._idle:
             found = self._next_suspect()
-        if spent and not found:  # the round ends only if these have no work either
-            found = self._redeliver()
+        if spent and not found:  # a source returns early only if these have no work either
+            found = self._redeliver(spent)
         return found
 
-    def _redeliver(self) -> list[Delivery]:
+    def _redeliver(self, spent: set[str]) -> list[Delivery]:
         for fetch in tuple(self._redelivery_sources):
-            found = fetch()
+            found = fetch(spent)
             if found:  # the other one goes first next time
                 self._redelivery_sources.remove(fetch)
                 self._redelivery_sources.append(fetch)
@@ -199,18 +215,15 @@ class Fetcher:
         self._suspect_ran = True
         return self._reclaimer.next_suspect()
 
-    def _reclaim(self) -> list[Delivery]:
-        """Reclaim a page. A scan covers every topic, so it waits for the turn of those that it found last."""
-        if self._limits.too_many_retries or self._reclaimed_from & self._turns.spent:
+    def _reclaim(self, spent: set[str]) -> list[Delivery]:
+        if self._limits.too_many_retries:
             return []
-        found = self._scanner.reclaim()
-        self._reclaimed_from = set(map(source_of, found))
-        return found
+        return self._scanner.reclaim(spent)
 
-    def _lease(self) -> list[Delivery]:
+    def _lease(self, spent: set[str]) -> list[Delivery]:
         if self._ticker.run_due():
             self._retries.poll_soon(idle=True)
-        if RETRIES in self._turns.spent:
+        if RETRIES in spent:
             return []
         found = self._retries.lease(self._idle)
         self._deliveries.add(found)

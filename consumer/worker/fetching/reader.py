@@ -12,6 +12,7 @@ from consumer.worker.batch_size import FETCH_BYTES, BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.deliveries import PREFETCHED, Deliveries
 from consumer.worker.subscription import Subscription
+from outbox import clock
 from outbox.errors import GroupLost, NodeUnavailable, StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.transport import Delivery, decode_ahead
@@ -49,7 +50,7 @@ class DeliveryReader:
         self._failed_reads = 0
         # The starting points rotate, so that a read that stops early starves no stream or queue.
         self._next_stream = 0
-        self._next_queue = 0
+        self._queue_tried_at: dict[str, float] = {}  # by `clock.monotonic`; a position would skip those that sat out
         self._unfinished: list[_Read] = []  # the rest of the current round
 
     def read(self, streams: list[str], wait: float) -> list[Delivery]:
@@ -110,9 +111,8 @@ class DeliveryReader:
             self._stopping.wait(wait)
             return []
         if self._consumer.has_queues and self._sizer.count < len(streams):
-            for _ in streams:
-                queue = streams[self._next_queue % len(streams)]
-                self._next_queue += 1
+            for queue in sorted(streams, key=lambda each: self._queue_tried_at.get(each, 0.0)):
+                self._queue_tried_at[queue] = clock.monotonic()
                 found = self._transport.read(self._consumer.name, self._name, [queue], self._sizer.count, 0)
                 if found:
                     return found

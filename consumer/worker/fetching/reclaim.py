@@ -5,7 +5,7 @@ A claim expires when it is not renewed for ``CONSUMER_CLAIM_SECONDS``, by the Re
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
 from consumer.worker.batch_size import BatchSizer
@@ -15,7 +15,7 @@ from consumer.worker.deliveries import SUSPECT, Deliveries
 from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.scheduler import Timer
-from outbox.transport import Delivery
+from outbox.transport import Delivery, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of
 
 #: Delay between reclaim scans, as a multiple of the last scan's duration. It limits the load from long pending lists to
@@ -62,12 +62,15 @@ class Reclaimer:
         """Whether a suspected poison message has waited long enough to run although there is other work."""
         return self._next_suspect.is_due() and self._deliveries.has(SUSPECT)
 
-    def reclaim(self) -> list[Delivery]:
-        """Add abandoned deliveries, and return those that are not suspects. Does nothing while a suspect waits."""
+    def reclaim(self, spent: Collection[str] = ()) -> list[Delivery]:
+        """Add abandoned deliveries, and return those that are not suspects. Does nothing while a suspect waits.
+
+        The scan of the `spent` topics continues in a later call.
+        """
         if not (self._next_scan.is_due() and self._subscription.is_open) or self._deliveries.has(SUSPECT):
             return []
         self._subscription.retry_unreadable()
-        found = self._scan()
+        found = self._scan(spent)
         # The highest delivery count runs last, because the others may only have been fetched with that event.
         suspects = sorted((d for d in found if d.count > SUSPECT_AFTER), key=lambda delivery: delivery.count)
         if suspects:
@@ -90,14 +93,14 @@ class Reclaimer:
                 return first
             self._deliveries.forget(first)
 
-    def _scan(self) -> list[Delivery]:
+    def _scan(self, spent: Collection[str]) -> list[Delivery]:
         """Claim a page of each stream that the scan has not completed, up to READ_BYTES."""
         found = list[Delivery]()
         size = 0
         started = clock.monotonic()
         streams = [stream for stream in self._available() if self._cursors.get(stream, "") is not None]
         for stream in streams:
-            if size < READ_BYTES:
+            if size < READ_BYTES and topic_of(stream) not in spent:
                 cursor = self._cursors.get(stream)
                 claim = self._subscription.claim(stream, self._settings.claim_seconds, self._sizer.count, cursor)
                 self._cursors[stream] = claim.cursor if claim else None

@@ -24,7 +24,7 @@ from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.subscription import Subscription
 from outbox.errors import SettingsError
-from outbox.transport import Delivery, PendingEntry
+from outbox.transport import Delivery, PendingEntry, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of
 
 #: Maximum pending entries taken over per stream at a time.
@@ -125,8 +125,11 @@ class Sequencer:
             self._deliveries.release_unowned(out_of_order)
         return admitted
 
-    def reclaim(self) -> list[Delivery]:
-        """Return the blocked deliveries, or add and return the next pending entries, if either is due."""
+    def reclaim(self, spent: Collection[str] = ()) -> list[Delivery]:
+        """Return the blocked deliveries, or add and return the next pending entries, if either is due.
+
+        The entries of the `spent` topics are left for a later call.
+        """
         self.awaits_isolation = False
         unblocked = self._locked.unblock_due()
         if unblocked:
@@ -149,6 +152,8 @@ class Sequencer:
                 continue
             self._behind.add(stream)
             self._next_scan.trigger()
+            if topic_of(stream) in spent:
+                continue
             cursor = entries[start - 1].receipt if start else None
             count = _count_unsuspected(entries[start : start + self._sizer.count], owned[stream])
             if count:

@@ -35,6 +35,8 @@ _BUSY_READ_SECONDS = 0.02
 _WAIT_SECONDS = 0.1
 #: While the pool has work, results accumulate for this long and share their round trips.
 _ACCUMULATE_SECONDS = 0.01
+#: The slots that a source leaves to the others while it sits out. A full pool would stop the reading of their events.
+_RESERVED_SLOTS = 1
 
 
 class ConcurrentDispatcher(Dispatcher):
@@ -66,7 +68,10 @@ class ConcurrentDispatcher(Dispatcher):
         self._submit()
         self._release_surplus()
         has_room = self._fetch()
-        self._submit()
+        has_added_load = self._submit()
+        if not has_added_load and self._fetcher.has_spent_sources:
+            self._fetch(out_of_turn=True)
+            self._submit()
         is_full = bool(self._items) and not (has_room or self._finished)
         if is_full and self._pool.wait(_WAIT_SECONDS) and self._pool.ready >= self._concurrency / 2:
             self._stopping.wait(_ACCUMULATE_SECONDS)
@@ -110,8 +115,12 @@ class ConcurrentDispatcher(Dispatcher):
                 self._pool.abort()
             self._pool.close()
 
-    def _fetch(self) -> bool:
-        """Fetch one page if there is room. Return whether there is room for more."""
+    def _fetch(self, *, out_of_turn: bool = False) -> bool:
+        """Fetch one page if there is room. Return whether there is room for more.
+
+        Args:
+            out_of_turn: Include the sources that sit out, because the others' events need no further handler.
+        """
         if self._renewal.is_suspended:  # a fetch would renew the lanes, and take deliveries back from the other workers
             return False
         owned = self._deliveries.of(FETCHED, RUNNING)
@@ -130,11 +139,15 @@ class ConcurrentDispatcher(Dispatcher):
             if memory_room < room:
                 self._pool.set_aside_hot_keys(_HOT_KEY_SECONDS)
         room = min(room, memory_room, self._fetch_limit())
+        if out_of_turn:
+            room = min(room, slots - load - _RESERVED_SLOTS)
         if room <= 0:
             return False
         self._sizer.count = math.ceil(room / self._lanes)
-        max_wait_seconds = _BUSY_READ_SECONDS if owned else math.inf
-        found = self._fetcher.fetch(max_wait_seconds)
+        if out_of_turn:
+            found = self._fetcher.fetch_out_of_turn()
+        else:
+            found = self._fetcher.fetch(_BUSY_READ_SECONDS if owned else math.inf)
         if not leased(found):
             self._last_read = len(found)
         if found:
@@ -157,8 +170,11 @@ class ConcurrentDispatcher(Dispatcher):
             return seconds
         return seconds * parallelism.stretch
 
-    def _submit(self) -> None:
-        """Make the pool's waiting items match the owned deliveries, which may have been blocked or released."""
+    def _submit(self) -> bool:
+        """Make the pool's waiting items match the owned deliveries, which may have been blocked or released.
+
+        Returns whether that added to the pool's load.
+        """
         owned = {id(delivery): delivery for delivery in self._deliveries.of(FETCHED, RUNNING)}
         if id(self._suspect) not in owned:
             self._suspect = None
@@ -171,10 +187,11 @@ class ConcurrentDispatcher(Dispatcher):
             self._processor.skip_duplicates([item for item in items if item.needs_direct_call])
         self._items.update((id(item.delivery), item) for item in items)
         self._finished += [item for item in items if item.outcome]
-        if not self._stopping.is_set():
-            if owned:
-                self._renewal.start()
-            self._pool.submit((item for item in items if not item.outcome), self._suspect)
+        if self._stopping.is_set():
+            return False
+        if owned:
+            self._renewal.start()
+        return self._pool.submit((item for item in items if not item.outcome), self._suspect)
 
     def _without_running_jobs(self, items: list[Item]) -> list[Item]:
         """Delay a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""

@@ -36,43 +36,48 @@ def run(turns, delivery, seconds):
     turns.charge([Item(delivery, seconds=seconds)])
 
 
-def test_busy_sources_get_equal_time():
-    costs = {"imports": (IMPORT, 0.7), "payments": (PAYMENT, 0.02), RETRIES: (RETRY, 30.0)}
-    turns = Turns(1)
-    used = dict.fromkeys(costs, 0.0)
-    while used[RETRIES] < 100:
-        for source in costs.keys() - turns.spent:
-            run(turns, *costs[source])
-            used[source] += costs[source][1]
-        if turns.spent == costs.keys():
-            turns.start_round()
-    assert used == pytest.approx({"imports": 90, "payments": 90, RETRIES: 120}, abs=1)
-
-
-def test_source_without_work_saves_no_time():
-    turns = Turns(1)
-    for _ in range(100):
-        run(turns, IMPORT, 1)
-        turns.start_round()
-    assert turns.spent == set()
-    run(turns, PAYMENT, 1)
-    assert turns.spent == {"payments"}
+@pytest.fixture
+def now(monkeypatch):
+    now = SimpleNamespace(seconds=0.0)
+    monkeypatch.setattr("consumer.worker.fetching.turns.clock", SimpleNamespace(monotonic=lambda: now.seconds))
+    return now
 
 
 @pytest.mark.parametrize(
     ("concurrency", "durations", "absence"),
-    [(1, [3600], 30), (20, [3600], 30), (1, [9] * 400, 30), (20, [10] * 20, 200)],
-    ids=["long job", "long job beside free handlers", "long batch", "concurrent calls"],
+    [(1, [0.5], 0.5), (1, [0.1] * 3, 0.3), (1, [3600], 0.75), (20, [0.5], 0.5), (20, [0.1] * 60, 0.3)],
+    ids=["one call", "several calls", "long job", "beside free handlers", "concurrent calls"],
 )
-def test_source_sits_out_for_at_most_30_seconds_per_call(concurrency, durations, absence):
+def test_source_sits_out_for_as_long_as_it_ran_up_to_a_limit(now, concurrency, durations, absence):
     turns = Turns(concurrency)
-    for seconds in durations:
-        run(turns, RETRY, seconds)
-    for _ in range(absence):
-        assert RETRIES in turns.spent
-        run(turns, PAYMENT, 1)
-        turns.start_round()
+    turns.charge([Item(RETRY, seconds=seconds) for seconds in durations])
+    now.seconds = absence - 0.01
+    run(turns, RETRY, 10)  # a call that was still running
+    turns.readmit_due()
+    assert turns.spent == {RETRIES}
+    now.seconds = absence + 0.01
+    turns.readmit_due()
     assert turns.spent == set()
+
+
+def test_sources_return_early_in_the_order_in_which_they_are_due(now):
+    turns = Turns(1)
+    run(turns, IMPORT, 10)
+    run(turns, PAYMENT, 0.3)
+    turns.readmit_next()
+    assert turns.spent == {"imports"}
+    turns.readmit_next()
+    assert turns.spent == set()
+
+
+def test_source_without_work_starts_afresh():
+    turns = Turns(1)
+    run(turns, PAYMENT, 0.2)
+    turns.readmit_next()
+    run(turns, PAYMENT, 0.2)
+    assert turns.spent == set()
+    run(turns, PAYMENT, 0.2)
+    assert turns.spent == {"payments"}
 
 
 def add(harness, topic, type, numbers, key=None):
@@ -112,12 +117,12 @@ def start_slow_source(harness, source, order, wait, **options):
 @pytest.mark.core
 @pytest.mark.long
 @each_slow_source
-def test_quick_topic_gets_as_much_time_as_a_slow_call_took(harness, monkeypatch, source, order):
+def test_quick_topic_runs_while_a_slow_source_sits_out(harness, monkeypatch, source, order):
     calls = []
     skewed = SimpleNamespace(monotonic=lambda: clock.monotonic() + 1000 * len(calls))
     monkeypatch.setattr("consumer.processing.runner.clock", skewed)
     monkeypatch.setattr("consumer.worker.batch_size.clock", skewed)
-    monkeypatch.setattr("consumer.worker.fetching.turns._MAX_SECONDS", 1000)
+    monkeypatch.setattr("consumer.worker.fetching.turns._MAX_SIT_OUT_SECONDS", 1000)
     gate = harness.gate()
 
     def take_1000_seconds():
