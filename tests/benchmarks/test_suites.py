@@ -11,7 +11,20 @@ import pytest
 from benchmarks.harness import deployment, environments, pipeline
 from benchmarks.harness.measure import Bench
 from benchmarks.reporting import report
-from benchmarks.suites import consumer, flushes, growth, idle, jobs, outboxes, relay, sizing, steady, tables, writer
+from benchmarks.suites import (
+    bulk_memory,
+    consumer,
+    flushes,
+    growth,
+    idle,
+    jobs,
+    outboxes,
+    relay,
+    sizing,
+    steady,
+    tables,
+    writer,
+)
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.extended
@@ -127,8 +140,14 @@ def test_flushes_has_a_baseline_and_a_control_for_each_load(bench: Bench, monkey
     monkeypatch.setattr(flushes, "_MEASURED_SECONDS", 0.01)
     monkeypatch.setattr(deployment, "_TIMEOUT_SECONDS", 60)
     flushes.run(bench)
-    assert [measurement.role for measurement in bench.measurements] == ["baseline", "peer", ""] * 12
+    assert [measurement.role for measurement in bench.measurements] == ["baseline", "peer", ""] * 14
     assert_labels_match_recorded_results(bench, "flushes")
+
+
+def test_bulk_memory_measures_each_write_without_and_with_a_relay(bench: Bench) -> None:
+    kept = bulk_memory.measure(bench)
+    assert list(kept) == ["record", "outbox_record", "recorded table"]
+    assert all(min(pair) > 0 for pair in kept.values())
 
 
 def test_tables_compares_the_writes_and_seeds_a_copy(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
