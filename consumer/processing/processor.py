@@ -20,6 +20,7 @@ from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.processing.decoding import decode
 from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.processing.durability import Durability
+from consumer.processing.failures.login import LoginCheck
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter
@@ -98,6 +99,7 @@ class Processor:
         self.gateway = Gateway(engine, self._ledger)
         self._database: Database | None = None
         self._is_checked = consumer.database is None
+        self.login = LoginCheck(self._log_in, engine)
         self._transactions = self._new_transactions()
         self.direct = DirectCaller(consumer, self._exit_overdue, self._request, self._admit)
         self.reporter = Reporter(consumer, self._limits)
@@ -160,7 +162,14 @@ class Processor:
     ) -> None:
         """Like `run`. Detached items are removed from the list. After DatabaseUnavailable, pass the list again."""
         callbacks = Callbacks(
-            stopping, progress, self._starting, self._exit_overdue, self._call_directly, self._admit, self._announce
+            stopping=stopping,
+            progress=progress,
+            starting=self._starting,
+            overdue=self._exit_overdue,
+            call_directly=self._call_directly,
+            admit=self._admit,
+            announce=self._announce,
+            is_outage=self.login.explains,
         )
         runner = self._runner(items, self._transactions, callbacks)
         self._running = runner
@@ -231,8 +240,10 @@ class Processor:
         """Read and check the consumer's ``database``, once. Call it after the lifespan has started.
 
         Raises:
+            DatabaseUnavailable: See `LoginCheck.check`, which is repeated on each call.
             SettingsError: See `consumer.processing.joined.startup` and `JoinCheck`.
         """
+        self.login.check()
         if self._is_checked:
             return
         database = self._open_database()
@@ -257,6 +268,10 @@ class Processor:
             check_handlers(self._consumer, database)
             self._database = database
         return self._database
+
+    def _log_in(self) -> None:
+        if self._consumer.database is not None:
+            self._open_database().log_in()
 
     def _request(self) -> AbstractContextManager[object]:
         if self._consumer.database is None:

@@ -26,7 +26,7 @@ from consumer.processing.durability import Durability
 from consumer.processing.failures import errors
 from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter, has_log_records
-from consumer.processing.outcomes import APPLIED, DUPLICATE, LOCKED, READY, Item, Outcome
+from consumer.processing.outcomes import APPLIED, DUPLICATE, LOCKED, READY, Cause, Item, Outcome
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.processing.unit_queue import UnitQueue
@@ -60,6 +60,7 @@ class Callbacks:
             that a crash repeats at most one call.
         admit: Called with an item that `Item.needs_admission`, while no transaction is open.
         announce: Called with items whose outcome is durable and whose entries have receivers, likewise.
+        is_outage: Called with an item's error before it is recorded. If it returns True, no attempt is counted.
     """
 
     stopping: Callable[[], bool] = lambda: False
@@ -69,6 +70,7 @@ class Callbacks:
     call_directly: Callable[[Item], None] | None = None
     admit: Callable[[Item], object] = lambda _: None
     announce: Callable[[Sequence[Item]], None] = lambda _: None
+    is_outage: Callable[[BaseException], bool] = lambda _: False
 
 
 class UnitRunner:
@@ -118,9 +120,11 @@ class UnitRunner:
         """Run the next unit. Return whether another can follow at once, with no need for the barrier."""
         unit = self._queue.pop()
         started = clock.monotonic()
+        first = unit[0]
+        if first.failure and self._callbacks.is_outage(first.failure.error):
+            first.fail(first.failure.error, Cause.TRANSIENT)
         if self._may_start(unit):
             self._run_transaction(unit)
-        first = unit[0]
         self._latest = first.outcome
         if first.outcome and has_receivers(first):
             self._announce(unit)

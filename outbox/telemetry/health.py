@@ -89,6 +89,11 @@ class Heartbeat:
         struct.pack_into("d", self._memory, _LAST_FAILURE, clock.monotonic())
         self._write(_FAILURE_REASON, reason)
 
+    def record_stall(self, reason: str) -> None:
+        """Record a failed attempt that a restart may help. It is no heartbeat, so a loop that repeats it is stalled."""
+        self.exit_operation()
+        self._write(_FAILURE_REASON, reason)
+
     def enter_operation(self, operation: str, timeout_seconds: float) -> None:
         """Enter an operation that may run for `timeout_seconds` or the stall timeout, whichever is longer."""
         now = clock.monotonic()

@@ -40,6 +40,10 @@ class Database(ABC):
         """Take a connection. Raises the library's error if that fails."""
 
     @abstractmethod
+    def log_in(self) -> None:
+        """Open and close a new connection, since those in the pool may predate a change of password."""
+
+    @abstractmethod
     def lend(self, loan: Loan) -> Scope:
         """Return the context of a handler call."""
 

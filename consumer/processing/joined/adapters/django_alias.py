@@ -116,6 +116,13 @@ class DjangoDatabase(Database):
             raise
         return driver
 
+    def log_in(self) -> None:
+        wrapper: Any = connections[self._alias]
+        if pool := getattr(wrapper, "pool", None):  # psycopg's, which keeps the parameters that it was created with
+            psycopg.connect(pool.conninfo, **pool.kwargs).close()
+        else:
+            wrapper.get_new_connection(wrapper.get_connection_params()).close()
+
     def lend(self, loan: Loan) -> Scope:
         return _DjangoScope(connections[self._alias], loan)
 

@@ -106,8 +106,20 @@ class EngineDatabase(Database):
             return None
         if self.test_connection or not self._driver_class.is_postgresql:  # a copy would lack the test's data
             return None
-        pool_class: type[Pool] = type(pool)
-        return pool_class.recreate(pool)  # not the method that `DivertedPool` has set
+        return _copy_of(pool)
+
+    def log_in(self) -> None:
+        if self.is_async:
+            in_greenlet(self._log_in)
+        else:
+            self._log_in()
+
+    def _log_in(self) -> None:
+        pool = _copy_of(self.engine.pool)
+        try:
+            pool.connect().close()
+        finally:
+            pool.dispose()
 
     def lend(self, loan: Loan) -> Scope:
         pooled, autocommit = self._checked_out[loan.driver]
@@ -151,6 +163,10 @@ class EngineDatabase(Database):
     def close(self) -> None:
         if diverted := DivertedPool.of(self.engine.pool):
             diverted.close_loop_pool()
+
+
+def _copy_of(pool: Pool) -> Pool:
+    return type(pool).recreate(pool)  # not the method that `DivertedPool` has set
 
 
 def _ping(driver: type[Driver], do_ping: Callable[[Any], bool], connection: Any) -> bool:
