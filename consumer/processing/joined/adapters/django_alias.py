@@ -119,7 +119,7 @@ class DjangoDatabase(Database):
     def log_in(self) -> None:
         wrapper: Any = connections[self._alias]
         if pool := getattr(wrapper, "pool", None):  # psycopg's, which keeps the parameters that it was created with
-            psycopg.connect(pool.conninfo, **pool.kwargs).close()
+            pool.connection_class.connect(pool.conninfo, **pool.kwargs).close()
         else:
             wrapper.get_new_connection(wrapper.get_connection_params()).close()
 
