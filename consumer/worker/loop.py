@@ -21,6 +21,7 @@ from consumer.handlers import Consumer
 from consumer.ledger import Ledger
 from consumer.processing.aio.event_loop import HandlerLoop, selected_loop
 from consumer.processing.calls.lifespan import LifespanUser
+from consumer.processing.failures import login
 from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
@@ -342,7 +343,10 @@ class Worker:
 
     def _failed(self, error: BaseException) -> None:
         self.started.set()
-        self._state.heartbeat.record_failure(outage_reason(error))
+        if isinstance(error, login.LoginRejected):
+            self._state.heartbeat.record_stall(login.REASON)
+        else:
+            self._state.heartbeat.record_failure(outage_reason(error))
         # Query both servers in the next iteration, or an empty Redis read would appear to end a PostgreSQL outage.
         self._subscription.invalidate()
         self._limits.check_within(0)
@@ -350,8 +354,8 @@ class Worker:
     def run_once(self) -> Counter[Outcome]:
         """Process one fetch and return the counts by outcome.
 
-        The topics and the retries take turns, with equal shares of time. Blocks for at most ``block_seconds`` when
-        idle. With concurrency, handlers continue after the call, and a later call counts them.
+        The topics and the retries take turns. Blocks for at most ``block_seconds`` when idle. With concurrency,
+        handlers continue after the call, and a later call counts them.
 
         Raises:
             TransportError: Redis failed.
@@ -391,6 +395,7 @@ class Worker:
     def _suspend(self, error: Exception) -> None:
         """Start no handler until both servers are checked, because either may come back with an earlier state."""
         self._pace.wake()
+        self._processor.login.suspect(error)
         self._dispatcher.suspend(error)
         self._redis_unavailable = isinstance(error, TransportUnavailable)
         self._peers.read_soon()
