@@ -72,6 +72,7 @@ class Fetcher:
         )
         self._scanner = self._sequencer or self._reclaimer
         self._turns = Turns(context.settings.concurrency)
+        self._unscanned: set[str] = set()  # the topics that sat out at the last attempt to reclaim
         self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
         self._redelivery_sources: list[Callable[[set[str]], list[Delivery]]] = [self._reclaim, self._lease]
@@ -148,6 +149,9 @@ class Fetcher:
         if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
             return self._next_suspect()
         self._suspect_ran = False
+        # The rotation could reach the scan only while a topic sits out, so one that returns is scanned first.
+        if self._unscanned - spent and (found := self._reclaim(spent)):
+            return found
         self._redeliveries_first = not self._redeliveries_first
         if self._redeliveries_first and (found := self._redeliver(spent)):
             return found
@@ -216,6 +220,7 @@ class Fetcher:
         return self._reclaimer.next_suspect()
 
     def _reclaim(self, spent: set[str]) -> list[Delivery]:
+        self._unscanned = spent - {RETRIES}
         if self._limits.too_many_retries:
             return []
         return self._scanner.reclaim(spent)

@@ -56,6 +56,7 @@ class Work:
         seconds: The duration of a call. None if the consumer ignores the events.
         retry_seconds: If set, the first attempt fails, and a retry of this duration is due at once.
         is_urgent: On a queue, the jobs overtake the others.
+        is_abandoned: On a topic, another worker has read the events, and its claims have expired.
     """
 
     source: str
@@ -64,6 +65,7 @@ class Work:
     at: float = 0.0
     retry_seconds: float | None = None
     is_urgent: bool = False
+    is_abandoned: bool = False
 
 
 @dataclass(frozen=True)
@@ -137,7 +139,9 @@ class _Servers:
         while self.upcoming and self.upcoming[0].at <= self.time.now:
             work = self.upcoming.popleft()
             deliveries = [Delivery(work.source, self._register(work, work.at), {}) for _ in range(work.events)]
-            if work.is_urgent and self.is_queue:
+            if work.is_abandoned:
+                self.hand_back("", "", deliveries)
+            elif work.is_urgent and self.is_queue:
                 self.unread[work.source].extendleft(deliveries)
             else:
                 self.unread[work.source].extend(deliveries)

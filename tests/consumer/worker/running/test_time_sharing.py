@@ -136,7 +136,7 @@ def test_no_source_waits_long_and_no_slot_stays_empty(sources, concurrency, queu
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
 def test_ignored_backlog_does_not_stop_a_slow_topic(concurrency):
     mix = [Work("orders", 2 * concurrency, 2.0), Work("catalog", 6000, None)]
     calls = simulate(mix, concurrency=concurrency)
@@ -152,7 +152,7 @@ def test_long_job_does_not_stop_its_queue():
     assert urgent.start - report.end <= WAIT_SECONDS
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
+@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["slow", "failing"])
 def test_healthy_events_flow_between_slow_calls(kind, concurrency):
     """Each wave of slow calls is followed by half a second of healthy ones, even if ignored events lie among them."""
@@ -174,3 +174,10 @@ def test_released_slow_events_wait_for_their_turn():
     imports = [call for call in calls if call.source == "imports"]
     assert imports[-1].was_released
     assert last_payment.start < imports[6].start
+
+
+def test_abandoned_event_is_reclaimed_while_its_topic_alternates_with_retries():
+    abandoned = Work("orders", 1, 2.0, at=10, is_abandoned=True)
+    mix = [Work("imports", 40, QUICK_SECONDS, retry_seconds=2.0), Work("orders", 40, 2.0, at=1), abandoned]
+    orders = [call.work for call in simulate(mix, concurrency=1) if call.source == "orders"]
+    assert orders.index(abandoned) < 20
