@@ -12,10 +12,7 @@ from consumer.processing.joined.snapshots import Snapshot, snapshot
 
 
 class _StandIn:
-    """The base class of a stand-in, whose ``clear()`` also removes the hidden items.
-
-    The hidden items may be settings, so asking for one of them must not raise an exception.
-    """
+    """The base class of a stand-in, whose ``clear()`` also removes the hidden items."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self.hidden: Any = {}
@@ -26,28 +23,8 @@ class _StandIn:
         super().clear()  # type: ignore[misc]  # the container's
 
 
-class _CollectionStandIn(_StandIn):
-    """Still removes a hidden item by its value."""
-
-    def remove(self: Any, item: Any) -> None:
-        if item not in self and item in self.hidden:
-            self.hidden.remove(item)
-        else:
-            super().remove(item)  # type: ignore[misc]  # the container's
-
-
-class _SequenceStandIn(_CollectionStandIn):
-    """Continues with the hidden items if an index is out of range."""
-
-    def __getitem__(self: Any, index: Any) -> Any:
-        try:
-            return super().__getitem__(index)  # type: ignore[misc]  # the container's
-        except IndexError:
-            return [*self, *self.hidden][index]
-
-
 class _DictStandIn(_StandIn, dict[Any, Any]):
-    """Still finds a hidden entry by its key."""
+    """Still finds a hidden entry by its key, because the dictionary may hold settings."""
 
     def __contains__(self, key: object) -> bool:
         return super().__contains__(key) or key in self.hidden
@@ -83,10 +60,9 @@ class _DictStandIn(_StandIn, dict[Any, Any]):
 
 #: The class of each container's stand-in. Other subclasses have none, because filling one could have side effects.
 _CLASSES: dict[type, type] = {
-    **{kind: type(kind.__name__, (_SequenceStandIn, kind), {}) for kind in (list, deque)},
+    **{kind: type(kind.__name__, (_StandIn, kind), {}) for kind in (list, deque, set)},
     **{kind: type(kind.__name__, (_DictStandIn, kind), {}) for kind in (defaultdict, OrderedDict, Counter)},
     dict: _DictStandIn,
-    set: type("set", (_CollectionStandIn, set), {}),
 }
 
 

@@ -318,36 +318,6 @@ def test_listener_that_only_reads_changes_nothing(app, advice, read):
     assert advice() == []
 
 
-@pytest.mark.parametrize(
-    ("create", "use", "left"),
-    [
-        (list, lambda roles: roles[0], ["admin"]),
-        (deque, lambda roles: roles[-1], ["admin"]),
-        (dict.fromkeys, lambda roles: roles["admin"], ["admin"]),
-        (list, lambda roles: roles.remove("admin"), []),
-        (set, lambda roles: roles.remove("admin"), []),
-    ],
-    ids=["index", "last", "key", "remove_from_list", "remove_from_set"],
-)
-def test_rollback_listener_asks_for_a_setting_that_was_stored_late(app, create, use, left):
-    roles = create(["admin"])
-    seen = []
-
-    def work(_event):
-        with app.Session() as session:
-            listen(session, "after_commit", lambda _: None)
-            listen(session, "after_rollback", lambda _: seen.append(use(session.info["roles"])))
-            session.connection()
-            session.info["roles"] = roles
-            session.commit()
-            session.connection()
-            session.rollback()
-
-    assert app.run(work) == ["applied"]
-    assert seen == [use(create(["admin"]))]
-    assert list(roles) == left
-
-
 def test_commit_listener_gets_work_from_before_the_first_transaction(app):
     kept = []
     outcomes = commit_then_roll_back(
