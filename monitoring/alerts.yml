@@ -49,8 +49,10 @@ groups:
           description: "Relays or consumers cannot reach the server. No events are lost; processing resumes when it recovers."
 
       - alert: OutboxRelayMissing
-        # In order: a service had a relay within the last day; an outbox had one, and its service has the same labels as
-        # another; there is no relay at all. A relay that cannot report its identity may be any outbox's.
+        # The first clause finds a service that had a relay within the last day, and has none now.
+        # The second does the same by the outbox's identity, for services that have the same labels. It stays quiet
+        # while one of their relays cannot report its identity, because that relay may be the missing one.
+        # The third covers a site whose relay has never run.
         expr: |
           (
             group by (namespace, job, service, app_kubernetes_io_name) (last_over_time(outbox_relay_standing_by[1d]))

@@ -162,7 +162,7 @@ class Sleeper:
         self._key: int | None = None
         self._is_locked = False
         self._was_notified = False  # since the last sleep
-        self._was_woken = False  # a notification ended the last sleep
+        self._has_traffic = False  # a commit ended the last sleep
         self._queue_check = Timer()
         self._backoff = Timer()  # the lock is not taken until it is due
         self._pipe: _Pipe | None = None  # opened by the first wait, so that it belongs to the process that runs
@@ -177,10 +177,10 @@ class Sleeper:
 
         Returns at once after taking the lock, because a commit between the last poll and the lock sent no notification.
         """
-        if self.has_lock and self._was_woken and self._queue_check.is_due():
+        if self.has_lock and self._has_traffic and self._queue_check.is_due():
             self._release_if_commits_queue(connection)
         if self.has_lock:
-            self._was_woken = self._wait_for_commit(connection, notified_seconds)
+            self._has_traffic = self._wait_for_commit(connection, notified_seconds)
             return
         next_poll = clock.monotonic() + seconds
         self._is_locked = self._backoff.is_due() and self._acquire(connection)

@@ -4,7 +4,7 @@ In a direct call, a commit's listeners remove their work from ``session.info`` a
 handler they wait for the event's commit, so that work is still there when a later transaction is rolled back or closed.
 The listeners for that end cannot wait too, because the next transaction relies on what they discard. They therefore get
 stand-ins for the containers, without the items that committed transactions have added. Older items and other values may
-be settings, so they stay. Only the application knows which is which, so nothing here fails the event.
+be settings, so they stay. Only the application knows which is which, so a doubt causes at most a warning.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ def test_bulk_write_keeps_no_memory_per_event(harness, write):
     write(producer)
     [(contexts,)] = producer.execute(KEPT_CONTEXTS)
     producer.commit()
-    assert contexts < 10
+    assert 0 < contexts < 10, "the one notification keeps a context"
     assert harness.one("SELECT count(*) FROM public.outbox") == ROWS
     assert notifications(harness, heard) == 1
 

@@ -46,6 +46,18 @@ def test_missing_heartbeat_is_a_stall_in_every_state() -> None:
     assert status(heartbeat) == ("stands still", "Redis is unavailable")  # the loop has stopped retrying
 
 
+@pytest.mark.parametrize(("record", "state"), [("record_failure", "waits"), ("record_stall", "stands still")])
+def test_only_a_failure_that_a_restart_cannot_help_is_a_heartbeat(monkeypatch, record, state):
+    now = 1
+    monkeypatch.setattr("outbox.telemetry.health.clock", SimpleNamespace(monotonic=lambda: now))
+    heartbeat = Heartbeat()
+    heartbeat.start()
+    for _ in range(4):
+        now += 10
+        getattr(heartbeat, record)("rejected")
+    assert status(heartbeat, 30) == (state, "rejected")
+
+
 def test_operation_timeout_extends_the_stall_timeout() -> None:
     heartbeat = Heartbeat()
     heartbeat.start()
