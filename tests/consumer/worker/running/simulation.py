@@ -269,6 +269,14 @@ class _Processor(_Inert):
 @contextmanager
 def _simulated_time() -> Iterator[_Time]:
     time = _Time()
+    own_thread = threading.current_thread()
+    real_monotonic = clock.monotonic
+
+    def monotonic() -> float:
+        # The deadline thread outlives other tests. On this clock, it would sleep through their deadlines.
+        if threading.current_thread() is own_thread:
+            return time.now
+        return real_monotonic()
 
     def wait(pool: HandlerPool, seconds: float) -> bool:
         time.sleep(seconds, until=lambda: bool(pool._finished))
@@ -279,7 +287,7 @@ def _simulated_time() -> Iterator[_Time]:
 
     threads = _Inert(reserve=lambda *arguments: True, submit=time.spawn)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(clock, "monotonic", lambda: time.now)
+        patch.setattr(clock, "monotonic", monotonic)
         patch.setattr(HandlerPool, "wait", wait)
         patch.setattr("consumer.worker.running.pool.HandlerThreads", lambda: threads)
         patch.setattr("consumer.worker.running.pool._MAX_SPACING_SECONDS", 0.0)
