@@ -247,9 +247,9 @@ def _compare_with_environment(schema: str) -> None:
     configured = os.environ.get("OUTBOX_SCHEMA", "").strip().strip("\"'")
     if configured and configured != schema:
         _log.warning(
-            "OUTBOX_SCHEMA is %r, but events are being recorded in schema %r, where that relay will not find them; "
-            "record them with outbox.Writer(schema=%r), or run a relay for %r",
-            configured, schema, configured, schema, extra={"action": "schema_mismatch"},
+            "OUTBOX_SCHEMA is %r, but events are being recorded in schema %r, where that relay will not find them "
+            "and another environment's may; record them with outbox.Writer(schema=%r), unless that is intended",
+            configured, schema, configured, extra={"action": "schema_mismatch"},
         )  # fmt: skip
 
 
