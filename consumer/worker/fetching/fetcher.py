@@ -72,7 +72,7 @@ class Fetcher:
         )
         self._scanner = self._sequencer or self._reclaimer
         self._turns = Turns(context.settings.concurrency)
-        self._unscanned: set[str] = set()  # the topics that sat out at the last attempt to reclaim
+        self._unscanned: set[str] = set()  # the topics that were skipped at the last attempt to reclaim
         self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
         self._redelivery_sources: list[Callable[[set[str]], list[Delivery]]] = [self._reclaim, self._lease]
@@ -85,7 +85,7 @@ class Fetcher:
             spent = self._turns.spent
             found = self._fetch(spent, max_wait_seconds)
             if not found:
-                self._turns.readmit_next()
+                self._turns.start_round()
             if found or not spent:
                 return found
 
@@ -119,7 +119,7 @@ class Fetcher:
                     return found
             if fetched := self.in_turn():
                 return fetched
-            self._turns.readmit_next()
+            self._turns.start_round()
             fetched = self.in_turn()
             if fetched or not skipped:
                 return fetched
@@ -133,11 +133,11 @@ class Fetcher:
             return [delivery for delivery in found if delivery.stream not in unchecked]
         return found
 
-    def _fetch(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
-        return self.screen(self._next_page(spent, max_wait_seconds))
+    def _fetch(self, skipped: set[str], max_wait_seconds: float) -> list[Delivery]:
+        return self.screen(self._next_page(skipped, max_wait_seconds))
 
-    def _next_page(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
-        """Fetch new, reclaimed or due deliveries, in rotation, from the sources that are not `spent`.
+    def _next_page(self, skipped: set[str], max_wait_seconds: float) -> list[Delivery]:
+        """Fetch new, reclaimed or due deliveries, in rotation, from the sources that are not `skipped`.
 
         Suspected poison messages run when there is no other work, or join the rotation after half the claim period.
         """
@@ -149,24 +149,24 @@ class Fetcher:
         if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
             return self._next_suspect()
         self._suspect_ran = False
-        # The rotation could reach the scan only while a topic sits out, so one that returns is scanned first.
-        if self._unscanned - spent and (found := self._reclaim(spent)):
+        # Scan a topic as soon as it returns. Otherwise it might sit out whenever the rotation reaches the scan.
+        if self._unscanned - skipped and (found := self._reclaim(skipped)):
             return found
         self._redeliveries_first = not self._redeliveries_first
-        if self._redeliveries_first and (found := self._redeliver(spent)):
+        if self._redeliveries_first and (found := self._redeliver(skipped)):
             return found
         self._redeliveries_first = False
-        found = self._read(spent, 0.0 if spent else max_wait_seconds)
-        self._idle = not found and spent <= {RETRIES}
+        found = self._read(skipped, 0.0 if skipped else max_wait_seconds)
+        self._idle = not found and skipped <= {RETRIES}
         if self._idle:
             found = self._next_suspect()
-        if spent and not found:  # a source returns early only if these have no work either
-            found = self._redeliver(spent)
+        if skipped and not found:  # a source returns early only if these have no work either
+            found = self._redeliver(skipped)
         return found
 
-    def _redeliver(self, spent: set[str]) -> list[Delivery]:
+    def _redeliver(self, skipped: set[str]) -> list[Delivery]:
         for fetch in tuple(self._redelivery_sources):
-            found = fetch(spent)
+            found = fetch(skipped)
             if found:  # the other one goes first next time
                 self._redelivery_sources.remove(fetch)
                 self._redelivery_sources.append(fetch)
@@ -219,16 +219,16 @@ class Fetcher:
         self._suspect_ran = True
         return self._reclaimer.next_suspect()
 
-    def _reclaim(self, spent: set[str]) -> list[Delivery]:
-        self._unscanned = spent - {RETRIES}
+    def _reclaim(self, skipped: set[str]) -> list[Delivery]:
+        self._unscanned = skipped - {RETRIES}
         if self._limits.too_many_retries:
             return []
-        return self._scanner.reclaim(spent)
+        return self._scanner.reclaim(skipped)
 
-    def _lease(self, spent: set[str]) -> list[Delivery]:
+    def _lease(self, skipped: set[str]) -> list[Delivery]:
         if self._ticker.run_due():
             self._retries.poll_soon(idle=True)
-        if RETRIES in spent:
+        if RETRIES in skipped:
             return []
         found = self._retries.lease(self._idle)
         self._deliveries.add(found)
@@ -240,8 +240,8 @@ class Fetcher:
             return self._sequencer.select(available)
         return available
 
-    def _read(self, spent: set[str], max_wait_seconds: float) -> list[Delivery]:
-        """Read new deliveries of the topics that are not `spent`, blocking until other work is due.
+    def _read(self, skipped: set[str], max_wait_seconds: float) -> list[Delivery]:
+        """Read new deliveries of the topics that are not `skipped`, blocking until other work is due.
 
         If work is already due, do not block at all: Redis checks blocking timeouts only ten times per second.
         """
@@ -259,8 +259,8 @@ class Fetcher:
         if self._limits.too_many_retries:
             self._stopping.wait(max(0.001, wait))
             return []
-        streams = [stream for stream in self._readable() if topic_of(stream) not in spent]
-        if spent and not streams:
+        streams = [stream for stream in self._readable() if topic_of(stream) not in skipped]
+        if skipped and not streams:
             return []
         found = self._reader.read(streams, wait)
         if self._sequencer:

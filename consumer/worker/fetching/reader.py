@@ -48,9 +48,9 @@ class DeliveryReader:
         self._prefetch_error: Exception | None = None
         self._has_backlog = False  # the last read returned the full count
         self._failed_reads = 0
-        # The starting points rotate, so that a read that stops early starves no stream or queue.
+        # A read that stops early must starve no stream or queue, so the next one starts elsewhere.
         self._next_stream = 0
-        self._queue_tried_at: dict[str, float] = {}  # by `clock.monotonic`; a position would skip those that sat out
+        self._queue_tried_at: dict[str, float] = {}  # by `clock.monotonic`. The least recently tried comes first
         self._unfinished: list[_Read] = []  # the rest of the current round
 
     def read(self, streams: list[str], wait: float) -> list[Delivery]:

@@ -21,6 +21,8 @@ from outbox.transport.types import READ_BYTES, bytes_of
 #: Delay between reclaim scans, as a multiple of the last scan's duration. It limits the load from long pending lists to
 #: about 2% of the server's time.
 _SCAN_DELAY_FACTOR = 50.0
+#: The cursor of a stream whose scan has not begun.
+_START = ""
 
 
 class Reclaimer:
@@ -50,7 +52,7 @@ class Reclaimer:
         self._next_scan = context.pace.timer(rest_factor)
         self._next_suspect = Timer()
         self._cursors: dict[str, str | None] = {}  # None once the current scan has completed the stream
-        self._scan_seconds = 0.0  # spent in the current scan since it last found a delivery
+        self._scan_seconds = 0.0  # skipped in the current scan since it last found a delivery
 
     @property
     def due_at(self) -> float:
@@ -62,15 +64,16 @@ class Reclaimer:
         """Whether a suspected poison message has waited long enough to run although there is other work."""
         return self._next_suspect.is_due() and self._deliveries.has(SUSPECT)
 
-    def reclaim(self, spent: Collection[str] = ()) -> list[Delivery]:
+    def reclaim(self, skipped: Collection[str] = ()) -> list[Delivery]:
         """Add abandoned deliveries, and return those that are not suspects. Does nothing while a suspect waits.
 
-        The scan of the `spent` topics continues in a later call.
+        A scan ends without the `skipped` topics, so that they do not delay the next one. A later call scans them.
         """
-        if not (self._next_scan.is_due() and self._subscription.is_open) or self._deliveries.has(SUSPECT):
+        has_work = self._next_scan.is_due() or bool(self._cursors)
+        if not (has_work and self._subscription.is_open) or self._deliveries.has(SUSPECT):
             return []
         self._subscription.retry_unreadable()
-        found = self._scan(spent)
+        found = self._scan(skipped)
         # The highest delivery count runs last, because the others may only have been fetched with that event.
         suspects = sorted((d for d in found if d.count > SUSPECT_AFTER), key=lambda delivery: delivery.count)
         if suspects:
@@ -93,16 +96,19 @@ class Reclaimer:
                 return first
             self._deliveries.forget(first)
 
-    def _scan(self, spent: Collection[str]) -> list[Delivery]:
+    def _scan(self, skipped: Collection[str]) -> list[Delivery]:
         """Claim a page of each stream that the scan has not completed, up to READ_BYTES."""
         found = list[Delivery]()
         size = 0
         started = clock.monotonic()
-        streams = [stream for stream in self._available() if self._cursors.get(stream, "") is not None]
+        is_due = self._next_scan.is_due()
+        streams = [stream for stream in self._available() if is_due or stream in self._cursors]
         for stream in streams:
-            if size < READ_BYTES and topic_of(stream) not in spent:
-                cursor = self._cursors.get(stream)
-                claim = self._subscription.claim(stream, self._settings.claim_seconds, self._sizer.count, cursor)
+            cursor = self._cursors.setdefault(stream, _START)
+            if cursor is not None and size < READ_BYTES and topic_of(stream) not in skipped:
+                claim = self._subscription.claim(
+                    stream, self._settings.claim_seconds, self._sizer.count, cursor or None
+                )
                 self._cursors[stream] = claim.cursor if claim else None
                 if claim:
                     found += claim.deliveries
@@ -111,13 +117,18 @@ class Reclaimer:
             self._scan_seconds = 0.0
         else:
             self._scan_seconds = self._scan_seconds + clock.monotonic() - started
-        if all(self._cursors.get(stream, "") is None for stream in streams):
-            longest = max(self._settings.check_seconds, self._settings.claim_seconds / 4)
-            delay = min(max(self._settings.check_seconds, self._scan_seconds * _SCAN_DELAY_FACTOR), longest)
-            self._next_scan.reset(delay)
-            self._cursors = {}
-            self._scan_seconds = 0.0
+        unfinished = [stream for stream in streams if self._cursors[stream] is not None]
+        if all(topic_of(stream) in skipped for stream in unfinished):
+            self._cursors = {stream: self._cursors[stream] for stream in unfinished}
+            if is_due:
+                self._plan_next_scan()
         return found
+
+    def _plan_next_scan(self) -> None:
+        longest = max(self._settings.check_seconds, self._settings.claim_seconds / 4)
+        delay = min(max(self._settings.check_seconds, self._scan_seconds * _SCAN_DELAY_FACTOR), longest)
+        self._next_scan.reset(delay)
+        self._scan_seconds = 0.0
 
     def _recount(self, deliveries: list[Delivery]) -> list[Delivery]:
         return self._context.transport.recount(self._context.consumer.name, self._context.name, deliveries)

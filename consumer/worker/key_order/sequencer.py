@@ -125,10 +125,10 @@ class Sequencer:
             self._deliveries.release_unowned(out_of_order)
         return admitted
 
-    def reclaim(self, spent: Collection[str] = ()) -> list[Delivery]:
+    def reclaim(self, skipped: Collection[str] = ()) -> list[Delivery]:
         """Return the blocked deliveries, or add and return the next pending entries, if either is due.
 
-        The entries of the `spent` topics are left for a later call.
+        The entries of the `skipped` topics are left for a later call.
         """
         self.awaits_isolation = False
         unblocked = self._locked.unblock_due()
@@ -152,7 +152,7 @@ class Sequencer:
                 continue
             self._behind.add(stream)
             self._next_scan.trigger()
-            if topic_of(stream) in spent:
+            if topic_of(stream) in skipped:
                 continue
             cursor = entries[start - 1].receipt if start else None
             count = _count_unsuspected(entries[start : start + self._sizer.count], owned[stream])

@@ -116,7 +116,7 @@ def check_slots(calls, concurrency):
 SOURCES = st.tuples(
     st.sampled_from(["slow", "medium", "quick", "ignored", "failing", "prioritized"]),
     st.sampled_from([0.0, 0.5, 3.0]),
-    st.sampled_from([0.3, 2.0, 10.0, 60.0]),
+    st.sampled_from([0.3, 0.8, 2.0, 10.0, 60.0]),
 )
 
 
@@ -181,3 +181,21 @@ def test_abandoned_event_is_reclaimed_while_its_topic_alternates_with_retries():
     mix = [Work("imports", 40, QUICK_SECONDS, retry_seconds=2.0), Work("orders", 40, 2.0, at=1), abandoned]
     orders = [call.work for call in simulate(mix, concurrency=1) if call.source == "orders"]
     assert orders.index(abandoned) < 20
+
+
+@pytest.mark.parametrize("at", [5, pytest.param(20, marks=pytest.mark.long)])
+def test_slow_topic_does_not_delay_the_scan_of_another(at):
+    abandoned = Work("payments", 1, QUICK_SECONDS, at=at, is_abandoned=True)
+    mix = [Work("payments", 400, QUICK_SECONDS), Work("imports", 60, 0.8, at=3), abandoned]
+    [call] = [call for call in simulate(mix, concurrency=1) if call.work is abandoned]
+    assert call.start - at < 3
+
+
+@pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
+@pytest.mark.parametrize("slow_seconds", [0.3, 0.5])
+def test_quick_topic_keeps_a_fifth_of_the_slots_beside_short_slow_calls(slow_seconds, concurrency):
+    mix = [Work("imports", 12 * concurrency, slow_seconds), Work("payments", 500 * concurrency, 0.01)]
+    calls = simulate(mix, concurrency=concurrency)
+    end = max(call.end for call in calls if call.source == "imports")
+    payments = [call for call in calls if call.source == "payments" and call.start < end]
+    assert 0.01 * len(payments) >= end * concurrency / 5

@@ -44,36 +44,37 @@ def now(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("concurrency", "durations", "absence"),
-    [(1, [0.5], 0.5), (1, [0.1] * 3, 0.3), (1, [3600], 0.75), (20, [0.5], 0.5), (20, [0.1] * 60, 0.3)],
+    ("concurrency", "durations"),
+    [(1, [0.5]), (1, [0.1] * 3), (1, [3600]), (20, [0.5]), (20, [0.1] * 60)],
     ids=["one call", "several calls", "long job", "beside free handlers", "concurrent calls"],
 )
-def test_source_sits_out_for_as_long_as_it_ran_up_to_a_limit(now, concurrency, durations, absence):
+def test_source_sits_out_for_a_fixed_time(now, concurrency, durations):
     turns = Turns(concurrency)
     turns.charge([Item(RETRY, seconds=seconds) for seconds in durations])
-    now.seconds = absence - 0.01
+    now.seconds = 0.74
     run(turns, RETRY, 10)  # a call that was still running
     turns.readmit_due()
     assert turns.spent == {RETRIES}
-    now.seconds = absence + 0.01
+    now.seconds = 0.76
     turns.readmit_due()
     assert turns.spent == set()
 
 
-def test_sources_return_early_in_the_order_in_which_they_are_due(now):
+def test_source_with_the_shortest_turn_returns_early_first(now):
     turns = Turns(1)
     run(turns, IMPORT, 10)
+    now.seconds = 0.6
     run(turns, PAYMENT, 0.3)
-    turns.readmit_next()
+    turns.start_round()
     assert turns.spent == {"imports"}
-    turns.readmit_next()
+    turns.start_round()
     assert turns.spent == set()
 
 
 def test_source_without_work_starts_afresh():
     turns = Turns(1)
     run(turns, PAYMENT, 0.2)
-    turns.readmit_next()
+    turns.start_round()
     run(turns, PAYMENT, 0.2)
     assert turns.spent == set()
     run(turns, PAYMENT, 0.2)
@@ -122,7 +123,7 @@ def test_quick_topic_runs_while_a_slow_source_sits_out(harness, monkeypatch, sou
     skewed = SimpleNamespace(monotonic=lambda: clock.monotonic() + 1000 * len(calls))
     monkeypatch.setattr("consumer.processing.runner.clock", skewed)
     monkeypatch.setattr("consumer.worker.batch_size.clock", skewed)
-    monkeypatch.setattr("consumer.worker.fetching.turns._MAX_SIT_OUT_SECONDS", 1000)
+    monkeypatch.setattr("consumer.worker.fetching.turns._SIT_OUT_SECONDS", 1000)
     gate = harness.gate()
 
     def take_1000_seconds():
