@@ -159,6 +159,7 @@ def test_abandoned_lease_is_not_starved(
 ) -> None:
     """A killed process held the lease, and other retries are always due."""
     monkeypatch.setattr("consumer.worker.fetching.retries._SUSPECTS_SECONDS", 0.0)
+    monkeypatch.setattr("consumer.worker.fetching.retries._LEASE_SECONDS", 0.0)
     transport = MemoryTransport()
     broken = FailingHandler(ValueError())
     worker = start(fails(broken), transport, batch_size=2)
