@@ -83,8 +83,11 @@ class Sealer:
                 return page
             # The previous batch ended exactly at the end of the window.
             self.window = replace(self.window, prev=self.window.snap, open=False)
-        poll = windows.poll(connection, self.window, max_rows, max_bytes)
+        started = clock.monotonic()
+        poll = windows.poll(connection, self.window, max_rows, max_bytes, self._sleeper.wants_queue_length)
         self.window = poll.window
+        if poll.queued_commits is not None:
+            self._sleeper.record_queue_length(poll.queued_commits, clock.monotonic() - started)
         if poll.has_synchronous_standby or not poll.done:
             self._sleeper.release()
         return Page(poll.rows, poll.done)

@@ -151,7 +151,7 @@ class Sleeper:
     """Sleeps until a commit. Keeps the wake-up lock from one sleep to the next, until `release` or a disconnection.
 
     `Activity` knows only this outbox's load, but all databases of the server share NOTIFY's lock. After a notification,
-    the sleeper therefore asks the server whether commits queue for that lock.
+    the poll therefore also asks the server whether commits queue for that lock.
 
     Invariant: the relay waits for a notification only if it has held the lock since before its last poll.
     """
@@ -172,13 +172,23 @@ class Sleeper:
         """Whether producers notify this relay."""
         return self._is_locked and self._connection is not None and not self._connection.closed
 
+    @property
+    def wants_queue_length(self) -> bool:
+        """Whether the next poll should count the commits that wait for NOTIFY's lock."""
+        return self.has_lock and self._has_traffic and self._queue_check.is_due()
+
+    def record_queue_length(self, commits: int, poll_seconds: float) -> None:
+        """Plan the next count, and stop asking for notifications for a while if the commits queue."""
+        self._queue_check.reset(max(_RECENT_SECONDS, poll_seconds / _QUEUE_CHECK_FRACTION))
+        if commits >= _BUSY_QUEUE:
+            self._backoff.reset(_QUEUE_BACKOFF_SECONDS)
+            self.release()
+
     def sleep(self, connection: Connection, seconds: float, notified_seconds: float) -> None:
         """Wait as `Pause` describes, or until a stop request.
 
         Returns at once after taking the lock, because a commit between the last poll and the lock sent no notification.
         """
-        if self.has_lock and self._has_traffic and self._queue_check.is_due():
-            self._release_if_commits_queue(connection)
         if self.has_lock:
             self._has_traffic = self._wait_for_commit(connection, notified_seconds)
             return
@@ -211,15 +221,6 @@ class Sleeper:
             return False
         self._was_notified = False
         return wakeups.acquire(connection, self._key, _lock_timeout_seconds(self._context.settings))
-
-    def _release_if_commits_queue(self, connection: Connection) -> None:
-        started = clock.monotonic()
-        queued = wakeups.count_queued_commits(connection)
-        read_seconds = clock.monotonic() - started
-        self._queue_check.reset(max(_RECENT_SECONDS, read_seconds / _QUEUE_CHECK_FRACTION))
-        if queued >= _BUSY_QUEUE:
-            self._backoff.reset(_QUEUE_BACKOFF_SECONDS)
-            self.release()
 
     def _on_notification(self, _notification: Notify) -> None:
         """Record a notification that arrived with a statement's result. The last poll may have missed its commit."""

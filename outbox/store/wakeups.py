@@ -39,6 +39,11 @@ _RELEASE: Final = """
     RESET idle_in_transaction_session_timeout;
     RESET synchronous_commit
 """
+#: The commits, in every database of the server, that wait for NOTIFY's lock: the one on "database 0". Counting briefly
+#: blocks the lock manager. The function behind pg_locks is called directly, so that only one privilege is needed.
+QUEUED_COMMITS: Final = """(
+    SELECT count(*) FROM pg_lock_status()
+    WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = 0 AND NOT granted)"""
 
 
 def prepare_session(connection: Connection, schema: str) -> int | None:
@@ -89,19 +94,6 @@ def acquire(connection: Connection, key: int, timeout_seconds: float) -> bool:
 def release(connection: Connection) -> None:
     """Undo `acquire`."""
     connection.execute(_RELEASE, prepare=False)
-
-
-def count_queued_commits(connection: Connection) -> int:
-    """Count the commits, in every database of the server, that wait for NOTIFY's lock: the one on "database 0".
-
-    Briefly blocks the lock manager, for a time that grows with the number of locks. The function behind pg_locks is
-    called directly, so that only one privilege is needed.
-    """
-    [(queued,)] = connection.execute("""
-        SELECT count(*) FROM pg_lock_status()
-        WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = 0 AND NOT granted
-    """)
-    return int(queued)
 
 
 def read_notifications(connection: Connection) -> bool:

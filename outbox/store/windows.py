@@ -15,10 +15,12 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from typing import Final, NamedTuple
 
 from outbox.store.statements import DATA, POSITION, Connection, Queries, Row, fetch_rows
+from outbox.store.wakeups import QUEUED_COMMITS
 
 #: Maximum events that `WindowQueries.poll` fetches in a single statement.
 _SMALL_WINDOW: Final = 20
@@ -79,12 +81,14 @@ class Poll:
     Attributes:
         has_synchronous_standby: ``synchronous_standby_names`` is set. `outbox.store.wakeups` needs this before every
             seal, and reading it here saves a round trip.
+        queued_commits: The commits that wait for NOTIFY's lock, if they were counted. That saves a round trip too.
     """
 
     window: Window
     rows: list[Row]
     done: bool
     has_synchronous_standby: bool
+    queued_commits: int | None = None
 
 
 class WindowQueries(Queries):
@@ -124,12 +128,12 @@ class WindowQueries(Queries):
             return Window(prev=snap, snap=snap, after=window.after, open=False)
         return Window(prev=window.prev, snap=snap, after=low - 1, open=True)
 
-    def poll(self, connection: Connection, window: Window, max_rows: int, max_bytes: int) -> Poll:
+    def poll(
+        self, connection: Connection, window: Window, max_rows: int, max_bytes: int, count_queue: bool = False
+    ) -> Poll:
         """Combine `advance` and the first `page`. A small window takes a single statement, which reduces latency."""
         small_rows = min(_SMALL_WINDOW, max_rows)
-        fresh = fetch_rows(
-            connection,
-            self._sql("""
+        statement = """
             WITH fresh AS MATERIALIZED (
                 (SELECT * FROM {outbox}
                  WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
@@ -137,25 +141,28 @@ class WindowQueries(Queries):
                 UNION ALL
                 (SELECT * FROM {outbox} WHERE {committed_late} LIMIT %(small)s + 1)
             )
-            SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> ''
+            SELECT page.*, pg_current_snapshot()::text, current_setting('synchronous_standby_names') <> '', {queued}
             FROM (SELECT) AS always
                  LEFT JOIN (SELECT CASE WHEN octet_length(data) <= %(share)s THEN data END, {row} FROM fresh) page
                  ON true
             WHERE {fence}
-            """),
-            {"prev": window.prev, "small": _SMALL_WINDOW, "share": max_bytes // small_rows},
-        )
-        snap, has_standby = fresh[0][-2:]
+        """
+        # Two statements, because PostgreSQL also checks the privilege for a function that it does not call.
+        statement = statement.replace("{queued}", QUEUED_COMMITS if count_queue else "NULL")
+        parameters = {"prev": window.prev, "small": _SMALL_WINDOW, "share": max_bytes // small_rows}
+        fresh = fetch_rows(connection, self._sql(statement), parameters)
+        snap, has_standby, queued = fresh[0][-3:]
+        result = partial(Poll, has_synchronous_standby=has_standby, queued_commits=queued)
         if fresh[0][POSITION] is None:
             closed = Window(prev=snap, snap=snap, after=window.after, open=False)
-            return Poll(closed, rows=[], done=True, has_synchronous_standby=has_standby)
+            return result(closed, rows=[], done=True)
         if len(fresh) <= small_rows and _have_payloads(fresh):
             fresh.sort(key=itemgetter(POSITION))
             small = Window(prev=window.prev, snap=snap, after=fresh[0][POSITION] - 1, open=True)
-            return Poll(small, rows=fresh, done=True, has_synchronous_standby=has_standby)
+            return result(small, rows=fresh, done=True)
         large = self.advance(connection, window)
         page = self.page(connection, large, max_rows, max_bytes)
-        return Poll(large, rows=page.rows, done=page.done, has_synchronous_standby=has_standby)
+        return result(large, rows=page.rows, done=page.done)
 
     def page(self, connection: Connection, window: Window, max_rows: int, max_bytes: int) -> Page:
         """Return the next rows of an open window.

@@ -280,11 +280,11 @@ def polls_by_last_position() -> None:
         row = connection.execute("SELECT pg_current_snapshot()::text, max(position) FROM public.outbox").fetchone()
         return Window(BEGINNING, row[0], window.after, open=(row[1] or 0) > window.after)
 
-    def poll(self: WindowQueries, connection: Any, window: Window, *limits: int) -> Poll:
+    def poll(self: WindowQueries, connection: Any, window: Window, max_rows: int, max_bytes: int, *_: bool) -> Poll:
         window = advance(self, connection, window)
         if not window.open:
             return Poll(window, rows=[], done=True, has_synchronous_standby=False)
-        page = self.page(connection, window, *limits)
+        page = self.page(connection, window, max_rows, max_bytes)
         return Poll(window, rows=page.rows, done=page.done, has_synchronous_standby=False)
 
     _patch(WindowQueries, "advance", advance)

@@ -3,6 +3,7 @@
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -11,6 +12,7 @@ from outbox import Event, clock, record
 from outbox.postgres import schema as schemas
 from outbox.relay.sleep import Pause
 from outbox.store import wakeups
+from outbox.store.windows import WindowQueries
 from tests.outbox.relay.test_sleep import FOREVER, HOLDERS, INSERT, listener, locked, notifications
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
@@ -111,7 +113,7 @@ def wake(harness, relay):
     relay._sleep(Pause(0, 30))
 
 
-def keeps_lock(harness, relay):
+def takes_lock(harness, relay):
     relay._sleep(Pause(0, 0))
     assert relay._sleep_error is None
     return harness.one(HOLDERS) is not None
@@ -119,7 +121,10 @@ def keeps_lock(harness, relay):
 
 @contextmanager
 def queued_commits(url, count):
-    """Keep `count` commits waiting for NOTIFY's lock, whose holder waits for a standby that does not exist."""
+    """Keep `count` commits waiting for NOTIFY's lock.
+
+    Its holder waits for a standby that does not exist. A relay must not see that standby, or it releases its own lock.
+    """
 
     def notify():
         with psycopg.connect(url) as connection:
@@ -144,7 +149,11 @@ def queued_commits(url, count):
 
 
 @pytest.mark.long
-def test_relay_polls_for_a_while_if_commits_queue_in_another_database(own_postgres, redis_url, prefix, stepped):
+def test_relay_polls_for_a_while_if_commits_queue_in_another_database(
+    own_postgres, redis_url, prefix, stepped, monkeypatch
+):
+    poll = WindowQueries.poll
+    monkeypatch.setattr(WindowQueries, "poll", lambda *args: replace(poll(*args), has_synchronous_standby=False))
     url = own_postgres(settings={"synchronous_commit": "local"}).url
     schemas.upgrade(url, "outbox")
     other_url = psycopg.conninfo.make_conninfo(url, dbname="template1")
@@ -152,22 +161,24 @@ def test_relay_polls_for_a_while_if_commits_queue_in_another_database(own_postgr
         relay = locked(harness)
         wake(harness, relay)
         with queued_commits(other_url, 1):
-            assert keeps_lock(harness, relay), "one commit can wait by chance"
+            assert relay.run_once().published == 1
+            assert harness.one(HOLDERS), "one commit can wait by chance"
 
         wake(harness, relay)
         stepped.now += 0.11
         with queued_commits(other_url, 2):
-            assert not keeps_lock(harness, relay)
+            assert relay.run_once().published == 1
+            assert not harness.one(HOLDERS)
 
         connection = relay._context.connect()
         eventually(lambda: connection.execute("SHOW synchronous_standby_names").fetchone() == ("",))
         stepped.now += 1.9
-        assert not keeps_lock(harness, relay)
+        assert not takes_lock(harness, relay)
         harness.write()
         drain(relay)
         assert harness.ids() == harness.outbox()
         stepped.now += 0.11
-        assert keeps_lock(harness, relay)
+        assert takes_lock(harness, relay)
 
 
 @pytest.mark.long
@@ -175,23 +186,28 @@ def test_relay_polls_for_a_while_if_commits_queue_in_another_database(own_postgr
 def test_queue_is_read_only_after_notifications_and_at_a_bounded_rate(
     harness, monkeypatch, stepped, read_seconds, expected
 ):
+    poll = WindowQueries.poll
     reads = []
 
-    def read(_connection):
-        reads.append(stepped.now)
-        stepped.now += read_seconds
-        return 0
+    def timed_poll(*arguments):
+        result = poll(*arguments)
+        if result.queued_commits is not None:
+            reads.append(result.queued_commits)
+            stepped.now += read_seconds
+        return result
 
-    monkeypatch.setattr(wakeups, "count_queued_commits", read)
+    monkeypatch.setattr(WindowQueries, "poll", timed_poll)
     relay = locked(harness)
     for _ in range(3):
-        stepped.now += 60
-        assert keeps_lock(harness, relay)
+        stepped.now += 1
+        assert takes_lock(harness, relay)
+        relay.run_once()
     assert reads == []
 
     for _ in range(60):  # two seconds
         stepped.now += 0.034
         wake(harness, relay)
+        relay.run_once()
     assert len(reads) in expected
 
 
