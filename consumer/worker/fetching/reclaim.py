@@ -52,7 +52,7 @@ class Reclaimer:
         self._next_scan = context.pace.timer(rest_factor)
         self._next_suspect = Timer()
         self._cursors: dict[str, str | None] = {}  # None once the current scan has completed the stream
-        self._scan_seconds = 0.0  # skipped in the current scan since it last found a delivery
+        self._scan_seconds = 0.0  # spent in the current scan since it last found a delivery
 
     @property
     def due_at(self) -> float:
