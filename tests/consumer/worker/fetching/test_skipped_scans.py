@@ -1,0 +1,37 @@
+"""A reclaim scan ends without the topics that are skipped, and loses neither them nor its place in them."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from consumer.worker.fetching.reclaim import Reclaimer
+from outbox import clock
+from outbox.scheduler import Timer
+
+#: The cursor that follows each page of a stream's pending list.
+PAGES = {("imports", None): "5-0", ("imports", "5-0"): None, ("payments", None): None}
+
+
+def test_skipped_topic_continues_from_its_cursor_before_the_next_scan(monkeypatch):
+    monkeypatch.setattr(clock, "monotonic", lambda: 100.0)
+    claims = []
+
+    def claim(stream, _seconds, _count, cursor):
+        claims.append((stream, cursor))
+        return SimpleNamespace(deliveries=[], cursor=PAGES[stream, cursor])
+
+    context = Mock(settings=SimpleNamespace(claim_seconds=30, check_seconds=1))
+    context.pace.timer.return_value = Timer()
+    deliveries = Mock(has=lambda _state: False)
+    reclaimer = Reclaimer(context, Mock(claim=claim), Mock(), deliveries, lambda: ["imports", "payments"])
+
+    def scan(*skipped):
+        claims.clear()
+        reclaimer.reclaim(skipped)
+        return claims
+
+    assert scan() == [("imports", None), ("payments", None)]
+    assert scan("imports") == []
+    assert reclaimer.due_at == 101
+    assert scan() == [("imports", "5-0")]
+    assert scan() == []
+    assert reclaimer.due_at == 101
