@@ -430,7 +430,7 @@ def _remove_keys(url: str, pattern: str) -> None:
 
 # --- the running test ----------------------------------------------------------------------------------------------
 
-_running_test: FrameType | None = None  # read by outbox.postgres.running_test
+_running_test: FrameType | None = None  # read by outbox.test_runners.running_test
 
 
 @pytest.hookimpl(hookwrapper=True)

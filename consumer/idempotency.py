@@ -19,9 +19,9 @@ from consumer.ledger import sqlite_keys
 from outbox.envelope.validation import key_text
 from outbox.errors import InvalidKey
 from outbox.postgres import drivers
-from outbox.postgres.drivers import MissingTablesTranslator
-from outbox.postgres.running_test import running_test
+from outbox.postgres.schema import MissingTablesTranslator
 from outbox.settings import check_schema
+from outbox.test_runners.running_test import running_test
 from outbox.transport import CONSUMER_NAME
 
 if TYPE_CHECKING:

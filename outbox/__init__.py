@@ -3,8 +3,8 @@
 `writer` records an `envelope.Event` through `inserts`. `relay` reads events through `store` (SQL) and publishes them
 through `transport` (Redis).
 `operations`, `doctor`, `metrics` and `cli` are for operators, and reach the consumer through `extension`.
-`errors`, `defaults`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler`, `loggers`, `clock`, `posix` and `text`
-are shared with the consumer.
+`errors`, `defaults`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler`, `loggers`, `clock`, `posix`, `text`,
+`table_names` and `test_runners` are shared with the consumer.
 
 Applications also use `jobs`, `migrate`, `tables`, `testing` and the `embedded` servers. `commands`, `logs`, `replay`
 and `schema` re-export public names.

@@ -23,10 +23,11 @@ from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert
 from outbox.loggers import Logger
 from outbox.postgres import drivers
 from outbox.postgres.discarded import warn_if_discarded
-from outbox.postgres.drivers import MissingTablesTranslator, connection_of, interceptors
-from outbox.postgres.running_test import running_test
+from outbox.postgres.drivers import connection_of, interceptors
+from outbox.postgres.schema import MissingTablesTranslator
 from outbox.settings import check_schema
 from outbox.telemetry import tracing as otel
+from outbox.test_runners.running_test import running_test
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Insert

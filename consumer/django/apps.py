@@ -19,7 +19,7 @@ from consumer.django import configuration
 from consumer.django.checks import check_driver, check_setting
 from outbox.postgres import drivers
 from outbox.postgres import schema as schemas
-from outbox.postgres.django_flush import extend_flush_in_tests
+from outbox.test_runners.django_flush import extend_flush_in_tests
 
 
 class OutboxConfig(AppConfig):

@@ -6,8 +6,6 @@
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
 - `discarded`: The warning about events that a closed Session discards.
-- `django_flush`: Cleanup of our tables between Django's tests.
-- `running_test`: Detection of a running test.
 - `schema`: The migration runner and revision checks.
 - `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.

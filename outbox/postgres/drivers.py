@@ -14,9 +14,8 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from outbox.errors import NoTransaction, SettingsError
-from outbox.postgres import schema as schemas
-from outbox.postgres.django_flush import extend_flush_in_tests
-from outbox.postgres.running_test import running_test
+from outbox.test_runners.django_flush import extend_flush_in_tests
+from outbox.test_runners.running_test import running_test
 
 if TYPE_CHECKING:
     import sqlite3
@@ -92,7 +91,6 @@ class Interceptor(Protocol):
 interceptors: list[Interceptor] = []
 
 _T = TypeVar("_T")
-_NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 
 
 def connection_of(session: SyncCaller, function: str, *, autocommit: bool = False) -> Any:
@@ -309,28 +307,6 @@ def sqlstate(error: BaseException | None) -> str | None:
     """Return the SQLSTATE of any driver's error, which SQLAlchemy may have wrapped."""
     cause = getattr(error, "orig", None) if is_instance(error, "sqlalchemy.exc", "DBAPIError") else error
     return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
-
-
-class MissingTablesTranslator:
-    """Translate a missing-table error into one that names the migration command.
-
-    This is a class because a generator-based context manager costs ten times as much on the write path.
-
-    Raises:
-        SchemaError: The tables of `branch` do not exist.
-    """
-
-    __slots__ = ("branch", "schema")
-
-    def __init__(self, branch: schemas.Branch, schema: str) -> None:
-        self.branch, self.schema = branch, schema
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        if error is not None and sqlstate(error) in _NO_TABLE:
-            raise schemas.missing_tables_error(self.branch, self.schema) from error
 
 
 def _is_async(session: object) -> bool:

@@ -20,7 +20,9 @@ from psycopg import sql
 from outbox.errors import SchemaError
 from outbox.loggers import Logger
 from outbox.postgres import isolation
+from outbox.postgres.drivers import sqlstate
 from outbox.settings import check_schema
+from outbox.table_names import MANAGED_TABLES
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -39,6 +41,7 @@ LIMIT_IDLE_TIME: Final = "SET LOCAL idle_in_transaction_session_timeout = '5s'"
 CURRENT_SCHEMA: Final = "SELECT pg_catalog.current_schema()::text"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
+_NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 
 #: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
 _alembic_lock = threading.RLock()
@@ -122,9 +125,7 @@ def retry_while_locked(migrate: Callable[[], None], schema: str, command: str, w
 
 
 def _is_lock_timeout(error: BaseException) -> bool:
-    from outbox.postgres import drivers
-
-    return drivers.sqlstate(error) == psycopg.errors.LockNotAvailable.sqlstate
+    return sqlstate(error) == psycopg.errors.LockNotAvailable.sqlstate
 
 
 def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
@@ -307,6 +308,28 @@ def missing_tables_error(branch: Branch, schema: str) -> SchemaError:
     return SchemaError(f"schema {schema!r} has no {branch} tables; run: {_migrate_command(branch, schema)}")
 
 
+class MissingTablesTranslator:
+    """Translate a missing-table error into one that names the migration command.
+
+    This is a class because a generator-based context manager costs ten times as much on the write path.
+
+    Raises:
+        SchemaError: The tables of `branch` do not exist.
+    """
+
+    __slots__ = ("branch", "schema")
+
+    def __init__(self, branch: Branch, schema: str) -> None:
+        self.branch, self.schema = branch, schema
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if error is not None and sqlstate(error) in _NO_TABLE:
+            raise missing_tables_error(self.branch, self.schema) from error
+
+
 def _other_database_error(branch: Branch, schema: str) -> SchemaError:
     """Build the error for a schema that has only the other branch's tables. The doctor splits it at the semicolon."""
     command = _migrate_command(branch, schema)
@@ -344,14 +367,6 @@ def _migrate_command(branch: Branch, schema: str) -> str:
     return f"{branch} migrate" if schema == "public" else f"{branch} migrate --schema {schema!r}"
 
 
-_MANAGED_TABLES = re.compile(
-    r"outbox(_batch|_stream|_epoch|_group|_pause|_lease|_delayed|_name|_default|_schema_version|_\d+_\d+)?"
-    r"|consumer_(schema_version|retention|checkpoints|positions|gaps|pauses|key_backlog|workers|lanes|outboxes)"
-    r"|consumer_(schedules|unique_calls)"
-    r"|entity_versions|dead_letters|failure_history|message_failures|processed_messages(_default|_\d+_\d+)?"
-)
-
-
 def include_object(item: Any, name: str | None, kind: str, _reflected: bool = True, _compared: Any = None) -> bool:
     """Exclude the outbox and consumer tables from Alembic autogenerate.
 
@@ -359,7 +374,7 @@ def include_object(item: Any, name: str | None, kind: str, _reflected: bool = Tr
     of which `outbox migrate` and `consumer migrate` manage.
     """
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
-    return table is None or not _MANAGED_TABLES.fullmatch(table)
+    return table is None or not MANAGED_TABLES.fullmatch(table)
 
 
 def is_readable(connection: psycopg.Connection[Any], schema: str, table: str) -> bool:

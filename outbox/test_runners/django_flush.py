@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
-from outbox.postgres.isolation import READ_COMMITTED
-from outbox.postgres.schema import include_object
+from outbox.table_names import MANAGED_TABLES
 
 #: Tables and partitioned tables in each schema that holds one of our version tables.
 _TABLES = """
@@ -47,8 +46,8 @@ def _extend(operations: Any) -> None:
     def execute_sql_flush(self: Any, sql_list: Sequence[str]) -> None:
         statements = list(sql_list)
         if _is_testing():
-            if self.connection.get_autocommit():
-                statements.insert(0, READ_COMMITTED)  # a recorded table refuses TRUNCATE at other levels
+            if self.connection.get_autocommit():  # a recorded table refuses TRUNCATE at other levels
+                statements.insert(0, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             statements += _deletions(self.connection)
         original(self, statements)
 
@@ -62,5 +61,5 @@ def _deletions(django: Any) -> list[str]:
         return [
             f"DELETE FROM {quoted}"  # noqa: S608 - quoted by PostgreSQL
             for name, quoted in cursor.fetchall()
-            if name in _TASK_RESULTS or not (include_object(None, name, "table") or name in _PRESERVED)
+            if name in _TASK_RESULTS or (MANAGED_TABLES.fullmatch(name) and name not in _PRESERVED)
         ]
