@@ -10,7 +10,8 @@ at the top level are the main path, which `runner` holds from top to bottom::
         COMMIT, usually without waiting for the disk         `transactions`, `durability`
     wait for the disk and check the ledger rows              `barrier`, `gateway`
 
-`processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns.
+`processor.Processor` is the entry point. The caller acknowledges the deliveries after it returns. If a
+transaction fails, `recovery` decides what runs in its place.
 
 `transactions` is the interface of an engine. A consumer uses one of two, which do not import each other:
 
@@ -19,7 +20,7 @@ at the top level are the main path, which `runner` holds from top to bottom::
 
 The other packages each serve one purpose:
 
-* `failures`: what follows an error. `ordering`: order by key and by version.
+* `failures`: the rules for errors. `ordering`: order by key and by version.
 * `calls`, `containment`, `aio`: the context of a call, its timeout, and async calls.
 * `django_support`: what both engines do for Django. `sql`: reads and pipelines statements.
 """

@@ -22,7 +22,6 @@ from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.processing.durability import Durability
 from consumer.processing.failures.login import LoginCheck
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
-from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter
 from consumer.processing.failures.unreadable import find_readers
 from consumer.processing.gateway import Gateway
@@ -33,6 +32,7 @@ from consumer.processing.joined.startup import check_database, check_handlers, o
 from consumer.processing.joined.transactions import JoinedTransactions
 from consumer.processing.outcomes import LOCKED, Cause, Item, Outcome
 from consumer.processing.own.transactions import OwnTransactions
+from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerTimeout

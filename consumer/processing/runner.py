@@ -24,10 +24,10 @@ from consumer.processing.bookkeeping import Bookkeeper, select_handler
 from consumer.processing.django_support.journal import closing_statements, has_receivers
 from consumer.processing.durability import Durability
 from consumer.processing.failures import errors
-from consumer.processing.failures.recovery import Recovery
 from consumer.processing.failures.reporting import Reporter, has_log_records
 from consumer.processing.outcomes import APPLIED, DUPLICATE, LOCKED, READY, Cause, Item, Outcome
 from consumer.processing.planning import Unit
+from consumer.processing.recovery import Recovery
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.processing.unit_queue import UnitQueue
 from outbox import clock

@@ -6,9 +6,9 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import psycopg
 from psycopg.adapt import PyFormat
@@ -24,6 +24,7 @@ from outbox.settings.credentials import CredentialsUnavailable, source_of
 if TYPE_CHECKING:
     import sqlalchemy
 
+_T = TypeVar("_T")
 _PREPARE_THRESHOLD: Final = 5
 #: Total connection timeout for all hosts in a URL.
 _CONNECT_SECONDS: Final = 10
@@ -168,6 +169,16 @@ def engine(
                 raw.adapters.register_dumper(dict, psycopg.adapters.get_dumper(dict, kind))
 
     return created
+
+
+def read_separately(engine: sqlalchemy.Engine, read: Callable[[Any], _T]) -> _T:
+    """Call `read` with a cursor of a new connection. The engine's pool may be exhausted, or another event loop's."""
+    pool = engine.pool.recreate()
+    try:
+        with closing(pool.connect()) as connection:
+            return read(connection.cursor())
+    finally:
+        pool.dispose()
 
 
 #: Oldest and newest tested PostgreSQL major versions.

@@ -8,6 +8,7 @@ which other code blocks the loop does not count towards a call's grace period.
 from __future__ import annotations
 
 import asyncio
+import decimal
 import math
 import threading
 from collections.abc import Callable, Coroutine, Generator
@@ -15,7 +16,6 @@ from contextlib import suppress
 from typing import Any
 
 from consumer.processing.aio.event_loop import selected_loop, task_factory
-from consumer.processing.calls.wrapper import copy_decimal_context
 from consumer.processing.containment import deadlines, timeouts
 from consumer.processing.containment.child_processes import ChildProcesses, call_processes
 from outbox import clock
@@ -24,6 +24,11 @@ from outbox import clock
 _BLOCKING_SECONDS = 0.1
 
 timeouts.never_interrupt(__file__)
+
+
+def copy_decimal_context() -> None:
+    """Copy the one context variable that programs change in place, as in ``getcontext().prec = 4``."""
+    decimal.setcontext(decimal.getcontext().copy())
 
 
 class TrackedSteps(Coroutine[Any, Any, Any]):

@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import closing
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, Pool
@@ -21,9 +20,9 @@ from sqlalchemy.orm import Session
 from consumer.ledger.session import database_identity
 from consumer.processing.failures.errors import brief
 from outbox.loggers import Logger
+from outbox.postgres.connections import read_separately
 
 _log = Logger("consumer.process")
-_T = TypeVar("_T")
 
 _WRITE = re.compile(
     r"(?>(?:\s|--[^\n]*\n|/\*.*?\*/)*)"
@@ -160,16 +159,6 @@ def _is_same_database(theirs: Engine, ours: Engine) -> bool:
             _log.debug("cannot identify the database %r: %s", theirs.url.database, brief(error))
             known[theirs.pool] = False
     return known[theirs.pool]
-
-
-def read_separately(engine: Engine, read: Callable[[Any], _T]) -> _T:
-    """Call `read` with a cursor of a new connection. The engine's pool may be exhausted, or another event loop's."""
-    pool = engine.pool.recreate()
-    try:
-        with closing(pool.connect()) as connection:
-            return read(connection.cursor())
-    finally:
-        pool.dispose()
 
 
 def has_unflushed_work(session: Session) -> bool:

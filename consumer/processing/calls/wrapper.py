@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextvars
-import decimal
 import inspect
 import os
 from collections.abc import Callable, Iterable
@@ -17,6 +16,7 @@ from psycopg import sql
 from consumer.handlers import Consumer, Execute
 from consumer.handlers.enqueueing import running_loop
 from consumer.handlers.table import Wrapper
+from consumer.processing.aio.calls import copy_decimal_context
 from consumer.processing.django_support import requests as django_requests
 from consumer.processing.failures.errors import brief
 from consumer.processing.outcomes import JobResult
@@ -92,11 +92,6 @@ def thread_context(parent: contextvars.Context) -> contextvars.Context:
         if not variable.name.startswith(_THREAD_BOUND):
             context.run(variable.set, value)
     return context
-
-
-def copy_decimal_context() -> None:
-    """Copy the one context variable that programs change in place, as in ``getcontext().prec = 4``."""
-    decimal.setcontext(decimal.getcontext().copy())
 
 
 def encode_result(result: object) -> JobResult:

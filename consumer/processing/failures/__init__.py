@@ -1,6 +1,6 @@
 """The rules for failures.
 
-* `errors`, `recovery`: classify an error, and decide what follows the transaction that it ended.
+* `errors`: classify and describe an error.
 * `policy`, `on_dead`: choose between retry, parking and dead letter, and run the dead letter's callback.
 * `unreadable`: leave a payload that does not match to a worker with another payload type.
 * `login`: recognize that PostgreSQL rejects the application's login, which is no event's fault.

@@ -12,10 +12,10 @@ from typing import Final
 
 import sqlalchemy
 
-from consumer.processing.calls.other_connections import read_separately
 from consumer.processing.failures import errors
 from outbox.errors import DatabaseUnavailable
 from outbox.loggers import Logger
+from outbox.postgres.connections import read_separately
 from outbox.postgres.drivers import is_instance
 
 _log = Logger("consumer.worker")

@@ -18,10 +18,10 @@ from psycopg.types.json import set_json_dumps, set_json_loads
 
 from consumer.ledger import Connection
 from consumer.ledger.session import inherited_settings
-from consumer.processing.calls.other_connections import read_separately
 from consumer.processing.failures.errors import brief
 from outbox.errors import DatabaseUnavailable
 from outbox.loggers import Logger
+from outbox.postgres.connections import read_separately
 
 _log = Logger("consumer.process")
 

@@ -50,7 +50,7 @@ def probes(monkeypatch):
         payload = payloads.pop(0)
         return next(item for item in items if item.event.payload == payload)
 
-    monkeypatch.setattr("consumer.processing.failures.recovery.choice", choose)
+    monkeypatch.setattr("consumer.processing.recovery.choice", choose)
     return payloads
 
 
@@ -59,7 +59,7 @@ def batch(size):
 
 
 def test_probe_keeps_the_order_of_a_key(bank, build, monkeypatch):
-    monkeypatch.setattr("consumer.processing.failures.recovery.choice", lambda items: items[-1])
+    monkeypatch.setattr("consumer.processing.recovery.choice", lambda items: items[-1])
     calls = []
 
     def fail_once(events, session):

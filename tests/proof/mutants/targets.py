@@ -31,9 +31,9 @@ _SOURCES = {
     "consumer/worker/{}.py": "deliveries acknowledgement_delay renewal polling",
     "consumer/worker/restores/{}.py": "checkpoints takeover gaps backfill lost_events",
     "consumer/processing/{}.py": (
-        "runner barrier gateway durability bookkeeping planning unit_queue outcomes decoding processor"
+        "runner barrier gateway durability bookkeeping planning unit_queue outcomes decoding processor recovery"
     ),
-    "consumer/processing/failures/{}.py": "recovery policy",
+    "consumer/processing/failures/{}.py": "policy",
     "consumer/processing/ordering/{}.py": "version_rules",
     "consumer/processing/sql/{}.py": "pipeline",
     "consumer/processing/own/{}.py": "transactions",
