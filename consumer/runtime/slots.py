@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from consumer.handlers import Consumer
-from consumer.worker.crashes.shared_state import CrashRecord, WorkerState, allocate_states, crash_records
+from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states, crash_records
 from outbox.errors import SettingsError
 from outbox.telemetry.health import Heartbeat
 

@@ -23,7 +23,7 @@ from consumer.runtime.forking import Forker
 from consumer.runtime.forwarding import Forwarder
 from consumer.runtime.slots import ConsumerSlot, allocate_slots, heartbeats, record_crash
 from consumer.settings import ConsumerSettings
-from consumer.worker.crashes.shared_state import WorkerState
+from consumer.worker.shared_state import WorkerState
 from outbox import clock
 from outbox.loggers import Logger
 from outbox.postgres import schema as schemas

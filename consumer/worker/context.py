@@ -10,8 +10,8 @@ from consumer.processing.calls.statistics import HandlerStatistics
 from consumer.processing.gateway import Gateway
 from consumer.settings import ConsumerSettings
 from consumer.worker.acknowledgement_delay import AcknowledgementDelay
-from consumer.worker.crashes.isolation import SuspectLock
-from consumer.worker.crashes.shared_state import WorkerState
+from consumer.worker.shared_state import WorkerState
+from consumer.worker.suspects import SuspectLock
 from outbox.retry import Stop
 from outbox.scheduler import Pace
 from outbox.telemetry import Observer

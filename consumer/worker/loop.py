@@ -30,10 +30,8 @@ from consumer.worker.batch_size import BatchSizer
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
 from consumer.worker.crashes.expiry import EarlyExpiry
-from consumer.worker.crashes.isolation import SuspectLock
 from consumer.worker.crashes.peers import PeerWatch
 from consumer.worker.crashes.recovery import CrashRecovery
-from consumer.worker.crashes.shared_state import CrashRecord, WorkerState
 from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, Deliveries, State
 from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.key_order.lanes import LaneOwnership
@@ -51,8 +49,10 @@ from consumer.worker.running.concurrent import ConcurrentDispatcher
 from consumer.worker.running.listing import WorkerListing
 from consumer.worker.running.progress import ProgressReporter
 from consumer.worker.running.serial import SerialDispatcher
+from consumer.worker.shared_state import CrashRecord, WorkerState
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
+from consumer.worker.suspects import SuspectLock
 from outbox.errors import DatabaseUnavailable, SettingsError, StaleConsumer, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.retry import Stop, is_database_unavailable, retry_until_done

@@ -17,11 +17,11 @@ from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker.context import WorkerContext
-from consumer.worker.crashes.isolation import SUSPECT_AFTER
-from consumer.worker.crashes.shared_state import CrashRecord
 from consumer.worker.deliveries import FETCHED, SUSPECT, Deliveries, State
 from consumer.worker.key_order.lanes import LaneOwnership
+from consumer.worker.shared_state import CrashRecord
 from consumer.worker.subscription import Subscription
+from consumer.worker.suspects import SUSPECT_AFTER
 from outbox.errors import GroupLost, StreamUnusable
 from outbox.loggers import Logger
 from outbox.transport import Delivery

@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.crashes.isolation import SUSPECT_AFTER
 from consumer.worker.deliveries import SUSPECT, Deliveries
 from consumer.worker.subscription import Subscription
+from consumer.worker.suspects import SUSPECT_AFTER
 from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery, topic_of

@@ -17,12 +17,12 @@ from itertools import takewhile
 from consumer.ledger import LeasedRetry
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
-from consumer.worker.crashes.isolation import SUSPECT_AFTER
 from consumer.worker.deliveries import BLOCKED, FETCHED, FINISHED, PREFETCHED, RUNNING, Deliveries, claimed
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.subscription import Subscription
+from consumer.worker.suspects import SUSPECT_AFTER
 from outbox.errors import SettingsError
 from outbox.transport import Delivery, PendingEntry, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of

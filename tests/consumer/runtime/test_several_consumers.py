@@ -11,7 +11,7 @@ from consumer import Consumer
 from consumer.operations import startup
 from consumer.runtime.slots import allocate_slots, check_distinct, heartbeats, record_crash
 from consumer.settings import ConsumerSettings
-from consumer.worker.crashes.isolation import SuspectLock
+from consumer.worker.suspects import SuspectLock
 from outbox.doctor import error
 from outbox.errors import SettingsError
 from outbox.transport import Delivery

@@ -21,7 +21,7 @@ from consumer import Consumer, Envelope, Order
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.crashes.shared_state import WorkerState
+from consumer.worker.shared_state import WorkerState
 from outbox import Event, Writer
 from outbox.errors import SettingsError, TransportError
 from outbox.postgres import schema as schemas

@@ -19,7 +19,7 @@ from consumer import Consumer, Envelope, Reject, Retry
 from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from consumer.worker.crashes.shared_state import allocate_states
+from consumer.worker.shared_state import allocate_states
 from outbox import Event, Job, operations, record
 from outbox.embedded import ValkeyServer
 from outbox.embedded.system import random_free_port

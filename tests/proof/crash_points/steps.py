@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from consumer import Consumer, Envelope, Order
 from consumer.ledger import Operations, Selection
 from consumer.operations.dead_letters import choose, requeue
-from consumer.worker.crashes.shared_state import crash_records
+from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
 from tests.proof.crash_points.handlers import QUEUE, TOPIC, credit, job_consumer, limit, ordered_ledger

@@ -19,7 +19,7 @@ from consumer import Consumer
 from consumer.processing import durability
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker, acknowledgement_delay
-from consumer.worker.crashes.shared_state import CrashRecord, WorkerState, allocate_states
+from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states
 from outbox import Event, Job, record
 from outbox.embedded import PostgresServer
 from outbox.envelope import QUEUE_PREFIX

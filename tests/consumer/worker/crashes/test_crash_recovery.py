@@ -15,8 +15,8 @@ from consumer.ledger.pauses import Pauses
 from consumer.processing.outcomes import Outcome
 from consumer.processing.processor import Processor
 from consumer.worker import Worker
-from consumer.worker.crashes.shared_state import CrashRecord
 from consumer.worker.polling import POLL_SECONDS
+from consumer.worker.shared_state import CrashRecord
 from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import connections

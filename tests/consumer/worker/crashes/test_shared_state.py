@@ -9,7 +9,7 @@ import uuid
 import pytest
 
 from consumer.ledger import LeasedRetry
-from consumer.worker.crashes.shared_state import CrashRecord, WorkerState, allocate_states
+from consumer.worker.shared_state import CrashRecord, WorkerState, allocate_states
 from outbox.transport import Delivery
 
 TOKEN = uuid.uuid4()

@@ -9,8 +9,8 @@ from collections import Counter
 import pytest
 
 from consumer.ledger.lanes import Member
-from consumer.worker.crashes.shared_state import CrashRecord
 from consumer.worker.key_order.lanes import assign
+from consumer.worker.shared_state import CrashRecord
 from outbox.errors import TransportUnavailable
 from tests.support.consumer_harness import KEY, start_counts
 from tests.support.key_order import GROUP, TOPIC

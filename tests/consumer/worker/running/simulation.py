@@ -23,7 +23,6 @@ from consumer.ledger.polls import Findings
 from consumer.processing.outcomes import APPLIED, IGNORED, RETRY, Item
 from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
-from consumer.worker.crashes.isolation import SuspectLock
 from consumer.worker.deliveries import Deliveries
 from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.fetching.turns import source_of
@@ -31,6 +30,7 @@ from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.concurrent import ConcurrentDispatcher
 from consumer.worker.running.pool import HandlerPool
 from consumer.worker.running.serial import SerialDispatcher
+from consumer.worker.suspects import SuspectLock
 from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery

@@ -4,7 +4,7 @@ import pytest
 
 from consumer import Consumer, Order
 from consumer.ledger import LeasedRetry
-from consumer.worker.crashes.shared_state import WorkerState, crash_records
+from consumer.worker.shared_state import WorkerState, crash_records
 from outbox.transport import Delivery, StreamTransport
 from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
