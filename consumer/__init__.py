@@ -5,7 +5,8 @@ Applications declare `handlers`. `runtime` starts each `worker`, which reads del
 `django` and `flask` integrate those frameworks, `background` runs inside an application, and `testing` needs no server.
 
 `idempotency` deduplicates requests and webhooks. `settings` and `tables` define the configuration and the schema.
-`extension` serves the `outbox` commands. `dead_letters`, `jobs` and `reconcile` re-export public operations.
+`schedules` computes the ticks of periodic jobs. `extension` serves the `outbox` commands.
+`dead_letters`, `jobs` and `reconcile` re-export public operations.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@
 * `tags`: the JSON form of arguments whose types plain JSON would lose.
 * `enqueueing`, `separate_commit`: the recording of their calls.
 * `options`: `Order`, `Retry` and `Execute`.
-* `schedules`: the ticks of periodic jobs.
 * `retry_later`: `RetryLater`.
 * `dead_callback`: the `on_dead` callback and its argument.
 * `validation`: checks of names and options.

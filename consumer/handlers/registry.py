@@ -11,7 +11,6 @@ from consumer.handlers.arguments import Arguments
 from consumer.handlers.celery_names import explaining_options
 from consumer.handlers.dead_callback import DeadCallback
 from consumer.handlers.options import Order, Retry
-from consumer.handlers.schedules import Schedule, parse_rule
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import accepting_job
 from consumer.handlers.table import CATCH_ALL, HandlerTable, Registered, Wrapper
@@ -34,6 +33,7 @@ from consumer.handlers.validation import (
     check_type,
     warn_of_pattern,
 )
+from consumer.schedules import Schedule, parse_rule
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import SettingsError
 

@@ -19,16 +19,13 @@ import hashlib
 import uuid
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from consumer.ledger.statements import IS_RUNNING, Connection, ConsumerQueries, execute, qualify
+from consumer.schedules import Schedule
 from outbox.envelope import QUEUE_PREFIX, RUN_AT, rfc3339
 from outbox.transport.reports import ScheduleSummary
-
-if TYPE_CHECKING:  # the outbox commands load this module, and start without SQLAlchemy
-    from consumer.handlers.schedules import Schedule
 
 #: The ``reason`` in message_failures of a tick's job that has not failed.
 SCHEDULED = "scheduled"

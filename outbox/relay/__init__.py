@@ -6,7 +6,7 @@ batch number stands by and retries later.
 * `loop`: `Relay`, which runs the other components in order.
 * `sealer`, `publisher`: sealing and publishing new events.
 * `sleep`: the pause between iterations, and waking at commit.
-* `recovery`: republishing, failovers, restores and copies.
+* `epochs`, `recovery`: republishing, failovers, restores, moves and copies.
 * `registration`: the outbox's name, and its entries in the registry.
 * `backpressure`, `memory_limits`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.

@@ -25,7 +25,7 @@ from outbox import clock
 from outbox.loggers import Logger
 from outbox.postgres.roles import DELAYING, missing_privileges
 from outbox.relay.context import RelayContext
-from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import Sealer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer

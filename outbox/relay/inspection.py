@@ -7,9 +7,9 @@ from outbox.errors import TransportError, TransportUnavailable
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.recovery.catch_up import CatchUp
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.streams import Streams
 from outbox.relay.trimming import Trimmer
 from outbox.store import Connection

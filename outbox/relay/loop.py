@@ -20,13 +20,13 @@ from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
 from outbox.relay.inspection import StreamInspector
 from outbox.relay.maintenance import OutboxMaintenance
 from outbox.relay.publisher import Publisher
 from outbox.relay.recovery.backfill import BackfillServer
 from outbox.relay.recovery.catch_up import CatchUp
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.recovery.lease import PublisherLease
 from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, database_recreated
 from outbox.relay.registration import Registrar

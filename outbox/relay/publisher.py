@@ -12,8 +12,8 @@ from outbox.errors import TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.sealer import EncodedBatch
 from outbox.relay.streams import Stream, Streams
 from outbox.telemetry import Published

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from outbox import clock
 from outbox.envelope import Run, wire
 from outbox.relay.context import EVENT_OVERHEAD_BYTES, RelayContext
-from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.sleep import Sleeper
 from outbox.store import KEY, POSITION, TOPIC, Batch, Connection, Row, Store, StreamPart
 from outbox.store.windows import INITIAL_WINDOW, Page

@@ -17,7 +17,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Retry
-from consumer.handlers.schedules import parse_rule
+from consumer.schedules import parse_rule
 from consumer.settings import ConsumerSettings
 from consumer.testing import Rehearsal
 from outbox import Job

@@ -36,10 +36,10 @@ from consumer.worker.key_order.sequencer import Sequencer
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.restores.takeover import Comparison
 from outbox.relay import Relay, loop, sealer
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.publisher import Publisher
 from outbox.relay.recovery import succession
 from outbox.relay.recovery.catch_up import CatchUp
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.settings import RelaySettings
 from outbox.store import BEGINNING, Window
 from outbox.store.batches import BatchQueries

@@ -10,9 +10,9 @@ import math
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 
-from consumer.handlers.schedules import Schedule
 from consumer.ledger.schedules import Schedules, StoredSchedule
 from consumer.processing.outcomes import Item
+from consumer.schedules import Schedule
 from consumer.worker.context import WorkerContext
 from outbox.scheduler import Timer
 

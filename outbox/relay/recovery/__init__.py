@@ -4,7 +4,7 @@
 * `losses`: announcing that Redis has lost data.
 * `backfill`, `backfill_range`: republishing to one consumer at its request.
 * `replay_writer`: appending the events of a backfill or a replay.
-* `epochs`, `lost_events`: failovers, restores and moves.
+* `lost_events`: reporting the events that a failover or restore has lost.
 * `lease`, `succession`: refusing relays on copies of the database.
 * `predecessors`: recognizing the streams of a database that was dropped and recreated.
 """

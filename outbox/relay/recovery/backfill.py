@@ -14,8 +14,8 @@ from outbox.errors import StreamUnusable, TransportError
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.delayed_jobs import DelayedJobs
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.recovery.backfill_range import BackfillRange
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.recovery.replay_writer import ReplayWriter
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from outbox import clock
 from outbox.relay.context import RelayContext
-from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.sealer import read_share
 from outbox.relay.streams import Stream, Streams
 from outbox.store import Batch, Row

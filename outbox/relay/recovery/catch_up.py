@@ -15,8 +15,8 @@ from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.backpressure import Backpressure
 from outbox.relay.context import Counts, RelayContext
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.failures import StreamFailures
-from outbox.relay.recovery.epochs import EpochTracker
 from outbox.relay.recovery.losses import LossTracker
 from outbox.relay.recovery.lost_events import LostEventFinder
 from outbox.relay.sealer import read_share

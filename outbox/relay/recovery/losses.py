@@ -21,7 +21,7 @@ from dataclasses import replace
 from outbox.errors import TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
-from outbox.relay.recovery.epochs import EpochTracker
+from outbox.relay.epochs import EpochTracker
 from outbox.relay.streams import Stream, Streams
 from outbox.scheduler import Timer
 from outbox.text.counts import format_count

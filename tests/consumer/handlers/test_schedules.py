@@ -9,8 +9,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from consumer import Consumer, Retry
-from consumer.handlers.schedules import Interval
 from consumer.ledger.schedules import tick_id
+from consumer.schedules import Interval
 from outbox.errors import SettingsError
 
 HOUR = timedelta(hours=1)

@@ -16,9 +16,9 @@ _SOURCES = {
     "outbox/transport/redis/{}.lua": "pieces lease checkpoints",
     "outbox/relay/{}.py": (
         "loop sealer publisher context streams backpressure failures inspection maintenance retention trimming "
-        "memory_limits"
+        "memory_limits epochs"
     ),
-    "outbox/relay/recovery/{}.py": "epochs catch_up lost_events lease succession backfill backfill_range replay_writer",
+    "outbox/relay/recovery/{}.py": "catch_up lost_events lease succession backfill backfill_range replay_writer",
     "outbox/store/{}.py": (
         "windows batches epochs events groups inserts moves partitions pauses retention statements status leases"
     ),
