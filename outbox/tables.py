@@ -1,6 +1,6 @@
 """SQLAlchemy definitions of the outbox tables, for the writer and for application queries (`metadata`).
 
-The migrations in ``migrations/outbox`` create the tables; partitions, functions and the view are defined only there.
+The migrations in ``migrations/outbox`` create the tables; ``schema.sql`` there also shows the functions and the view.
 There are no foreign keys, because batches can outlive the partitions they refer to.
 """
 

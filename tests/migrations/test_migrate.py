@@ -23,6 +23,7 @@ from outbox.errors import SchemaError
 from outbox.migrate import migrate
 from outbox.postgres import connections, schema
 from outbox.store import Store
+from tests.migrations.definitions import Definitions, read_definitions
 from tests.support.forkserver import Child
 from tests.support.migrations import NAMES, OUTBOX, tables
 from tests.support.paths import ROOT
@@ -72,19 +73,9 @@ def read_reply(process: subprocess.Popen[str]) -> str:
     return process.stdout.readline().rstrip("\n")
 
 
-def shape(url: str, name: str) -> list[Any]:
-    """Columns, constraints, indexes and functions of a schema."""
-    queries = [
-        "SELECT table_name, column_name, data_type, is_nullable, column_default, is_identity "
-        "FROM information_schema.columns WHERE table_schema = %s",
-        "SELECT conrelid::regclass::text, conname, pg_get_constraintdef(oid) FROM pg_constraint "
-        "WHERE connamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s)",
-        "SELECT tablename, indexname, indexdef FROM pg_indexes WHERE schemaname = %s",
-        "SELECT proname, pg_get_functiondef(oid) FROM pg_proc "
-        "WHERE pronamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s)",
-    ]
+def shape(url: str, name: str) -> Definitions:
     with psycopg.connect(url) as connection:
-        return [sorted(map(repr, connection.execute(query, (name,)).fetchall())) for query in queries]
+        return read_definitions(connection, name)
 
 
 @pytest.mark.extended
@@ -198,7 +189,7 @@ def test_sql_script_creates_the_same_tables(
             schema.check_revision(connection, branch, name)
         assert schema.upgrade(empty_database_url, branch, schema=name) == schema.head(branch)
     assert shape(empty_database_url, name) == shape(database_url, name)
-    assert len(shape(empty_database_url, name)[0]) > 40
+    assert set(shape(empty_database_url, name)) >= OUTBOX
     assert set(tables(empty_database_url)) == {name}
 
 

@@ -1,0 +1,394 @@
+-- The consumer's schema, as `consumer migrate` builds it in an empty database.
+--
+-- This file is for reading: install and upgrade with the migrations. A test keeps it equal to their result, and
+-- CONTRIBUTING.md explains how to change it.
+--
+-- An event that a consumer has received has one ledger row, whose outcome says where the rest of its state is:
+--
+--     applied    The handler's effect has committed.
+--     stale      It was skipped: a superseded version, or a superseded or expired job.
+--     cancelled  The job was cancelled, and never runs.
+--     waiting    It has a row in message_failures, and gets another outcome later.
+--     dead       It was moved to dead_letters, from which an operator can requeue it.
+--
+-- Consumers share the tables, and the column consumer separates their rows.
+-- No role is granted a table here; see docs/operations/roles.md.
+
+
+-- The ledger ----------------------------------------------------------------------------------------------------------
+
+-- The inbox, or deduplication table.
+--
+-- Invariants:
+-- * The row is inserted before the effect, in the same transaction. A second transaction for the event waits for the
+--   first, and then either finds the row or inserts it.
+-- * A transaction with several events inserts their rows in ID order, so overlapping transactions do not deadlock.
+-- * A row is retained while its event can be redelivered. Waiting and cancelled rows are never purged.
+CREATE TABLE processed_messages (
+    consumer     text        NOT NULL,  -- or once: and a scope of first_time; or lost: and the name, for a lost entry
+    event_id     uuid        NOT NULL,
+    outcome      text        NOT NULL DEFAULT 'applied',
+    processed_at timestamptz NOT NULL DEFAULT now(),  -- when the outcome was set
+    CONSTRAINT processed_messages_pkey PRIMARY KEY (consumer, event_id),
+    -- In a ledger that had rows when it was upgraded, this constraint can be NOT VALID.
+    CONSTRAINT processed_messages_outcome CHECK (outcome IN ('applied', 'stale', 'dead', 'waiting', 'cancelled'))
+) PARTITION BY RANGE (event_id);
+
+-- A range of UUIDv7 IDs is a range of time, so workers create partitions in advance and drop the old ones.
+-- IDs outside those ranges are stored here.
+CREATE TABLE processed_messages_default PARTITION OF processed_messages DEFAULT;
+
+-- Shows whether a partition of old IDs has recently processed rows, without reading it.
+CREATE INDEX processed_messages_time ON processed_messages USING brin (processed_at) WITH (autosummarize = on);
+
+-- Each consumer's retention requirements, so that cleanup keeps the rows that any of them needs.
+CREATE TABLE consumer_retention (
+    consumer          text        NOT NULL,
+    topic             text        NOT NULL,
+    retention_seconds bigint      NOT NULL,
+    outbox_since      timestamptz,  -- recording time of the oldest event in the outbox since begun_at; NULL if unknown
+    before_since      timestamptz,  -- outbox_since of the previous period, which lasted at least a day
+    begun_at          timestamptz NOT NULL DEFAULT clock_timestamp(),  -- start of the current observation period
+    seen_at           timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when the consumer was last active
+    has_on_dead       boolean,      -- whether it has an on_dead callback or runs Django's tasks; NULL if unknown
+    start_time        timestamptz,  -- with start="latest", its first start on the topic, by the Redis clock
+    CONSTRAINT consumer_retention_pkey PRIMARY KEY (consumer, topic)
+);
+
+-- The outboxes that each consumer has found. Ledger retention covers all but the retired ones.
+CREATE TABLE consumer_outboxes (
+    consumer text    NOT NULL,
+    topic    text    NOT NULL,
+    outbox   text    NOT NULL,  -- empty for the unnamed outbox
+    lanes    integer NOT NULL,
+    retired  boolean NOT NULL DEFAULT false,
+    joined   boolean NOT NULL DEFAULT false,  -- whether it appeared after the consumer's first start
+    CONSTRAINT consumer_outboxes_pkey PRIMARY KEY (consumer, topic, outbox)
+);
+
+
+-- Failures ------------------------------------------------------------------------------------------------------------
+
+-- Delivered events that are unfinished, for one of these reasons:
+--
+--     failed       It waits for a retry.
+--     no_handler   No handler accepts its type or payload.
+--     gap          An earlier version of its key is missing.
+--     key_blocked  An earlier event of its key is unfinished.
+--     scheduled    It is a periodic job that has not failed.
+--
+-- Invariants:
+-- * The row and a waiting ledger row are written atomically, after which Redis is no longer needed for the event.
+-- * The transaction that resolves the event locks this row, which other workers skip, and changes both.
+-- * A worker resolves a row only while the row carries its lease token.
+CREATE TABLE message_failures (
+    id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- orders rows with the same due time
+    consumer        text        NOT NULL,
+    stream          text        NOT NULL,
+    stream_id       text        NOT NULL,
+    topic           text        NOT NULL,
+    event_id        uuid,
+    type            text,
+    key             text,
+    version         bigint,
+    fields          bytea[]     NOT NULL,  -- the raw entry, as alternating names and values
+    reason          text        NOT NULL,
+    attempts        integer     NOT NULL DEFAULT 0,
+    tries           integer     NOT NULL DEFAULT 0,
+    starts          integer     NOT NULL DEFAULT 0,
+    lease           uuid,
+    next_attempt_at timestamptz DEFAULT clock_timestamp(),  -- NULL while its key is blocked
+    give_up_at      timestamptz,           -- when a parked event is dead-lettered
+    past_gap        boolean     NOT NULL DEFAULT false,
+    error_class     text,
+    error           text,
+    first_failed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    last_failed_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    causes          text[],
+    traceback       text,
+    dead_letter     text,                  -- a dead letter that awaits the on_dead callback, as JSON
+    priority        text        NOT NULL DEFAULT 'normal',
+    CONSTRAINT message_failures_pkey PRIMARY KEY (id),
+    CONSTRAINT message_failures_event UNIQUE (consumer, event_id)
+);
+
+-- NOT VALID spared the migrations a scan under lock. All rows satisfy these constraints.
+ALTER TABLE message_failures
+    ADD CONSTRAINT message_failures_reason
+        CHECK (reason IN ('no_handler', 'gap', 'failed', 'key_blocked', 'scheduled')) NOT VALID,
+    ADD CONSTRAINT message_failures_wait
+        CHECK ((reason IN ('failed', 'key_blocked', 'scheduled')) = (give_up_at IS NULL)) NOT VALID,
+    ADD CONSTRAINT message_failures_scheduled
+        CHECK (next_attempt_at IS NOT NULL OR reason = 'key_blocked') NOT VALID,
+    ADD CONSTRAINT message_failures_priority
+        CHECK (priority IN ('high', 'normal', 'low')) NOT VALID;
+
+COMMENT ON COLUMN message_failures.event_id IS 'The event ID. NULL for a requeued entry that could not be decoded.';
+COMMENT ON COLUMN message_failures.attempts IS 'Failures that count towards the attempt limit.';
+COMMENT ON COLUMN message_failures.tries IS 'All failures. Determines the backoff delay.';
+COMMENT ON COLUMN message_failures.starts IS
+    'Starts since the last known outcome. Grows if the event crashes its process.';
+COMMENT ON COLUMN message_failures.lease IS
+    'The lease token of the worker that is retrying the event, valid until next_attempt_at.';
+COMMENT ON COLUMN message_failures.past_gap IS 'Whether an operator allowed the event to skip missing versions.';
+
+CREATE INDEX message_failures_due ON message_failures (consumer, next_attempt_at, id);
+CREATE INDEX message_failures_failed ON message_failures (consumer) WHERE reason = 'failed';
+CREATE INDEX message_failures_type ON message_failures (consumer, type) WHERE reason = 'no_handler';
+CREATE INDEX message_failures_gap ON message_failures (consumer, topic, key, version) WHERE reason = 'gap';
+
+-- The collation separates this index from message_failures_due: a query matches only one of them. Otherwise stale
+-- statistics could make a lease filter that index by priority, which reads every due row.
+CREATE INDEX message_failures_lease ON message_failures
+    (consumer COLLATE "C", ((starts > 0)::integer), priority, next_attempt_at, id)
+    WHERE next_attempt_at IS NOT NULL;
+
+-- For an operator's search by key, like dead_letters_key and failure_history_key. The hash accepts keys of any length.
+-- Blocked events are many, and are left out. The first condition keeps other queries from using the index.
+CREATE INDEX message_failures_key ON message_failures (hashtextextended(key, 0))
+    WHERE hashtextextended(key, 0) IS NOT NULL AND reason <> 'key_blocked';
+
+-- Events that get no further attempt, with the data needed to inspect and requeue them.
+--
+-- Invariants:
+-- * A dead letter is written together with the event's ledger row, so a failed event is never applied as well.
+-- * An undecodable entry has no ledger row. dead_letters_delivery deduplicates it.
+-- * A dead letter never expires before its ledger row.
+CREATE TABLE dead_letters (
+    id              bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
+    consumer        text        NOT NULL,
+    stream          text        NOT NULL,
+    stream_id       text        NOT NULL,
+    event_id        uuid,       -- NULL for an undecodable entry
+    reason          text        NOT NULL,
+    error           text        NOT NULL,
+    fields          bytea[]     NOT NULL,
+    attempts        integer     NOT NULL DEFAULT 1,
+    created_at      timestamptz NOT NULL DEFAULT now(),
+    topic           text,
+    type            text,
+    key             text,
+    version         bigint,
+    error_class     text,
+    first_failed_at timestamptz NOT NULL DEFAULT now(),
+    cut             boolean     NOT NULL DEFAULT false,
+    causes          text[],     -- the exceptions that led to error, outermost first
+    traceback       text,
+    CONSTRAINT dead_letters_pkey PRIMARY KEY (id)
+);
+
+COMMENT ON COLUMN dead_letters.fields IS 'The raw entry, as alternating names and values.';
+COMMENT ON COLUMN dead_letters.cut IS 'Whether fields is truncated, which prevents requeuing.';
+
+-- Events are excluded, because Redis may reuse a stream entry ID after it has lost data.
+CREATE UNIQUE INDEX dead_letters_delivery ON dead_letters (consumer, stream, stream_id) WHERE event_id IS NULL;
+CREATE INDEX dead_letters_event ON dead_letters (event_id);
+CREATE INDEX dead_letters_time ON dead_letters (consumer, created_at);
+CREATE INDEX dead_letters_key ON dead_letters (hashtextextended(key, 0));
+
+-- Requeued and discarded dead letters, without payloads. They are retained as long as ledger rows.
+CREATE TABLE failure_history (
+    id          bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,
+    consumer    text        NOT NULL,
+    event_id    uuid,                  -- NULL for an undecodable entry
+    topic       text        NOT NULL,
+    key         text,
+    reason      text        NOT NULL,
+    attempts    integer     NOT NULL,
+    error_class text,
+    error       text,                  -- NULL for a discard
+    failed_at   timestamptz NOT NULL,  -- when it was dead-lettered
+    action      text        NOT NULL,  -- requeued or discarded
+    acted_at    timestamptz NOT NULL DEFAULT now(),
+    CONSTRAINT failure_history_pkey PRIMARY KEY (acted_at, id)
+);
+
+CREATE INDEX failure_history_event ON failure_history (event_id);
+CREATE INDEX failure_history_time ON failure_history (consumer, failed_at);
+CREATE INDEX failure_history_key ON failure_history (hashtextextended(key, 0));
+
+-- The consumers that an operator has paused with `consumer pause`.
+CREATE TABLE consumer_pauses (
+    consumer  text        NOT NULL,
+    paused_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    paused_by text,
+    reason    text,
+    CONSTRAINT consumer_pauses_pkey PRIMARY KEY (consumer)
+);
+
+
+-- Order ---------------------------------------------------------------------------------------------------------------
+
+-- The highest applied version of each key, for Order.LATEST and Order.NEXT.
+--
+-- Invariants:
+-- * A version is locked before the handler runs, and advanced in the same transaction as the effect.
+-- * Versions are locked in key order, so overlapping transactions do not deadlock.
+-- * The columns that describe an event count only while event_version equals version. Earlier releases and operators
+--   change version alone.
+CREATE TABLE entity_versions (
+    consumer      text        NOT NULL,
+    topic         text        NOT NULL,
+    type          text        NOT NULL,  -- * for the version of across_types; empty for Order.NEXT
+    key           text        NOT NULL,
+    version       bigint,                -- NULL if none has been applied
+    updated_at    timestamptz NOT NULL DEFAULT now(),
+    event_id      uuid,                  -- the event that set version
+    event_version bigint,
+    recorded_at   timestamptz,           -- by its producer's clock
+    stream_id     text,
+    first_version bigint,                -- for Order.NEXT, the version since which all were applied or skipped
+    skipped       int8multirange,        -- for Order.NEXT, the versions that an operator skipped
+    reused_at     timestamptz,           -- when a reuse that left no dead letter was recorded; a later event clears it
+    CONSTRAINT entity_versions_pkey PRIMARY KEY (consumer, topic, type, key)
+);
+
+CREATE INDEX entity_versions_reused ON entity_versions (consumer, reused_at) WHERE reused_at IS NOT NULL;
+
+-- The unfinished events of each key, for Order.KEY.
+--
+-- Invariants:
+-- * The transaction that schedules, parks or dead-letters an event appends it here. It keeps its position through
+--   retries, dead-lettering and requeuing.
+-- * A handler runs only for the first event of a key's backlog, or when that backlog is empty.
+-- * The transaction that finishes an event removes it, and makes the next one due.
+CREATE TABLE consumer_key_backlog (
+    consumer text   NOT NULL,
+    topic    text   NOT NULL,
+    key      text   NOT NULL,
+    position bigint NOT NULL GENERATED ALWAYS AS IDENTITY,
+    event_id uuid   NOT NULL,  -- an event in message_failures or dead_letters
+    CONSTRAINT consumer_key_backlog_pkey PRIMARY KEY (consumer, topic, key, position),
+    CONSTRAINT consumer_key_backlog_event UNIQUE (event_id, consumer)
+);
+
+-- The leases of the workers that run Order.KEY handlers. The free space keeps their renewals on the same page.
+CREATE TABLE consumer_workers (
+    consumer   text        NOT NULL,
+    token      uuid        NOT NULL,  -- identifies one run of a worker
+    name       text        NOT NULL,  -- its name in the consumer group
+    lanes      text[]      NOT NULL,  -- the streams that it can own
+    expires_at timestamptz NOT NULL,  -- by PostgreSQL's clock
+    CONSTRAINT consumer_workers_pkey PRIMARY KEY (consumer, token)
+) WITH (fillfactor = 50);
+
+-- Invariant: a lane has at most one owner, and is free once the owner's lease has expired or is deleted.
+CREATE TABLE consumer_lanes (
+    consumer text NOT NULL,
+    stream   text NOT NULL,
+    owner    uuid NOT NULL,  -- a token in consumer_workers
+    CONSTRAINT consumer_lanes_pkey PRIMARY KEY (consumer, stream)
+);
+
+
+-- Restores and copies -------------------------------------------------------------------------------------------------
+
+-- Checkpoints that Redis also stores. A database that lacks one was restored or is a copy.
+-- The free space keeps the frequent updates on the same page.
+--
+-- Invariant: a writer's seq only grows, and only in a database that has the writer's previous checkpoint.
+CREATE TABLE consumer_checkpoints (
+    consumer       text        NOT NULL,
+    writer         uuid        NOT NULL,  -- identifies a sequence of one worker's checkpoints
+    seq            bigint      NOT NULL,  -- advanced before each acknowledgement
+    updated_at     timestamptz NOT NULL DEFAULT now(),
+    newest_batches jsonb       NOT NULL DEFAULT '{}',  -- per topic and outbox, the newest batch that it covers
+    server         text,                  -- where it was last committed
+    CONSTRAINT consumer_checkpoints_pkey PRIMARY KEY (consumer, writer)
+) WITH (fillfactor = 50);
+
+-- Each consumer's position in each stream, from which a restored database is backfilled.
+--
+-- Invariants:
+-- * A position is stored only in a database that has the checkpoint committed after the position was verified.
+-- * A stream's position is not past its pending gap.
+CREATE TABLE consumer_positions (
+    consumer      text        NOT NULL,
+    stream        text        NOT NULL,
+    position      text,         -- number and label of the batch through which this database is complete
+    refused_since timestamptz,  -- start of the conflict in which this database is refused as a copy
+    refused_until timestamptz,  -- when it was last refused
+    updated_at    timestamptz NOT NULL DEFAULT now(),  -- its last check without a gap
+    start         text,         -- a position after any skipped or dismissed events; empty while unknown
+    acknowledged  text,         -- the group's position, which also advances while a gap is pending
+    CONSTRAINT consumer_positions_pkey PRIMARY KEY (consumer, stream)
+);
+
+-- Ranges of a stream that the consumer group will not deliver, and that this database may lack. A pending gap is being
+-- backfilled, a skipped one predates the consumer's first start, and an expired one is beyond the outbox's retention.
+--
+-- Invariant: every change of a range replaces request, and is conditional on its old value. A reply from the relay
+-- therefore takes effect at most once, and never on a gap that was reopened since.
+CREATE TABLE consumer_gaps (
+    consumer       text        NOT NULL,
+    stream         text        NOT NULL,
+    state          text        NOT NULL,
+    cause          text        NOT NULL,
+    after          text,         -- the position before the gap; NULL for the beginning
+    through        bigint,       -- the last batch of the gap, once known
+    remainder      integer     NOT NULL DEFAULT 0,  -- events at the end of that batch that were not skipped
+    request        uuid        NOT NULL DEFAULT gen_random_uuid(),
+    events         bigint,       -- NULL until the relay has counted them
+    sample         uuid[]      NOT NULL DEFAULT '{}',  -- some skipped events, or the missing jobs in the current page
+    retained_since timestamptz,  -- for an expired gap, the recording time of the oldest event in the outbox
+    opened_at      timestamptz NOT NULL DEFAULT now(),
+    progress_at    timestamptz,  -- when the backfill last advanced
+    newest_batch   bigint,       -- the stream's value in newest_batches when the gap was detected
+    CONSTRAINT consumer_gaps_pkey PRIMARY KEY (consumer, stream, state),
+    CONSTRAINT consumer_gaps_state CHECK (state IN ('pending', 'skipped', 'expired')),
+    CONSTRAINT consumer_gaps_cause CHECK (cause IN ('restored', 'unverified', 'late'))
+);
+
+
+-- Jobs ----------------------------------------------------------------------------------------------------------------
+
+-- The progress of each periodic job's schedule.
+--
+-- Invariants:
+-- * checked_until only advances, in the statement that inserts the job for a tick that it passes. A tick therefore
+--   becomes a job at most once, even after its ledger row has expired.
+-- * A statement inserts at most one job, and only after the previous one has finished, so runs do not overlap.
+CREATE TABLE consumer_schedules (
+    consumer      text        NOT NULL,
+    type          text        NOT NULL,
+    definition    text        NOT NULL,  -- the cron expression and time zone, or the interval; empty if removed
+    checked_until timestamptz NOT NULL,  -- ticks up to this time have become jobs or were skipped
+    next_tick     timestamptz NOT NULL,  -- the first tick after checked_until
+    last_tick     timestamptz,           -- the latest tick that became a job, or when an operator added a run
+    last_job_id   uuid,
+    topic         text,                  -- of its queue; NULL if unknown
+    CONSTRAINT consumer_schedules_pkey PRIMARY KEY (consumer, type)
+);
+
+-- The calls of tasks with unique, kept until their jobs are due and finished. A producer inserts a waiting row together
+-- with the job. Starting the call adds a started row and keeps the first.
+--
+-- Invariants:
+-- * A call is superseded only by a waiting call, in a statement that sees both. The call that runs therefore starts
+--   after every call that it replaces has committed.
+-- * Producers only insert, and their rows never conflict, so they wait for nobody.
+CREATE TABLE consumer_unique_calls (
+    consumer   text        NOT NULL,
+    job_id     uuid        NOT NULL,
+    position   bigint      NOT NULL GENERATED ALWAYS AS IDENTITY,  -- orders the calls of a key
+    type       text        NOT NULL,
+    key        text        NOT NULL,  -- the value of unique
+    run_at     timestamptz,           -- NULL: at once
+    expires_at timestamptz,           -- NULL: never
+    state      text        NOT NULL DEFAULT 'waiting',
+    CONSTRAINT consumer_unique_calls_pkey PRIMARY KEY (consumer, job_id, position),
+    CONSTRAINT consumer_unique_calls_state CHECK (state IN ('waiting', 'started', 'superseded'))
+);
+
+CREATE INDEX consumer_unique_calls_waiting ON consumer_unique_calls (consumer, type, key, position)
+    WHERE state = 'waiting';
+
+
+-- Revision ------------------------------------------------------------------------------------------------------------
+
+CREATE TABLE consumer_schema_version (
+    version_num varchar(32) NOT NULL,
+    CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
+);
+
+INSERT INTO consumer_schema_version VALUES ('consumer_0019');
