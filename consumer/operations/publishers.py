@@ -6,14 +6,15 @@ expired, or were lost in a restore. If Redis has no owner or is unavailable, the
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from consumer.ledger.outboxes import KnownOutbox
+from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.worker.subscription import published_lanes
 from outbox.errors import SettingsError, TransportError
 from outbox.store import Connection, Store
 from outbox.transport import Router, streams_of, topic_of
+from outbox.transport.naming import outbox_of
 from outbox.transport.types import or_raise
 
 #: A topic, and the name of an outbox that publishes it. The unnamed outbox has an empty name.
@@ -66,11 +67,6 @@ class Publishers:
     known: frozenset[Publisher]
     owners: Mapping[str, Collection[str]]
 
-    @property
-    def topics(self) -> set[str]:
-        """The topics that some outbox has published."""
-        return {topic for topic, _ in self.known}
-
     def of_outbox(self, store: Store, outbox: Connection, topics: Collection[str]) -> set[Publisher]:
         """Return those of the topics that this outbox publishes, each with the name under which it does."""
         namespace = store.names.namespace(outbox)
@@ -93,15 +89,28 @@ class Publishers:
                 published.add((topic, name))
         return published
 
+    def uncompared(self, consumer: str, topics: Collection[str], own_topics: Collection[str]) -> dict[str, str]:
+        """Return `Report.uncompared_topics`, or raise `SettingsError` if the outbox publishes none of the topics."""
+        published = {topic for topic, _ in self.known}
+        foreign = [topic for topic in topics if topic not in own_topics]
+        if len(foreign) < len(topics):
+            return {topic: "other_outbox" if topic in published else "unpublished" for topic in foreign}
+        if published.intersection(topics):
+            cause = "and another outbox has published them. Set"
+        else:  # even on a new site, which looks like the wrong outbox once Redis is empty or unavailable
+            cause = "or has no events of them yet. If another service produces them, set"
+        raise SettingsError(
+            f"nothing was compared: this outbox publishes none of the topics of consumer {consumer} "
+            f"({', '.join(topics)}), {cause} OUTBOX_DATABASE_URL to the producer's database, "
+            "and --outbox-schema if its outbox is in another schema"
+        )
 
-def wrong_outbox_error(consumer: str, topics: Collection[str], *, is_published_elsewhere: bool) -> SettingsError:
-    """Return the error for an outbox that publishes none of a consumer's topics."""
-    if is_published_elsewhere:
-        cause = "and another outbox has published them. Set"
-    else:
-        cause = "or has no events of them yet. If another service produces them, set"
-    return SettingsError(
-        f"nothing was compared: this outbox publishes none of the topics of consumer {consumer} "
-        f"({', '.join(topics)}), {cause} OUTBOX_DATABASE_URL to the producer's database, "
-        "and --outbox-schema if its outbox is in another schema"
-    )
+
+def read_publishers(
+    history: KnownOutboxes, ledger: Connection, published: Iterable[KnownOutbox], owners: Mapping[str, Collection[str]]
+) -> Publishers:
+    """Combine what Redis knows with what the consumer has stored, which remains if Redis loses its data."""
+    known = {(each.topic, each.name) for each in (*published, *history.all(ledger))}
+    known.update((topic_of(stream), outbox_of(stream) or "") for stream in history.streams_read(ledger))
+    known.update((topic, "") for topic in owners)
+    return Publishers(frozenset(known), owners)

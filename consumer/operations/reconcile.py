@@ -9,15 +9,18 @@ does it record the content, so only the outbox can show that different events ha
 
 from __future__ import annotations
 
+import heapq
 import math
 import struct
 import tempfile
 import uuid
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import groupby, islice
+from typing import NamedTuple
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
@@ -25,12 +28,11 @@ from consumer.ledger.lost_events import LostEvents
 from consumer.ledger.outboxes import KnownOutbox, KnownOutboxes
 from consumer.ledger.schedules import tick_id
 from consumer.operations.lost_versions import LostVersion, find_lost_versions
-from consumer.operations.publishers import Publishers, wrong_outbox_error
+from consumer.operations.publishers import read_publishers
 from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
 from outbox.store.reconciliation import RepeatedEvent
 from outbox.transport import is_queue, topic_of
-from outbox.transport.naming import outbox_of
 
 #: IDs per outbox lookup.
 _LOOKUP_BATCH = 100_000
@@ -120,6 +122,24 @@ class Report:
     uncompared_topics: dict[str, str] = field(default_factory=dict)
 
 
+class Unapplied(NamedTuple):
+    """The facts about an event whose ledger row is stale, or absent from the period."""
+
+    event: Recorded
+    is_stale: bool
+    was_processed_earlier: bool
+    is_before_start: bool
+
+
+class Unmatched(NamedTuple):
+    """The facts about a ledger row that matches no compared event. Times are in Unix milliseconds."""
+
+    id: uuid.UUID
+    recorded_by: int
+    is_in_an_outbox: bool  # it was recorded before the period, elsewhere, or with a type that is no longer handled
+    retained_since: int
+
+
 def reconcile(
     consumer: Consumer,
     outbox: Connection,
@@ -153,92 +173,83 @@ def reconcile(
     Raises:
         SettingsError: The outbox publishes none of the topics, so nothing can be compared.
     """
-    report, store, unknown = Report(), Store(outbox_schema), Found()
+    report = Report()
+    store = Store(outbox_schema)
+    queries = Ledger(consumer.name, ledger_schema)
     ledger_since = since - _CLOCK_SKEW
     history = KnownOutboxes(consumer.name, ledger_schema)
-    publishers = _publishers(history, ledger, published, owners or {})
+    publishers = read_publishers(history, ledger, published, owners or {})
     # The ledger also has the events of topics that the consumer has left.
     ledger_topics = {*consumer.topics, *history.topics_read_since(ledger, ledger_since)}
     searched = publishers.of_outbox(store, outbox, ledger_topics)
     own_topics = {topic for topic, _ in searched}
     topics = [topic for topic in consumer.topics if topic in own_topics]
-    for topic in consumer.topics:
-        if topic not in own_topics:
-            report.uncompared_topics[topic] = "other_outbox" if topic in publishers.topics else "unpublished"
-    if not topics:  # even on a new site, which looks like the wrong outbox once Redis is empty or unavailable
-        is_published_elsewhere = "other_outbox" in report.uncompared_topics.values()
-        raise wrong_outbox_error(consumer.name, consumer.topics, is_published_elsewhere=is_published_elsewhere)
+    report.uncompared_topics = publishers.uncompared(consumer.name, consumer.topics, own_topics)
     for other in others:
         searched |= publishers.of_outbox(store, other, ledger_topics)
     report.unchecked_outboxes = sorted({name for topic, name in publishers.known - searched if topic in ledger_topics})
+
+    starts = _start_seconds(consumer, queries, ledger, clock_offsets or {})
     recorded = store.events.recorded(outbox, topics, since)
-    ledger_rows = Ledger(consumer.name, ledger_schema).processed
-    processed = ledger_rows.since(ledger, ledger_since)
-    expected_events = (
-        each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps
-    )
-    starts = _start_seconds(consumer, ledger, ledger_schema, clock_offsets or {})
-    missing_or_stale = Found()
-    recorded_again = Found()
-    last_missing: uuid.UUID | None = None
-    unapplied = _unapplied(expected_events, processed, report, unknown)
-    while page := list(islice(unapplied, _UNAPPLIED_BATCH)):
-        absent_ids = [event.id for event, outcome in page if outcome is None]
-        processed_earlier = ledger_rows.before(ledger, absent_ids, ledger_since)
-        for event_id in sorted(processed_earlier):
-            recorded_again.add(event_id)
-        page = [(event, outcome) for event, outcome in page if event.id not in processed_earlier]
-        absent = [event.position for event, outcome in page if outcome is None]
-        before_start = set[int]()
-        for topic, seconds in starts.items():
-            before_start |= store.reconciliation.sealed_before(outbox, absent, topic, seconds)
-        report.before_start += len(before_start)
-        for event, outcome in page:
-            if event.position in before_start:
-                continue
-            if outcome is None and _due(event) > now - grace:
-                report.late.add(event.id, event.position)
-                continue
-            if outcome is None and event.id != last_missing:  # a repair can apply only one event per ID
-                report.missing.add(event.id, event.position)
-                last_missing = event.id
-            missing_or_stale.add(event.id, event.position)
+    expected = (each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps)
+    unmatched = Found()
+    unapplied = _unapplied(expected, queries.processed.since(ledger, ledger_since), report, unmatched)
+    verdicts = defaultdict[str, Found](Found)
+    for facts in _read_unapplied(store, outbox, queries, ledger, unapplied, ledger_since, starts):
+        verdicts[classify_unapplied(facts, now - grace)].add(facts.event.id, facts.event.position)
     repeated = store.reconciliation.repeated(outbox, topics, since)
-    report.reused_ids = _reused_ids(consumer, repeated, recorded_again)
+    report.reused_ids = reused_ids(consumer, repeated, verdicts["recorded_again"])
     report.outbox = store.names.namespace(outbox).outbox
-    # An event is not extra if it was recorded before `since`, its type is no longer handled, or retention dropped it.
-    # Cleanup runs concurrently, so the retention bound is read after the lookup.
-    rest = unknown.numbered()
-    while batch := list(islice(rest, _LOOKUP_BATCH)):
-        ids = [event_id for event_id, _ in batch]
-        known = {event_id for each in (outbox, *others) for event_id in store.events.existing_ids(each, ids)}
-        # Another outbox that is empty may have dropped any event.
-        bounds = [
-            _retained_since(store, outbox, consumer),
-            *(_retained_since(store, each, consumer) or now for each in others),
-        ]
-        retained_ms = max(map(_milliseconds, filter(None, bounds)), default=0)
-        for event_id, recorded_by in batch:
-            if event_id in known or _is_tick(consumer, event_id):
-                continue
-            if recorded_by <= retained_ms:
-                report.older += 1
-            elif report.unchecked_outboxes:
-                report.unchecked += 1
-            else:
-                report.extra.add(event_id)
-    extra, queries = iter(report.extra), LostEvents(consumer.name, ledger_schema)
+    for row in _read_unmatched(consumer, store, outbox, others, unmatched, now):
+        verdicts[classify_unmatched(consumer, row, report.unchecked_outboxes)].add(row.id)
+    _summarize(verdicts, report)
+
+    extra = iter(report.extra)
+    lost_events = LostEvents(consumer.name, ledger_schema)
     while ids := list(islice(extra, _LOOKUP_BATCH)):
         report.lost_versions += find_lost_versions(
-            consumer, store, outbox, queries, ledger, ids, topics=own_topics, others=others
+            consumer, store, outbox, lost_events, ledger, ids, topics=own_topics, others=others
         )
     lost = {each.entity for each in report.lost_versions}
-    candidates = missing_or_stale.positions()
-    while positions := list(islice(candidates, _UNAPPLIED_BATCH)):
+    candidates = heapq.merge(verdicts["missing"].numbered(), verdicts["stale"].numbered())
+    while positions := [position for _, position in islice(candidates, _UNAPPLIED_BATCH)]:
         unrestorable = find_unrestorable(consumer, store, outbox, ledger, positions, schema=ledger_schema, lost=lost)
         for event_id in sorted(unrestorable):
             report.unrestorable.add(event_id)
     return report
+
+
+def classify_unapplied(facts: Unapplied, deadline: datetime) -> str:
+    """Return why an event was not applied. It is missing only if it was due by `deadline`."""
+    if facts.was_processed_earlier:
+        return "recorded_again"
+    if facts.is_before_start:
+        return "before_start"
+    if facts.is_stale:
+        return "stale"
+    due = facts.event.created_at
+    with suppress(ValueError, TypeError):  # only a delayed job has a valid run_at
+        due = max(due, datetime.fromisoformat(facts.event.run_at or ""))
+    return "late" if due > deadline else "missing"
+
+
+def classify_unmatched(consumer: Consumer, row: Unmatched, unchecked_outboxes: Collection[str]) -> str:
+    """Return why a ledger row has no event. It is extra only if no outbox can have recorded it."""
+    if row.is_in_an_outbox or _is_tick(consumer, row.id):
+        return "explained"
+    if row.recorded_by <= row.retained_since:
+        return "older"
+    return "unchecked" if unchecked_outboxes else "extra"
+
+
+def _summarize(verdicts: defaultdict[str, Found], report: Report) -> None:
+    report.late = verdicts["late"]
+    report.extra = verdicts["extra"]
+    report.older = len(verdicts["older"])
+    report.unchecked = len(verdicts["unchecked"])
+    report.before_start = len(verdicts["before_start"])
+    for _, events in groupby(verdicts["missing"].numbered(), key=lambda entry: entry[0]):
+        report.missing.add(*next(events))  # a repair can apply only one event per ID
 
 
 def repairable(report: Report) -> Iterator[tuple[uuid.UUID, int]]:
@@ -260,7 +271,7 @@ def _without(entries: Found, exclusions: Found) -> Iterator[tuple[uuid.UUID, int
             yield event_id, number
 
 
-def _reused_ids(consumer: Consumer, repeated: Iterable[RepeatedEvent], recorded_again: Found) -> Found:
+def reused_ids(consumer: Consumer, repeated: Iterable[RepeatedEvent], recorded_again: Found) -> Found:
     """Return the IDs whose events differ, followed by those of `recorded_again` whose first event is unknown.
 
     Args:
@@ -290,7 +301,7 @@ def _reused_ids(consumer: Consumer, repeated: Iterable[RepeatedEvent], recorded_
     if consumer.has_queues:  # calls are deduplicated by ID on purpose, and a long-delayed job is recorded twice
         return reused
     uncompared = (event_id for event_id, _ in _without(recorded_again, compared))
-    for event_id, _ in groupby(uncompared):  # two pages may have added an ID
+    for event_id, _ in groupby(uncompared):  # an ID may have been recorded several times
         reused.add(event_id)
     return reused
 
@@ -303,18 +314,18 @@ def _content(event: RepeatedEvent) -> tuple[object, ...]:
 
 
 def _unapplied(
-    recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]], report: Report, unknown: Found
+    recorded: Iterable[Recorded], processed: Iterable[tuple[uuid.UUID, str, datetime]], report: Report, unmatched: Found
 ) -> Iterator[tuple[Recorded, str | None]]:
     """Yield the events that are stale or not in the ledger, with their outcomes.
 
-    Counts all events in `report`, and adds the ledger rows that match no event to `unknown`.
+    Counts all events in `report`, and adds the ledger rows that match no event to `unmatched`.
     Both inputs are in ID order. The ledger is read first, so a concurrent event may appear late but never extra.
     """
     last: uuid.UUID | None = None
 
     def add_unless_matched(event_id: uuid.UUID, outcome: str, processed_at: datetime) -> None:
         if event_id != last and outcome != "dead":  # a dead event had no effect, and its dead letter reports it
-            unknown.add(event_id, _recorded_by(event_id, processed_at))
+            unmatched.add(event_id, _recorded_by(event_id, processed_at))
 
     rows = iter(processed)
     row = next(rows, None)
@@ -336,26 +347,51 @@ def _unapplied(
         row = next(rows, None)
 
 
+def _read_unapplied(
+    store: Store,
+    outbox: Connection,
+    queries: Ledger,
+    ledger: Connection,
+    events: Iterator[tuple[Recorded, str | None]],
+    ledger_since: datetime,
+    starts: Mapping[str, float],
+) -> Iterator[Unapplied]:
+    while page := list(islice(events, _UNAPPLIED_BATCH)):
+        absent = [event for event, outcome in page if outcome is None]
+        processed_earlier = queries.processed.before(ledger, [event.id for event in absent], ledger_since)
+        positions = [event.position for event in absent if event.id not in processed_earlier]
+        before_start = set[int]()
+        for topic, seconds in starts.items():
+            before_start |= store.reconciliation.sealed_before(outbox, positions, topic, seconds)
+        for event, outcome in page:
+            yield Unapplied(event, outcome == "stale", event.id in processed_earlier, event.position in before_start)
+
+
+def _read_unmatched(
+    consumer: Consumer, store: Store, outbox: Connection, others: Sequence[Connection], rows: Found, now: datetime
+) -> Iterator[Unmatched]:
+    """Cleanup runs concurrently, so the retention bound is read after each lookup."""
+    remaining = rows.numbered()
+    while batch := list(islice(remaining, _LOOKUP_BATCH)):
+        ids = [event_id for event_id, _ in batch]
+        known = {event_id for each in (outbox, *others) for event_id in store.events.existing_ids(each, ids)}
+        bounds = [_retained_since(store, outbox, consumer)]
+        for other in others:  # one that is empty may have dropped any event
+            bounds.append(_retained_since(store, other, consumer) or now)
+        retained_since = max(map(_milliseconds, filter(None, bounds)), default=0)
+        for event_id, recorded_by in batch:
+            yield Unmatched(event_id, recorded_by, event_id in known, retained_since)
+
+
 def _start_seconds(
-    consumer: Consumer, ledger: Connection, schema: str, clock_offsets: Mapping[str, float]
+    consumer: Consumer, queries: Ledger, ledger: Connection, clock_offsets: Mapping[str, float]
 ) -> dict[str, float]:
     """Return the Unix time, by the outbox's clock, before which the consumer skips each topic's events."""
-    queries = Ledger(consumer.name, schema)
     stored = queries.retention.start_times(ledger)
     starts = {topic: start_ms / 1000 + clock_offsets.get(topic, 0) for topic, start_ms in stored.items()}
     if consumer.start == "latest":  # its first start on a new topic is still to come
         starts |= dict.fromkeys(queries.gaps.new_topics(ledger, consumer.topics), math.inf)
     return {topic: seconds for topic, seconds in starts.items() if not is_queue(topic)}
-
-
-def _publishers(
-    history: KnownOutboxes, ledger: Connection, published: Iterable[KnownOutbox], owners: Mapping[str, Collection[str]]
-) -> Publishers:
-    """Combine what Redis knows with what the consumer has stored, which remains if Redis loses its data."""
-    known = {(each.topic, each.name) for each in (*published, *history.all(ledger))}
-    known.update((topic_of(stream), outbox_of(stream) or "") for stream in history.streams_read(ledger))
-    known.update((topic, "") for topic in owners)
-    return Publishers(frozenset(known), owners)
 
 
 def _retained_since(store: Store, outbox: Connection, consumer: Consumer) -> datetime | None:
@@ -372,13 +408,6 @@ def _is_tick(consumer: Consumer, job_id: uuid.UUID) -> bool:
     except OverflowError:  # a producer may choose any ID
         return False
     return any(job_id == tick_id(consumer.name, schedule.type, tick) for schedule in consumer.schedules)
-
-
-def _due(event: Recorded) -> datetime:
-    """Return the earliest processing time, allowing for delayed jobs."""
-    with suppress(ValueError, TypeError):  # run_at is missing or invalid
-        return max(event.created_at, datetime.fromisoformat(event.run_at or ""))
-    return event.created_at
 
 
 def _recorded_by(event_id: uuid.UUID, processed_at: datetime) -> int:

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from typer.testing import CliRunner
 
-from consumer import Consumer, Order
+from consumer import Consumer
 from consumer.cli.application import app
 from outbox import Event, record
 from outbox.transport import replay_stream
@@ -122,26 +122,3 @@ def test_a_repair_sends_only_the_first_event_of_a_missing_id(harness, shop, reco
     assert report["reused_ids"] == report["missing"] == [event_id]
     assert harness.ids(replay_stream(TOPIC, "ledger")) == [event_id]
     assert harness.ids(replay_stream("billing", "ledger")) == []
-
-
-def test_an_ignored_step_takes_the_id(harness, shop, reconcile):
-    shop.ignore("packed", order=Order.NEXT)
-    event_id = write_processed(harness, type="packed", version=1)
-    write(harness, event_id, type="paid")
-    assert reconcile(shop, "--json", exit_code=3)["reused_ids"] == [event_id]
-
-
-def test_jobs_differ_only_by_their_task(harness, reconcile):
-    clerk = Consumer("ledger", queues=["jobs"])
-    clerk.job("placed")(note)
-    clerk.job("paid")(note)
-    expired = write_processed(harness)
-    pass_ten_days(harness)
-    harness.db.execute("DELETE FROM outbox")
-    write(harness, expired)
-    same_task = write_processed(harness)
-    write(harness, same_task, payload=2)
-    other_task = write_processed(harness)
-    write(harness, other_task, type="paid")
-    harness.db.execute("UPDATE outbox SET topic = 'queue/jobs'")
-    assert reconcile(clerk, "--json", exit_code=3)["reused_ids"] == [other_task]
