@@ -155,6 +155,9 @@ class ConsumerExtension(Protocol):
     def subscriptions(self, connection: Connection[Any], schema: str) -> list[tuple[str, str, int]] | None:
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
+    def received_sources(self, connection: Connection[Any], schema: str) -> dict[str, list[str]] | None:
+        """Return, by consumer, the `source_of` each stream that it has finished a batch of, except retired ones."""
+
     def consumers_with_writers(
         self, connection: Connection[Any], schema: str, writers: Sequence[tuple[str, uuid.UUID]]
     ) -> set[str] | None:
@@ -180,7 +183,7 @@ class _MissingExtension:
     def _unreadable(self, *arguments: Any, **options: Any) -> None:
         return None
 
-    consumers_with_writers = event_records = failed_events = table_sizes = _unreadable
+    consumers_with_writers = event_records = failed_events = received_sources = table_sizes = _unreadable
     count_dead_letters = count_waiting_events = stored_consumers = subscriptions = _unreadable
 
     def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:

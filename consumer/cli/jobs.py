@@ -36,8 +36,8 @@ from consumer.operations.views import (
 )
 from outbox.cli import completion
 from outbox.cli.commands import Json, WrongCommandLine, confirmed, reject_json_prompt, signal_flag, with_progress
+from outbox.diagnostics.judge.failures import describe_job_status
 from outbox.errors import SettingsError
-from outbox.operations.failures import describe_job_status
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 

@@ -19,15 +19,16 @@ from consumer.operations.doctor import examine
 from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
+from consumer.worker.pausing.limits import limit_effect
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
 from outbox.cli.status_text import problem_lines, schedule_lines, state_line
+from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.states import ConsumerState
+from outbox.diagnostics.monitoring import stored_consumer_states
+from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.doctor import TRANSACTION_SECONDS, Limits
 from outbox.envelope import is_queue
 from outbox.errors import SettingsError, TransportError
-from outbox.operations.consumer_status import stored_consumers
-from outbox.operations.monitoring import stored_consumer_states
-from outbox.operations.problems import consumer_problems
-from outbox.operations.states import ConsumerState
 from outbox.settings import RelaySettings
 from outbox.text.formatting import format_duration, plain
 from outbox.transport.reports import ConsumerStatus
@@ -59,10 +60,11 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
         recent = Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
-    states = _states({name: consumer}, operations.schema) if name in stored else {}
-    paused = 0 < limit <= recent.total()
-    if any(map(is_queue, consumer.topics)):  # only its workers know whether it handles several job types
-        paused = paused and name in states and "CONSUMER_DEAD_LETTER_LIMIT" in states[name].detail
+    reported, states = _states({name: consumer}, operations.schema) if name in stored else ([], {})
+    # Only the workers of a queue know whether it has several job types, and their report shows it.
+    have_workers_paused = any(each.paused == "dead_letters" and each.is_running for each in reported)
+    is_exempt = any(map(is_queue, consumer.topics)) and not have_workers_paused
+    paused = limit_effect(recent.total(), limit, is_exempt=is_exempt) == "pause"
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
@@ -104,7 +106,7 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
             for label, _, count, *_ in Operations(name, operations.schema).totals(connection):
                 found[name][label] += count
         consumers = stored_consumers(connection, operations.schema)
-    states = _states(consumers, operations.schema)
+    _, states = _states(consumers, operations.schema)
     for name, consumer in consumers.items():
         found.setdefault(name, {"waiting": 0, "dead": 0}).update(_state_keys(consumer, states))
     if as_json:
@@ -118,12 +120,14 @@ def _list_consumers(as_json: bool, schema: str | None) -> None:
         typer.echo("no consumer is registered in this schema", err=True)
 
 
-def _states(consumers: Mapping[str, ConsumerStatus], schema: str) -> dict[str, ConsumerState]:
-    """Return the consumers' states, or none if Redis or the outbox is unavailable. The command needs neither."""
+def _states(
+    consumers: Mapping[str, ConsumerStatus], schema: str
+) -> tuple[list[ConsumerStatus], dict[str, ConsumerState]]:
+    """Return `stored_consumer_states`, or none if Redis or the outbox is unavailable. The command needs neither."""
     try:
         return stored_consumer_states(RelaySettings(), schema, consumers)
     except (SettingsError, TransportError, psycopg.Error):
-        return {}
+        return [], {}
 
 
 def _state_keys(consumer: ConsumerStatus, states: Mapping[str, ConsumerState]) -> dict[str, Any]:

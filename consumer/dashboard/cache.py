@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 
 from outbox import clock
+from outbox.diagnostics.cache import BackgroundCache, T
 from outbox.loggers import Logger
-from outbox.operations.cache import BackgroundCache, T
 
 _log = Logger("consumer.dashboard.looks")
 

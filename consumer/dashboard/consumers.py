@@ -24,11 +24,11 @@ from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMes
 from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
+from outbox.diagnostics.judge.problems import reuse_problems
+from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
-from outbox.operations.problems import reuse_problems
-from outbox.operations.rates import StatusSnapshot
 from outbox.postgres.connections import response_timeout
 from outbox.text.formatting import one_line
 from outbox.transport import queue_of
@@ -157,10 +157,10 @@ def _reuses(consumer: ConsumerStatus) -> list[tuple[Finding, list[str]]]:
 
 
 def _rate(snapshot: StatusSnapshot | None, name: str) -> float | None:
-    """Return the events that a consumer acknowledges per second, or None until there are two snapshots."""
+    """Return the events that a consumer acknowledges per second, or None if that is unknown."""
     if snapshot is None or snapshot.rates is None:
         return None
-    return sum(rate for (_, consumer), rate in snapshot.rates.applied.items() if consumer == name)
+    return snapshot.rates.applied_by(name)
 
 
 def _read_pauses(connection: Connection, schema: str) -> dict[str, Pause | None]:

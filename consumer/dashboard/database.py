@@ -14,11 +14,11 @@ from pydantic import SecretStr
 from consumer.dashboard.cache import CachedQuery
 from consumer.ledger import Connection, Operations, registered_queues
 from consumer.ledger.operator.inspection import consumer_names
+from outbox.diagnostics.cache import CachedResult
+from outbox.diagnostics.rates import StatusSnapshot
+from outbox.diagnostics.read.ledger import read_leftover_consumers
 from outbox.envelope import is_queue
 from outbox.errors import DatabaseUnavailable, OutboxError
-from outbox.operations.cache import CachedResult
-from outbox.operations.leftovers import read_leftover_consumers
-from outbox.operations.rates import StatusSnapshot
 from outbox.postgres import connections
 from outbox.postgres import schema as schemas
 from outbox.settings import DashboardSettings

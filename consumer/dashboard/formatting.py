@@ -13,7 +13,7 @@ from markupsafe import Markup, escape
 
 from consumer.operations.views import describe_attempts
 from outbox import clock
-from outbox.operations.failures import describe_job_status, describe_reason
+from outbox.diagnostics.judge.failures import describe_job_status, describe_reason
 from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, plain
 

@@ -34,9 +34,9 @@ from consumer.operations.jobs.by_task import (
 from consumer.operations.jobs.lookup import STORED
 from consumer.operations.views import describe_cancellations, field_records, job_arguments, job_fields, job_summary
 from outbox import clock
+from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX
 from outbox.errors import OutboxError, SettingsError
-from outbox.operations.rates import StatusSnapshot
 from outbox.store import Store
 from outbox.text.formatting import one_line
 

@@ -7,10 +7,10 @@ from typing import Final
 
 from flask import url_for
 
+from outbox.diagnostics.judge.problems import BY_HARM, harm_rank, problems
+from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding, warning
 from outbox.envelope import is_queue
-from outbox.operations.problems import BY_HARM, harm_rank, problems
-from outbox.operations.rates import StatusSnapshot
 from outbox.text.counts import format_count
 from outbox.transport import queue_of
 from outbox.transport.reports import LOST, LOST_APPLIED

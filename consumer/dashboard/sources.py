@@ -10,9 +10,9 @@ from functools import partial
 from consumer.dashboard import summary
 from consumer.dashboard.cache import CachedQuery, History
 from outbox import doctor
+from outbox.diagnostics import rates
+from outbox.diagnostics.trace import KeyTrace, Trace, trace, trace_key
 from outbox.doctor.consumer_database import examine_consumer_database
-from outbox.operations import rates
-from outbox.operations.trace import KeyTrace, Trace, trace, trace_key
 from outbox.settings import DashboardSettings
 from outbox.transport.redis.connect import connect
 from outbox.transport.workers import WorkerRegistry, WorkerReport

@@ -10,9 +10,9 @@ from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import sparkline_points
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
+from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import Status
-from outbox.operations.losses import repaired_losses
 
 #: Maximum topics on the overview.
 _OVERVIEW_TOPICS = 10

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
+from outbox.diagnostics.judge.problems import problems, unpublished_seconds
+from outbox.diagnostics.judge.states import ConsumerState, backlogs, consumer_states, failure_totals
+from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
-from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures, with_unknown_failures
-from outbox.operations.models import QueueBacklog
-from outbox.operations.problems import problems, unpublished_seconds
-from outbox.operations.rates import StatusSnapshot
-from outbox.operations.states import ConsumerState, backlogs, consumer_states, failure_totals
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
@@ -65,7 +65,7 @@ def oldest(ages: Iterable[float | None]) -> float | None:
 
 def topics(found: Overview) -> list[Topic]:
     """Return the topics sorted by name, excluding queues."""
-    status = with_unknown_failures(found.status)
+    status = found.status
     by_name: dict[str, Topic] = {}
     for name, (count, age) in status.unsealed.items():
         by_name[name] = Topic(name, count, age)
@@ -231,7 +231,7 @@ def stages(snapshot: StatusSnapshot) -> list[Stage]:
     return [
         with_level(_unpublished_stage(overview.status, rates.recorded if rates else None)),
         with_level(_streams_stage(overview.status, rates.published if rates else None)),
-        with_level(_consumers_stage(overview.status, sum(rates.applied.values()) if rates else None)),
+        with_level(_consumers_stage(overview.status, rates.applied_by() if rates else None)),
         with_level(_failures_stage(overview)),
     ]
 
@@ -265,8 +265,8 @@ def _consumers_stage(status: Status, rate: float | None) -> Stage:
     caption = f"{_list_counts({'event': count - jobs, 'job': jobs})}, oldest {age}"
     if status.redis_error and not count:
         return Stage("consumers", None, "unknown: Redis is unavailable", rate)
-    if not count and any(status.is_backlog_unknown(each.name) for each in status.consumers):
-        return Stage("consumers", None, "unknown: a stream cannot be read", rate)
+    if not count and any(each.backlog is None for each in consumer_states(status)):
+        return Stage("consumers", None, "unknown: Redis lacks a stream, or it cannot be read", rate)
     return Stage("consumers", count, caption if count else "no backlog", rate)
 
 
@@ -276,6 +276,8 @@ def _failures_stage(overview: Overview) -> Stage:
     dead, waiting = failure_totals(overview.status, lambda _, stream: "job" if is_queue(stream) else "event")
     counts = {f"waiting {noun}": waiting[noun] for noun in ("event", "job")}
     counts |= {"dead letter": dead["event"], "dead-lettered job": dead["job"]}
+    if not any(counts.values()) and any(each.dead is None for each in consumer_states(overview.status)):
+        return Stage("failures", None, "unknown: a consumer has not reported")
     return Stage("failures", sum(counts.values()), _list_counts(counts) or "no failures")
 
 

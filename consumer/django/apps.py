@@ -99,7 +99,7 @@ def _report_unrecorded_tables(using: str, plan: Sequence[object] | None = None, 
     """
     if plan is None or using != configuration.database() or connections[using].vendor != "postgresql":
         return
-    from outbox.doctor.table_checks import table_unrecorded
+    from outbox.diagnostics.judge.verdicts import table_unrecorded
     from outbox.store.recorded_tables import recorded_tables
 
     tables = recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA"))

@@ -17,7 +17,6 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from consumer.ledger.statements import Connection, ConsumerQueries, uuid_array
-from outbox.transport.naming import outbox_of, qualified, topic_of
 
 #: Changes when PostgreSQL restarts, a pooler switches to another server or database, or a restore recreates the table.
 _SERVER = """
@@ -25,11 +24,6 @@ _SERVER = """
     || (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
     || ' ' || '{consumer_checkpoints}'::regclass::oid
 """
-
-
-def batch_source(stream: str) -> str:
-    """Return a stream's key in ``newest_batches``. Batch numbers are comparable only within one topic and outbox."""
-    return qualified(topic_of(stream), outbox_of(stream))
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +117,7 @@ class Checkpoints(ConsumerQueries):
         """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing.
 
         Args:
-            batches: By `batch_source`, the newest batch that the checkpoint covers. Stored values only grow.
+            batches: By `source_of`, the newest batch that the checkpoint covers. Stored values only grow.
         """
         statement = f"""
             UPDATE {{consumer_checkpoints}}

@@ -20,8 +20,10 @@ from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
-from consumer.worker.pausing.limits import pauses_at_limits
+from consumer.worker.pausing.limits import has_several_job_types, limit_effect
 from consumer.worker.subscription import published_lanes, retention_days_needed
+from outbox.diagnostics.judge.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
+from outbox.diagnostics.judge.verdicts import group_missing
 from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
 from outbox.doctor.postgres_checks import (
     check_grants,
@@ -42,9 +44,7 @@ from outbox.doctor.redis_checks import (
     stream_unusable,
 )
 from outbox.doctor.search_path import has_schema, search_path_finding
-from outbox.doctor.verdicts import group_missing
 from outbox.errors import StreamUnusable, TransportError
-from outbox.operations.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.postgres.schema import CURRENT_SCHEMA
@@ -197,7 +197,7 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     yield _failing(ledger, status)
     yield from _failures(ledger, totals, is_paused=pause is not None)
     yield operator_pause(status) if pause else ok("operator-pause", "not paused by an operator")
-    yield _paused(ledger, settings, recent.total() if pauses_at_limits(consumer) else 0)
+    yield _paused(ledger, consumer, settings, recent.total())
 
 
 def _arguments(consumer: str, schema: str) -> str:
@@ -258,10 +258,9 @@ def _failures(
         yield ok("dead-letters", "no dead letters")
 
 
-def _paused(ledger: Ledger, settings: ConsumerSettings, recent: int) -> Finding:
-    """Check whether the consumer is paused, using the same condition as the worker."""
+def _paused(ledger: Ledger, consumer: Consumer, settings: ConsumerSettings, recent: int) -> Finding:
     limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
-    if 0 < limit <= recent:
+    if limit_effect(recent, limit, is_exempt=has_several_job_types(consumer)) == "pause":
         return warning(
             "paused",
             f"the consumer is paused: {limit:,} dead letters within {seconds:g} s "

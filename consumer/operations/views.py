@@ -20,9 +20,9 @@ from consumer.ledger import KEY_BLOCKED, FailedMessage
 from consumer.operations.dead_letters import SkipReason
 from consumer.operations.jobs import Cancelled, JobAdmin, JobDetails, status_of
 from consumer.operations.jobs.lookup import ListedJob
+from outbox.diagnostics.judge.failures import describe_job_status
 from outbox.envelope import decode_json
 from outbox.errors import PayloadMismatch
-from outbox.operations.failures import describe_job_status
 from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.transport import JobState, queue_of

@@ -70,9 +70,9 @@ def status(
     """
     from outbox import operations
     from outbox.cli.status_text import check_lines, problem_lines, status_lines
-    from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
-    from outbox.operations.problems import Thresholds, problems
-    from outbox.operations.states import backlogs, consumer_states
+    from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS
+    from outbox.diagnostics.judge.problems import Thresholds, problems
+    from outbox.diagnostics.judge.states import backlogs, consumer_states
 
     settings = relay_settings(schema)
     # A probe waits as long as the relay does, so that one slow reply is not reported as an outage.
@@ -106,9 +106,9 @@ def top(
 
     Example: outbox top --interval 5
     """
-    from outbox.operations import rates as sampling
-    from outbox.operations.problems import problems
-    from outbox.operations.states import consumer_states
+    from outbox.diagnostics import rates as sampling
+    from outbox.diagnostics.judge.problems import problems
+    from outbox.diagnostics.judge.states import consumer_states
 
     settings, consumer_schema = relay_settings(schema), consumer_schema_name()
     if not as_json:

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from typing import get_args
 
 from outbox import operations
+from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
+from outbox.diagnostics.judge.failures import describe_job_status
+from outbox.diagnostics.judge.losses import repaired_losses
+from outbox.diagnostics.judge.states import Backlog, ConsumerState
+from outbox.diagnostics.models import QueueBacklog
 from outbox.doctor import Finding
 from outbox.envelope import Priority
-from outbox.operations.consumer_status import UngroupedFailures, ungrouped_failures, with_unknown_failures
-from outbox.operations.failures import describe_job_status
-from outbox.operations.losses import repaired_losses
-from outbox.operations.models import QueueBacklog
-from outbox.operations.states import Backlog, ConsumerState
 from outbox.text.counts import format_count, format_number
 from outbox.text.formatting import format_duration, plain
 from outbox.transport import queue_of
@@ -53,7 +53,7 @@ def _holdups(
     """Yield what keeps work from starting, although it is not an error."""
     for each in states:
         if each.state == "catching up":
-            yield f"work has waited {format_duration(each.lag_seconds)} for consumer {each.name}"
+            yield f"work has waited {format_duration(each.lag_seconds or 0)} for consumer {each.name}"
         elif each.state != "running":
             yield f"consumer {each.name} is {each.state}"
         elif each.waiting:
@@ -81,7 +81,7 @@ def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
 
 def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
-    found = with_unknown_failures(overview.status)
+    found = overview.status
     memory = "?" if found.redis_error else "no limit"
     if found.memory_share is not None:
         memory = f"{found.memory_share:.0%} used"

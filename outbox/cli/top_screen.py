@@ -23,14 +23,14 @@ from rich.table import Table
 from rich.text import Text
 
 from outbox import clock
-from outbox.doctor.findings import Level
+from outbox.diagnostics.findings import Level
+from outbox.diagnostics.judge.consumers import ungrouped_failures
+from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.rates import RESPONSE_TIMEOUT_SECONDS, StatusSnapshot, sample_rates, take_snapshot, unsealed
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.errors import OutboxError
 from outbox.operations import GroupStatus, StreamStatus
-from outbox.operations.consumer_status import ungrouped_failures, with_unknown_failures
-from outbox.operations.problems import problems
-from outbox.operations.rates import RESPONSE_TIMEOUT_SECONDS, StatusSnapshot, sample_rates, take_snapshot, unsealed
-from outbox.operations.states import consumer_states
 from outbox.settings import RelaySettings
 from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, one_line, plain
@@ -104,17 +104,18 @@ class Screen:
         rates = [each.rates for each in self.snapshots if each.rates]
         if not rates:
             return [Text("events per second: available after the next refresh", no_wrap=True, overflow="ellipsis")]
-        series = {
+        series: dict[str, list[float | None]] = {
             "recorded": [each.recorded for each in rates],
             "published": [each.published for each in rates],
-            "applied": [sum(each.applied.values()) for each in rates],
+            "applied": [each.applied_by() for each in rates],
         }
         if not self.snapshots[-1].found.status.has_outbox:
             del series["recorded"]
         lines = []
         for name, values in series.items():
-            bars = _bars(values[-max(1, width - 30) :]) if len(values) > 1 else ""
-            lines.append(Text(f"{name:9} {values[-1]:>10,.0f}/s  {bars}", no_wrap=True, overflow="crop"))
+            bars = _bars([value or 0 for value in values[-max(1, width - 30) :]]) if len(values) > 1 else ""
+            rate = "?" if values[-1] is None else f"{values[-1]:,.0f}"
+            lines.append(Text(f"{name:9} {rate:>10}/s  {bars}", no_wrap=True, overflow="crop"))
         return lines
 
 
@@ -168,7 +169,7 @@ _QUEUE_COLUMNS = {
 
 def _streams(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per group, largest backlog first, and then the failures that no group counts."""
-    status = with_unknown_failures(last.found.status)
+    status = last.found.status
     streams = [stream for stream in status.streams if not is_queue(stream.stream)]
     rows = [(stream, group) for stream in streams for group in stream.groups or (None,)]
     rows.sort(key=lambda row: (-_behind(*row), row[0].stream))
@@ -186,7 +187,7 @@ def _behind(stream: StreamStatus, group: GroupStatus | None) -> int:
 def _cells(
     last: StatusSnapshot, states: Mapping[str, str], stream: StreamStatus, group: GroupStatus | None
 ) -> list[str]:
-    entries = None if last.found.status.redis_error else stream.entries
+    entries = None if stream.error else stream.entries
     shared = [format_number(stream.unpublished), format_number(entries)]
     if group is None:
         return [stream.stream, "no consumer", *["-"] * 7, *shared]
@@ -198,7 +199,7 @@ def _cells(
         "?" if rate is None else f"{rate:,.0f}",
         format_number(group.unacknowledged),
         format_duration(group.unacknowledged_seconds or 0) if group.unacknowledged else "-",
-        format_number(group.pending),
+        format_number(None if group.there is None else group.pending),
         format_number(group.waiting),
         format_number(group.dead),
         *shared,
@@ -207,7 +208,7 @@ def _cells(
 
 def _queues(last: StatusSnapshot, states: Mapping[str, str], width: int, height: int) -> Table | None:
     """Build a table with one row per queue, most ready jobs first."""
-    status = with_unknown_failures(last.found.status)
+    status = last.found.status
     rows = []
     groups: dict[tuple[str, str | None], GroupStatus] = {
         (each.stream, group.name): group for each in status.streams for group in each.groups

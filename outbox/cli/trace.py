@@ -19,7 +19,7 @@ from outbox.cli.options import Schema, consumer_schema_name, relay_settings
 from outbox.text.formatting import plain
 
 if TYPE_CHECKING:
-    from outbox.operations.trace import KeyTrace, Newest, Trace
+    from outbox.diagnostics.trace import KeyTrace, Newest, Trace
 
 
 def trace(
@@ -52,7 +52,7 @@ def trace(
 
     Example: outbox trace --topic orders --key 9
     """
-    from outbox.operations.trace import newest_events, trace_foreign_key
+    from outbox.diagnostics.trace import newest_events, trace_foreign_key
 
     if (id is None) == (topic is None and key is None):
         raise WrongCommandLine("specify either an event ID, or --topic, --key or both")
@@ -92,8 +92,8 @@ def _foreign_lines(history: KeyTrace, topic: str | None) -> Iterator[str]:
 
 def _trace_id(text: str, schema: str | None, payload: bool, seconds: float, as_json: bool) -> None:
     """Trace an event. If none has this ID, list the events that have its text as their key."""
-    from outbox.operations.trace import Newest, newest_events
-    from outbox.operations.trace import trace as trace_event
+    from outbox.diagnostics.trace import Newest, newest_events
+    from outbox.diagnostics.trace import trace as trace_event
 
     try:
         event_id = uuid.UUID(text)

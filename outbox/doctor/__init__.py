@@ -3,8 +3,7 @@
 `examine` is read-only and reports an unavailable server as a finding instead of raising. Finding codes are stable and
 documented in docs/reference/doctor.md. The server checks are shared with the consumer.
 
-- `findings`: findings, their severity and the warning thresholds.
-- `verdicts`: the problems that `outbox status` also reports.
+- `findings`: the warning thresholds, and which findings prevent a start.
 - `examination`: connections for the checks, and the collector of their findings.
 - `postgres_checks`: checks of PostgreSQL settings, transactions, privileges and partitions.
 - `search_path`: the check for a search path that the library's tables do not follow.
@@ -18,9 +17,10 @@ documented in docs/reference/doctor.md. The server checks are shared with the co
 - `preflight`: running the checks at startup.
 """
 
+from outbox.diagnostics.findings import Finding, error, ok, warning
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
-from outbox.doctor.findings import TRANSACTION_SECONDS, Finding, Limits, dangerous, error, ok, warning
+from outbox.doctor.findings import TRANSACTION_SECONDS, Limits, dangerous
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.postgres_checks import check_grants
 from outbox.doctor.relay import examine

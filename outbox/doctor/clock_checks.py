@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from outbox.doctor.findings import Finding, Limits, ok, warning
+from outbox.diagnostics.findings import Finding, ok, warning
+from outbox.doctor.findings import Limits
 from outbox.store import DatabaseFacts
 from outbox.text.formatting import format_duration
 from outbox.transport import ServerFacts

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from outbox.diagnostics.findings import Finding
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
-from outbox.doctor.findings import Finding, Limits
+from outbox.doctor.findings import Limits
 from outbox.doctor.postgres_checks import database, tables, transactions
 from outbox.doctor.redis_checks import check_redis_servers, query_servers
 from outbox.postgres.schema import has_only_consumers

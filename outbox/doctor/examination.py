@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 import psycopg
 
-from outbox.doctor.findings import Finding, error
+from outbox.diagnostics.findings import Finding, error
 from outbox.errors import TransportError
 from outbox.postgres import connections
 from outbox.settings import Settings

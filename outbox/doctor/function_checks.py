@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from outbox.doctor.findings import Finding, error, ok, warning
+from outbox.diagnostics.findings import Finding, error, ok, warning
 from outbox.store import Connection
 from outbox.store.functions import refused_functions
 

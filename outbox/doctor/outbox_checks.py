@@ -8,10 +8,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
+from outbox.diagnostics.findings import Finding, error, ok, split_remedy, warning
+from outbox.diagnostics.judge.verdicts import group_missing, relay_problem, unread_topics
+from outbox.doctor.findings import Limits
 from outbox.doctor.postgres_checks import check_partition_privileges, check_purge_privileges, partitions
 from outbox.doctor.redis_checks import stream_unusable
-from outbox.doctor.verdicts import group_missing, relay_problem, unread_topics
 from outbox.errors import OtherOutbox, SettingsError, StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS

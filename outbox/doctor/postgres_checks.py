@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from psycopg import sql
 
-from outbox.doctor.findings import Finding, Limits, error, ok, warning
+from outbox.diagnostics.findings import Finding, error, ok, warning
+from outbox.doctor.findings import Limits
 from outbox.errors import SchemaError, SettingsError
 from outbox.postgres import access, connections, poolers, publications
 from outbox.postgres import schema as schemas

@@ -10,7 +10,8 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from outbox.doctor.findings import Finding, dangerous, is_advisory, is_outage
+from outbox.diagnostics.findings import Finding
+from outbox.doctor.findings import dangerous, is_advisory, is_outage
 from outbox.errors import NotStarted
 from outbox.loggers import Logger
 from outbox.retry import Stop

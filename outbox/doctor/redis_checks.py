@@ -9,8 +9,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, Literal
 
+from outbox.diagnostics.findings import Finding, error, ok, split_remedy, warning
 from outbox.doctor.examination import Examination
-from outbox.doctor.findings import Finding, Limits, error, ok, split_remedy, warning
+from outbox.doctor.findings import Limits
 from outbox.errors import StreamUnusable, TransportError
 from outbox.settings import RelaySettings
 from outbox.text.counts import format_count

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from outbox.diagnostics.findings import Finding
 from outbox.doctor.clock_checks import clocks
 from outbox.doctor.examination import Examination, connect, transport
-from outbox.doctor.findings import Finding, Limits
+from outbox.doctor.findings import Limits
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.outbox_checks import (
     OutboxFacts,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from outbox.doctor.findings import Finding, ok, warning
+from outbox.diagnostics.findings import Finding, ok, warning
 from outbox.postgres.schema import CURRENT_SCHEMA, Branch
 from outbox.settings import Settings
 from outbox.store import Connection

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from outbox.doctor.findings import Finding, error, ok, warning
+from outbox.diagnostics.findings import Finding, ok, warning
+from outbox.diagnostics.judge.verdicts import table_unrecorded
 from outbox.store import Connection
 from outbox.store.recorded_tables import recorded_tables
 from outbox.text.counts import format_count
-
-
-def table_unrecorded(name: str, fault: str) -> Finding:
-    """Report a recorded table whose changes may not reach its copies."""
-    return error(
-        "table-unrecorded",
-        f"changes of table {name} can go unrecorded, because {fault}",
-        "Call outbox_record_changes for it again, run `outbox record-rows`, and remove the missed deletions from its "
-        "copies (docs/how-to/rebuild.md). If it has no copies, call outbox_stop_recording.",
-    )
 
 
 def check_recorded_tables(connection: Connection, schema: str) -> Iterator[Finding]:

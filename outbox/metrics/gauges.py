@@ -14,14 +14,14 @@ from typing import Final
 import psycopg
 
 from outbox import clock, operations
+from outbox.diagnostics.cache import BackgroundCache
+from outbox.diagnostics.judge.failures import describe_pause
+from outbox.diagnostics.judge.problems import consumer_problems, problems
+from outbox.diagnostics.judge.states import backlogs
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
 from outbox.errors import OutboxError
 from outbox.loggers import Logger
-from outbox.operations.cache import BackgroundCache
-from outbox.operations.failures import describe_pause
-from outbox.operations.problems import consumer_problems, problems
-from outbox.operations.states import backlogs
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
 from outbox.transport import topic_of
@@ -170,7 +170,7 @@ def _relay_gauges(overview: operations.Overview, configured_name: str | None) ->
     if status.outbox:
         values.add("outbox_name_info", (status.outbox,), 1)
     if status.outbox or not configured_name:  # storing the name can change the identity
-        values.add("outbox_identity_info", (overview.identity,), 1)
+        values.add("outbox_identity_info", (overview.facts.outbox.identity,), 1)
     return values
 
 

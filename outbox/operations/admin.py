@@ -6,10 +6,11 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 
+from outbox.diagnostics.connections import opened
+from outbox.diagnostics.judge.consumers import count_workers
+from outbox.diagnostics.monitoring import STATUS_COUNT_LIMIT
+from outbox.diagnostics.read.redis import count_checkpoint_workers, read_workers
 from outbox.errors import AccessDenied, SettingsError, TransportError, WrongKeyType
-from outbox.operations.connections import opened
-from outbox.operations.consumer_status import count_workers, listed_workers
-from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.recovery.lease import RENEW_SECONDS, force_acquire, refusal_reason
 from outbox.relay.recovery.predecessors import PREDECESSORS, Owner, classify_owners, database_recreated
 from outbox.relay.registration import assign_name
@@ -80,7 +81,7 @@ def _withdraw_report(transport: Router, name: str, topic: str | None) -> bool:
 def _require_inactive(transport: Router, name: str, streams: list[str]) -> None:
     # A worker does not poll while it is paused, backfills or runs a slow handler.
     consumer = ConsumerStatus(name, [topic_of(stream) for stream in streams])
-    if count_workers(transport, [consumer], listed_workers(transport)).get(name):
+    if count_workers(consumer, count_checkpoint_workers(transport, [consumer]), read_workers(transport)):
         raise SettingsError(
             f"group {name!r} is active: its workers are running, and would recreate it. "
             "Stop the consumer, name a topic that it no longer reads with --topic, or use --force"

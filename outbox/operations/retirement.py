@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from outbox.diagnostics.connections import opened
+from outbox.diagnostics.monitoring import STATUS_COUNT_LIMIT
 from outbox.errors import SettingsError
-from outbox.operations.connections import opened
-from outbox.operations.stream_status import STATUS_COUNT_LIMIT
 from outbox.relay.recovery.lease import RENEW_SECONDS
 from outbox.relay.recovery.succession import EXPIRY_SECONDS
 from outbox.relay.streams import is_other_outbox

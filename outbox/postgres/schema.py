@@ -377,12 +377,12 @@ def include_object(item: Any, name: str | None, kind: str, _reflected: bool = Tr
     return table is None or not MANAGED_TABLES.fullmatch(table)
 
 
-def is_readable(connection: psycopg.Connection[Any], schema: str, table: str) -> bool:
-    """Return whether the table exists and is readable. Avoids to_regclass, which fails without schema USAGE."""
-    row = connection.execute(
+def is_readable(connection: psycopg.Connection[Any], schema: str, *tables: str) -> bool:
+    """Return whether all the tables exist and are readable. Avoids to_regclass, which fails without schema USAGE."""
+    rows = connection.execute(
         "SELECT FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace "
-        "WHERE n.nspname = %s AND c.relname = %s "
+        "WHERE n.nspname = %s AND c.relname = ANY (%s::name[]) "
         "AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')",
-        (schema, table),
-    ).fetchone()
-    return row is not None
+        (schema, list(tables)),
+    ).fetchall()
+    return len(rows) == len(set(tables))

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from outbox.envelope import QUEUE_PREFIX
+from outbox.envelope import QUEUE_PREFIX, is_queue
 
 _OUTBOX: Final = ":outbox="
 
@@ -29,6 +30,11 @@ def stream_of(topic: str, key: str | None, lanes: int) -> str:
 def streams_of(topic: str, lanes: int) -> list[str]:
     """Return all streams of a topic."""
     return [topic] if lanes == 1 else [f"{topic}:{lane}" for lane in range(lanes)]
+
+
+def first_streams(topics: Iterable[str]) -> list[str]:
+    """Return the unnumbered stream and lane 0 of each topic. Every lane count uses one of them."""
+    return sorted(stream for topic in topics for stream in ([topic] if is_queue(topic) else [topic, f"{topic}:0"]))
 
 
 #: Valid consumer names. Colons and braces are excluded so that replay stream names are unambiguous.
@@ -68,6 +74,11 @@ def unqualified(stream: str) -> str:
 def outbox_of(stream: str) -> str | None:
     """Return the outbox in a qualified name, or None for the unnamed outbox."""
     return stream.partition(_OUTBOX)[2] or None
+
+
+def source_of(stream: str) -> str:
+    """Return a qualified stream's topic, qualified by its outbox. Batch numbers are comparable only within one."""
+    return qualified(topic_of(stream), outbox_of(stream))
 
 
 @dataclass(frozen=True, slots=True)

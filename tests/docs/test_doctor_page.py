@@ -12,10 +12,10 @@ import pytest
 from outbox import doctor
 from outbox.cli.commands import report
 from outbox.cli.monitoring import DOCTOR_NOTE
+from outbox.diagnostics.judge.problems import gap_problem, operator_pause, unknown_topic
 from outbox.doctor import redis_checks
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer
-from outbox.operations.problems import gap_problem, operator_pause, unknown_topic
 from outbox.store.server import OpenTransaction
 from tests.support.outbox_findings import redis_facts, single
 from tests.support.paths import ROOT
@@ -35,6 +35,7 @@ def findings(source: str) -> set[tuple[str, str]]:
 
 def test_every_finding_is_explained() -> None:
     files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer/operations").glob("*.py")]
+    files.append(ROOT / "outbox/diagnostics/judge/verdicts.py")
     reported = {pair for file in files for pair in findings(file.read_text())}
     for shared in (unknown_topic, gap_problem, operator_pause):
         reported |= findings(inspect.getsource(shared))

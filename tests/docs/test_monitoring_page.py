@@ -18,10 +18,10 @@ from consumer.worker import Worker
 from outbox.cli import app
 from outbox.cli import top_screen as top
 from outbox.cli.status_text import check_lines
+from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.rates import Rates, StatusSnapshot
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus
-from outbox.operations.models import QueueBacklog
-from outbox.operations.problems import consumer_problems
-from outbox.operations.rates import Rates, StatusSnapshot
 from outbox.transport.reports import ConsumerStatus, FailureSummary
 from tests.support import cached_cli
 from tests.support.relay_harness import RelayHarness, drain

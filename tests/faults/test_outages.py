@@ -19,11 +19,11 @@ from consumer.processing.outcomes import Outcome
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import SettingsError, operations
+from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS
 from outbox.doctor import examine
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportError
 from outbox.operations import opened, status
-from outbox.operations.connections import REDIS_TIMEOUT_SECONDS
 from outbox.operations.replay import Selection, replay
 from outbox.telemetry import StreamFailed
 from tests.faults.outages import (
@@ -187,7 +187,7 @@ def test_unresponsive_redis_does_not_block_producers_status_or_doctor(
     )
     eventually(lambda: harness.one(open_transactions) == 0, message="no relay waits for Redis in a transaction")
     with monkeypatch.context() as patch:
-        patch.setattr("outbox.operations.stream_status.REDIS_TIMEOUT_SECONDS", REDIS_TIMEOUT_SECONDS)
+        patch.setattr("outbox.diagnostics.monitoring.REDIS_TIMEOUT_SECONDS", REDIS_TIMEOUT_SECONDS)
         report = status(harness.settings(redis_timeout_seconds=300))
     (stream,) = report.streams
     assert "Timeout" in (report.redis_error or "")

@@ -58,7 +58,7 @@ def test_status_and_doctor_time_out_when_postgresql_hangs(
 ) -> None:
     """Neither server-side nor TCP timeouts fire on an established connection to a suspended server."""
     harness = stack.enter_context(RelayHarness(postgres.url, redis_url, prefix))
-    monkeypatch.setattr("outbox.operations.stream_status.DATABASE_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr("outbox.diagnostics.monitoring.DATABASE_TIMEOUT_SECONDS", 0.3)
     monkeypatch.setattr("outbox.doctor.examination._CHECK_TIMEOUT_SECONDS", 0.3)
     settings = harness.settings(database_url=f"{postgres.url}?connect_timeout=2")
     if when == "before":

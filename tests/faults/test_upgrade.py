@@ -16,7 +16,7 @@ import psycopg
 import pytest
 
 from consumer.ledger.schedules import Schedules, tick_id
-from outbox.operations.trace import trace
+from outbox.diagnostics.trace import trace
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
 from tests.faults.scheduled import after

@@ -112,8 +112,13 @@ def test_status_does_not_load_other_commands(
     monkeypatch.setenv("DATABASE_URL", database_url)
     monkeypatch.setenv("REDIS_URL", redis_url)
     loaded = _loaded_by(_RUN_COMMAND, "status")
-    unused = {"outbox.operations.replay", "outbox.operations.trace", "outbox.telemetry.endpoint", "outbox.cli.children"}
-    assert "outbox.operations.monitoring" in loaded
+    unused = {
+        "outbox.operations.replay",
+        "outbox.diagnostics.trace",
+        "outbox.telemetry.endpoint",
+        "outbox.cli.children",
+    }
+    assert "outbox.diagnostics.monitoring" in loaded
     assert loaded & {"sqlalchemy", "alembic", "rich", "outbox.relay.loop", *unused} == set()
 
 

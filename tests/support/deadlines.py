@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 _TIMEOUTS = (
-    "outbox.operations.stream_status.REDIS_TIMEOUT_SECONDS",
-    "outbox.operations.monitoring.REDIS_TIMEOUT_SECONDS",
-    "outbox.operations.connections.REDIS_TIMEOUT_SECONDS",
+    "outbox.diagnostics.monitoring.REDIS_TIMEOUT_SECONDS",
+    "outbox.diagnostics.connections.REDIS_TIMEOUT_SECONDS",
     "outbox.doctor.examination._POOLER_SECONDS",
 )
 

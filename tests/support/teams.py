@@ -14,8 +14,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, Job, record
 from outbox.cli import app
+from outbox.diagnostics.judge.problems import Thresholds, problems
 from outbox.operations import Status, detailed_overview
-from outbox.operations.problems import Thresholds, problems
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings

@@ -75,7 +75,7 @@ def event_records(
         connection: In autocommit mode.
         key: The key whose versions to include.
     """
-    if not all(is_readable(connection, schema, table) for table in _TABLES):
+    if not is_readable(connection, schema, *_TABLES):
         return None
     names = consumer_names(connection, schema)
     parameters = {"ids": list(ids), "consumers": sorted(names.union(consumers))}
@@ -118,7 +118,7 @@ def failed_events(connection: Connection, schema: str, key: str, limit: int) -> 
     Events parked behind another event of the key are left out. Unresolved events take precedence over the history,
     and then the highest IDs, which for UUIDv7 are the newest.
     """
-    if not all(is_readable(connection, schema, table) for table in (*_TABLES, "failure_history")):
+    if not is_readable(connection, schema, *_TABLES, "failure_history"):
         return None
     has_key = "hashtextextended(key, 0) = hashtextextended(%(key)s, 0) AND key = %(key)s"
     statement = f"""

@@ -61,7 +61,7 @@ def count_waiting_events(connection: Connection[Any], schema: str, limit: int) -
 def failure_summaries(connection: Connection[Any], schema: str) -> dict[str, list[FailureSummary]] | None:
     """Return `summarize_failures` for every consumer that has waiting events or dead letters."""
     tables = ("message_failures", "dead_letters")
-    if not all(is_readable(connection, schema, table) for table in tables):
+    if not is_readable(connection, schema, *tables):
         return None
     names = {name for table in tables for name in _consumers(connection, schema, table)}
     return {name: summarize_failures(connection, schema, name) for name in sorted(names)}
@@ -89,7 +89,7 @@ def pauses(connection: Connection[Any], schema: str) -> dict[str, Pause] | None:
 def schedules(connection: Connection[Any], schema: str) -> dict[str, list[ScheduleSummary]] | None:
     """Return the periodic jobs by consumer."""
     tables = ("consumer_schedules", "processed_messages", "message_failures", "dead_letters")
-    if not all(is_readable(connection, schema, table) for table in tables):
+    if not is_readable(connection, schema, *tables):
         return None
     return list_schedules(connection, schema)
 
@@ -164,6 +164,22 @@ def subscriptions(connection: Connection[Any], schema: str) -> list[tuple[str, s
         return None
     statement = "SELECT consumer, topic, retention_seconds FROM {consumer_retention} ORDER BY consumer, topic"
     return connection.execute(qualify(schema, statement)).fetchall()
+
+
+def received_sources(connection: Connection[Any], schema: str) -> dict[str, list[str]] | None:
+    """See `outbox.extension.ConsumerExtension`. Scans both tables, which have a few rows per worker or topic."""
+    if not is_readable(connection, schema, "consumer_checkpoints", "consumer_outboxes"):
+        return None
+    statement = """
+        SELECT consumer, array_agg(DISTINCT source)
+        FROM {consumer_checkpoints} c, jsonb_object_keys(newest_batches) AS source
+        WHERE NOT EXISTS (
+            SELECT FROM {consumer_outboxes} o
+            WHERE o.consumer = c.consumer AND retired AND source = concat_ws(':outbox=', topic, nullif(outbox, ''))
+        )
+        GROUP BY consumer
+    """
+    return dict(connection.execute(qualify(schema, statement)).fetchall())
 
 
 def consumer_names(connection: Connection[Any], schema: str) -> set[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import Literal
 
 from consumer.handlers import Consumer
 from consumer.worker.context import WorkerContext
@@ -22,10 +23,20 @@ LIMITS_SECONDS = 5.0
 _REMIND_SECONDS = 60.0
 
 
-def pauses_at_limits(consumer: Consumer) -> bool:
-    """Return whether the failure limits pause a consumer. One job type must not hold up the others."""
+def has_several_job_types(consumer: Consumer) -> bool:
     handled = [type for type in consumer.types if consumer.handler(type)]
-    return not consumer.has_queues or (len(handled) <= 1 and not consumer.has_catch_all)
+    return consumer.has_queues and (len(handled) > 1 or consumer.has_catch_all)
+
+
+def limit_effect(failures: int, limit: int, *, is_exempt: bool) -> Literal["none", "warning", "pause"]:
+    """Return what a failure limit does. This is the rule for the workers, `consumer status` and the doctor.
+
+    Args:
+        is_exempt: The consumer `has_several_job_types`. One of them must not hold up the others.
+    """
+    if not 0 < limit <= failures:
+        return "none"
+    return "warning" if is_exempt else "pause"
 
 
 class FailureLimits:
@@ -109,11 +120,8 @@ class FailureLimits:
 
     def _must_pause(self, failures: Counter[str | None], limit: int, reason: str, setting: str) -> bool:
         """Return whether a limit pauses the consumer. Warn if it was reached but does not."""
-        if not 0 < limit <= failures.total():
-            return False
-        if pauses_at_limits(self._consumer):
-            return True
-        if self._limit_log.allows(reason):
+        effect = limit_effect(failures.total(), limit, is_exempt=has_several_job_types(self._consumer))
+        if effect == "warning" and self._limit_log.allows(reason):
             [(type, count)] = failures.most_common(1)
             name = self._consumer.name
             state = "retrying" if reason == "waiting" else "dead-lettered"
@@ -123,7 +131,7 @@ class FailureLimits:
                 {"name": name, "setting": setting, "count": count, "limit": limit, "state": state, "type": type},
                 extra={"action": "limit_reached", "reason": reason, "type": type},
             )
-        return False
+        return effect == "pause"
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
         settings = self._settings

@@ -104,6 +104,6 @@ def test_unavailable_outbox_is_not_taken_for_an_absent_one(
 
     monkeypatch.setenv("DATABASE_URL", cli.db.info.dsn)
     monkeypatch.setenv("REDIS_URL", redis_url)
-    monkeypatch.setattr("outbox.operations.monitoring.status", fail)
+    monkeypatch.setattr("outbox.diagnostics.monitoring.status", fail)
     cli.db.execute("INSERT INTO consumer_retention (consumer, topic, retention_seconds) VALUES (%s, 't', 1)", (NAME,))
     assert ("state" in cli.json("status")[NAME]) == has_state

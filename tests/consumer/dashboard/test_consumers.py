@@ -138,7 +138,7 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
 
 @pytest.mark.long
 def test_pause_refreshes_the_cached_status(database_url, dead_letters, monkeypatch):
-    monkeypatch.setattr("outbox.operations.cache.clock", SimpleNamespace(monotonic=lambda: 0.0))  # nothing expires
+    monkeypatch.setattr("outbox.diagnostics.cache.clock", SimpleNamespace(monotonic=lambda: 0.0))  # nothing expires
     snapshots = mock.Mock(side_effect=example.snapshot)
     browser = log_in(client(database_url, sources=replace(example.SOURCES, snapshot=snapshots)))
     form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}

@@ -11,7 +11,7 @@ from consumer import Order, Reject
 from consumer.dashboard import events
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.operations import dead_letters
-from outbox.operations import trace
+from outbox.diagnostics import trace
 from outbox.postgres import schema as schemas
 from tests.consumer.dashboard.searching import act, consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
@@ -113,7 +113,7 @@ def test_events_are_shown_while_no_consumer_database_is_available(harness: Relay
 
 @pytest.mark.long
 def test_older_events_are_searched_on_request(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trace, "_PAGE", 2)
+    monkeypatch.setattr("outbox.diagnostics.read.search._PAGE", 2)
     monkeypatch.setattr(events, "_QUICK_SECONDS", -1)
     old, _, new = harness.write(1, key="123"), harness.write(5, key="other"), harness.write(1, key="123")
     browser = dashboard(harness)

@@ -10,7 +10,7 @@ import pytest
 from consumer import Order, Reject
 from consumer.dashboard import events
 from consumer.ledger.operator.event_records import event_records
-from outbox.operations import trace
+from outbox.diagnostics import trace
 from outbox.postgres import schema as schemas
 from outbox.store.events import EventQueries
 from tests.consumer.dashboard.searching import consume, dashboard, outcomes
@@ -45,7 +45,7 @@ def test_pages_list_each_event_once(harness):
 
 
 def test_search_continues_where_it_timed_out(harness, monkeypatch):
-    monkeypatch.setattr(trace, "_PAGE", 2)
+    monkeypatch.setattr("outbox.diagnostics.read.search._PAGE", 2)
     monkeypatch.setattr(events, "_LONG_SECONDS", -1)
     monkeypatch.setattr(events, "_QUICK_SECONDS", -1)
     oldest = harness.write(1, key="123", id=uuid.uuid4())
@@ -74,6 +74,7 @@ def test_limit_on_expired_failures_is_stated(harness, monkeypatch):
     client = dashboard(harness)
     assert "There may be more" not in client.get("/event?key=123").text
     monkeypatch.setattr(trace, "MAX_LISTED", 2)
+    monkeypatch.setattr("outbox.diagnostics.read.search.MAX_LISTED", 2)
     assert "There may be more" in client.get("/event?key=123").text
 
 

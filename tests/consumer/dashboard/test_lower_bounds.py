@@ -12,7 +12,7 @@ from consumer.dashboard.sources import Sources
 from consumer.ledger import Operations
 from consumer.ledger.operator.inspection import count_waiting_events
 from outbox import Event, record
-from outbox.operations.problems import consumer_problems
+from outbox.diagnostics.judge.problems import consumer_problems
 from outbox.settings import DashboardSettings
 from outbox.text.counts import LowerBound
 from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
@@ -64,7 +64,7 @@ def test_waiting_events_and_blocked_keys(database_url, monkeypatch):
 
 @pytest.mark.long
 def test_unpublished_events(database_url, redis_url, prefix, monkeypatch):
-    monkeypatch.setattr("outbox.operations.monitoring.MONITORING_COUNT_LIMIT", 2)
+    monkeypatch.setattr("outbox.diagnostics.monitoring.MONITORING_COUNT_LIMIT", 2)
     with psycopg.connect(database_url) as connection:
         record(connection, *[Event(topic="t", type="e", payload={}) for _ in range(2)])
     settings = DashboardSettings(database_url=database_url, redis_url=redis_url, key_prefix=prefix)

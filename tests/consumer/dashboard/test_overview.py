@@ -18,12 +18,12 @@ from playwright.sync_api import Browser
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.problems import links
 from consumer.dashboard.sources import Sources
-from outbox import operations
-from outbox.doctor import Finding, error, verdicts, warning
+from outbox.diagnostics.judge import verdicts
+from outbox.diagnostics.judge.problems import BY_HARM, problems
+from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.rates import StatusSnapshot
+from outbox.doctor import Finding, error, warning
 from outbox.operations import FailureCounts, Overview, Status, StreamStatus
-from outbox.operations.models import QueueBacklog
-from outbox.operations.problems import BY_HARM, problems
-from outbox.operations.rates import StatusSnapshot
 from outbox.transport.reports import LOST_APPLIED, ConsumerStatus, FailureSummary
 from tests.consumer.dashboard.example import group
 from tests.support.browser import browser as browser
@@ -99,8 +99,7 @@ def test_data_loss_and_stopped_consumers_precede_their_symptoms() -> None:
 
 
 def test_every_problem_code_has_a_rank() -> None:
-    source = "".join(path.read_text() for path in Path(operations.__file__).parent.glob("*.py"))
-    source += Path(verdicts.__file__).read_text()
+    source = "".join(path.read_text() for path in Path(verdicts.__file__).parent.glob("*.py"))
     codes = set(re.findall(r'(?<![\w.])(?:error|warning|Finding)\(\s*"([a-z-]+)"', source))
     assert {"relay-missing", "events-parked"} <= codes, "the search finds the codes"
     assert codes <= set(BY_HARM)

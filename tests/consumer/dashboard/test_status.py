@@ -11,10 +11,10 @@ import pytest
 
 from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.sources import Sources
+from outbox.diagnostics.cache import WAIT_SECONDS
+from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding
 from outbox.errors import TransportUnavailable
-from outbox.operations.cache import WAIT_SECONDS
-from outbox.operations.rates import StatusSnapshot
 from outbox.transport.reports import ConsumerStatus
 from tests.support.dashboard import (
     UNSAFE_TEXT,

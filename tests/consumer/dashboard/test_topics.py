@@ -11,10 +11,10 @@ import pytest
 from consumer import Consumer, Reject, Retry
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox.diagnostics.judge.consumers import reported_counts
+from outbox.diagnostics.judge.states import consumer_states
 from outbox.metrics.gauges import GaugeValues, _add_failures
 from outbox.operations import Status, StreamStatus, failure_counts, status
-from outbox.operations.consumer_status import reported_counts
-from outbox.operations.states import consumer_states
 from outbox.postgres import schema
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
 from tests.consumer.dashboard.example import group

@@ -11,8 +11,8 @@ from consumer.cli import app as consumer_app
 from consumer.jobs import cancel
 from consumer.ledger import Ledger, Operations
 from consumer.ledger.operator.inspection import summarize_failures
-from outbox.operations.failures import are_retries_failing
-from outbox.operations.models import DEFAULT_THRESHOLDS
+from outbox.diagnostics.judge.failures import are_retries_failing
+from outbox.diagnostics.models import DEFAULT_THRESHOLDS
 from outbox.transport.reports import ConsumerStatus
 from tests.consumer.handlers.test_unique_tasks import NOW, RecordingTask
 from tests.support.drivers import dialect

@@ -14,7 +14,7 @@ import pytest
 from rich.console import Console
 
 from outbox.cli import top_screen as top
-from outbox.operations import rates
+from outbox.diagnostics import rates
 from tests.support.forkserver import Child
 from tests.support.paths import ROOT
 from tests.support.relay_harness import TOPIC, RelayHarness, drain

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from outbox.cli.status_text import problem_lines
+from outbox.diagnostics.judge.problems import problems
 from outbox.doctor import examine
 from outbox.errors import StaleRelay
 from outbox.operations import overview
-from outbox.operations.problems import problems
 from outbox.postgres import schema
 from tests.support.outbox_findings import GROUP, finding_for, single
 from tests.support.relay_harness import TOPIC, RelayHarness, drain

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from outbox.operations.problems import BY_HARM
+from outbox.diagnostics.judge.problems import BY_HARM
 from pytest_outbox import missing
 from tests.support.paths import ROOT
 from tests.support.snippets import shown

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from outbox import operations
+from outbox.diagnostics import cache
 from outbox.metrics import gauges
 from outbox.metrics.gauges import Gauges
-from outbox.operations import cache
 from outbox.settings import Settings
 from tests.support.probing import refusing_port
 

@@ -21,10 +21,10 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.shared_state import allocate_states
 from outbox import Event, Job, operations, record
+from outbox.diagnostics.judge.problems import BY_HARM
 from outbox.embedded import ValkeyServer
 from outbox.embedded.system import random_free_port
 from outbox.metrics import Metrics, gauges
-from outbox.operations.problems import BY_HARM
 from outbox.postgres import connections
 from outbox.telemetry import LIMITS_SECONDS
 from outbox.transport import Router

@@ -12,8 +12,8 @@ import redis
 from consumer import Consumer, Order, Reject
 from consumer.cli import app as consumer_cli
 from outbox import Event
+from outbox.diagnostics import trace
 from outbox.errors import AccessDenied
-from outbox.operations import trace
 from outbox.transport import Router
 from tests.consumer.dashboard.searching import outcomes
 from tests.support import cached_cli
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def team(empty_databases, redis_url, prefix, monkeypatch):
-    monkeypatch.setattr("outbox.operations.trace._REDIS_SECONDS", 30)
+    monkeypatch.setattr("outbox.diagnostics.trace._REDIS_SECONDS", 30)
     with ExitStack() as stack:
         yield lambda *branches: Team(empty_databases(), redis_url, prefix, stack, *branches)
 
@@ -117,9 +117,9 @@ def test_key_is_searched_once_and_needs_no_status_without_foreign_topics(team, m
     events = saved(1, 300), saved(2, -1)
     site.publish(*events)
     consume(site, prices())
-    spies = [mock.Mock(wraps=trace._newest), mock.Mock(wraps=trace.collect_status)]
-    monkeypatch.setattr(trace, "_newest", spies[0])
-    monkeypatch.setattr(trace, "collect_status", spies[1])
+    spies = [mock.Mock(wraps=trace.find_newest), mock.Mock(wraps=trace.read_facts)]
+    monkeypatch.setattr(trace, "find_newest", spies[0])
+    monkeypatch.setattr(trace, "read_facts", spies[1])
     lines = site.run("trace", "--key", "tea").stdout.splitlines()
     assert [line.split()[-1] for line in reversed(lines)] == [str(event.id) for event in events]
     assert [spy.call_count for spy in spies] == [1, 0]

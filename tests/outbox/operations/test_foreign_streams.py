@@ -15,9 +15,9 @@ import redis
 from consumer import Consumer, Reject
 from consumer.worker import Worker
 from outbox import Event, Job
+from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.rates import take_snapshot
 from outbox.operations import Status, overview
-from outbox.operations.rates import take_snapshot
-from outbox.operations.states import consumer_states
 from outbox.settings import RelaySettings
 from outbox.transport import stream_of
 from outbox.transport.redis import acl
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture(autouse=True)
 def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("connections", "monitoring"):
-        monkeypatch.setattr(f"outbox.operations.{module}.REDIS_TIMEOUT_SECONDS", 30)
+        monkeypatch.setattr(f"outbox.diagnostics.{module}.REDIS_TIMEOUT_SECONDS", 30)
 
 
 @pytest.fixture
@@ -238,7 +238,7 @@ def test_failures_of_a_consumer_without_a_report_are_unknown(team: NewTeam, redi
     rows = [line.split() for line in screen.splitlines() if line.startswith("orders ")]
     assert {row[1]: row[-4:-2] for row in rows} == {"mailer": ["0", "0"], "store": ["?", "?"]}
     [stream] = json.loads(shop.run("status", "--json").stdout)["streams"]
-    assert [group["dead"] for group in stream["groups"]] == [0, 0], "these have been numbers in every release"
+    assert [group["dead"] for group in stream["groups"]] == [0, None]
 
 
 def test_rates(team: NewTeam, shop: Team) -> None:
@@ -269,7 +269,8 @@ def test_redis_emptied_and_unavailable(team: NewTeam, own_valkey: Any) -> None:
     shop.sql("UPDATE outbox_batch SET sealed_at = sealed_at - interval '1 hour'")
     with redis.Redis.from_url(server.url) as client:
         client.flushall()
-    assert store.levels() == {"dead-letters": "warning", "topic-unknown": "warning"}
+    assert store.levels() == {"dead-letters": "warning", "redis-data-lost": "error"}
+    assert [each.backlog for each in consumer_states(store.status())] == [None]
 
     eventually(lambda: shop.publish() or backlogs(store.status()))
     assert consumer_states(store.status())[0].lag_seconds > 3000, "republished events keep their age"
@@ -277,6 +278,20 @@ def test_redis_emptied_and_unavailable(team: NewTeam, own_valkey: Any) -> None:
 
     server.stop()
     assert store.levels() == {"redis-unavailable": "error", "dead-letters": "warning"}
+
+
+def test_lost_stream_of_a_named_outbox_is_reported_unless_it_is_retired(team: NewTeam, own_valkey: Any) -> None:
+    server = own_valkey()
+    eu, store = team("outbox", redis_url=server.url), team("consumer", redis_url=server.url)
+    eu.publish(*orders(), name="eu")
+    catch_up(store, store.start(Consumer("store", topics=["orders"], start="earliest")))
+    assert "redis-data-lost" not in store.levels()
+
+    with redis.Redis.from_url(server.url) as client:
+        client.flushall()
+    assert [each.stream for each in store.status().streams if each.error] == ["orders:outbox=eu"]
+    store.sql("UPDATE consumer_outboxes SET retired = true WHERE outbox = 'eu'")
+    assert "redis-data-lost" not in store.levels()
 
 
 def test_monitoring_user(team: NewTeam, own_valkey: Any, prefix: str) -> None:

@@ -13,10 +13,10 @@ from consumer.cli import app as consumer_cli
 from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
+from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.trace import trace
 from outbox.operations import detailed_overview, failure_counts, status
-from outbox.operations.problems import problems
-from outbox.operations.states import consumer_states
-from outbox.operations.trace import trace
 from outbox.postgres import schema
 from outbox.transport import Router
 from outbox.transport.reports import REPORTS_KEY
@@ -52,8 +52,8 @@ def current(harness):
 
 @pytest.fixture(autouse=True)
 def _long_timeouts(monkeypatch):
-    for module in ("leftovers", "monitoring", "stream_status"):
-        monkeypatch.setattr(f"outbox.operations.{module}.REDIS_TIMEOUT_SECONDS", 30)
+    for module in ("read.ledger", "monitoring"):
+        monkeypatch.setattr(f"outbox.diagnostics.{module}.REDIS_TIMEOUT_SECONDS", 30)
 
 
 @pytest.fixture
@@ -181,8 +181,8 @@ def test_unpublished_topic_names_the_relay_of_its_producer(harness, start, caplo
     check(worker)
     logged = [(each.topic, each.levelname) for each in caplog.records if advice in each.getMessage()]
     assert logged == [("clicks", "INFO")]
-    for findings in (current(harness), examine(consumer, settings(harness))):
-        assert [list(each.topics) for each in findings if advice in each.do] == [["clicks"]]
+    assert [each.topics for each in examine(consumer, settings(harness)) if advice in each.do] == [["clicks"]]
+    assert "topic-unknown" not in [each.code for each in current(harness)], "another producer may publish the topic"
 
 
 @pytest.mark.parametrize("state", ["running", "stopped", "stopped without a report"])

@@ -18,11 +18,11 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app
+from outbox.diagnostics.judge.problems import Thresholds, problems
+from outbox.diagnostics.trace import trace
 from outbox.doctor import examine
 from outbox.metrics import Metrics
 from outbox.operations import detailed_overview, opened, overview, status
-from outbox.operations.problems import Thresholds, problems
-from outbox.operations.trace import trace
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, AbsentOutbox, GapSummary

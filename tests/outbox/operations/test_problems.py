@@ -28,13 +28,13 @@ from consumer.worker import Worker
 from consumer.worker.pausing.limits import LIMITS_SECONDS
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
+from outbox.diagnostics.judge.problems import Thresholds, problems
+from outbox.diagnostics.rates import take_snapshot
 from outbox.doctor import Finding
 from outbox.doctor.findings import dangerous
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.operations import detailed_overview, drop_group, opened, queues, status
-from outbox.operations.problems import Thresholds, problems
-from outbox.operations.rates import take_snapshot
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
@@ -269,7 +269,7 @@ def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: S
     drain(harness.relay())
     age_batches(harness)
     assert current(harness, max_age_seconds=0.001) == []
-    with mock.patch("outbox.operations.models.time") as clock:
+    with mock.patch("outbox.diagnostics.read.site.time") as clock:
         clock.time.return_value = (datetime.now(UTC) + timedelta(minutes=65)).timestamp()
         assert levels(current(harness)) == {"consumer-absent": "error"}
     start_worker(wallet(queues=["mail"]))

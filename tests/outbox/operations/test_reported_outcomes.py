@@ -16,7 +16,7 @@ from consumer.ledger.gaps import Gaps, list_gaps
 from consumer.ledger.operator import outcome_reports
 from consumer.operations import dead_letters
 from consumer.worker.restores import gaps as gap_tracking
-from outbox.operations.trace import trace, trace_key
+from outbox.diagnostics.trace import trace, trace_key
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.outcomes import LISTED_FAILURES
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
@@ -51,7 +51,7 @@ def store(**options):
 def scene(database_url, redis_url, prefix, other_databases, monkeypatch):
     for name in ("_IDLE_SECONDS", "_BUSY_SECONDS"):
         monkeypatch.setattr(gap_tracking, name, 0.0)
-    monkeypatch.setattr("outbox.operations.trace._REDIS_SECONDS", 30)
+    monkeypatch.setattr("outbox.diagnostics.trace._REDIS_SECONDS", 30)
     with ExitStack() as stack:
         yield Scene(stack, database_url, redis_url, prefix, other_databases, store())
 
@@ -263,7 +263,8 @@ def test_report_from_before_the_acknowledgement_decides_nothing(scene):
     process(scene, worker)
     worker.close()
     scene.redis.hset(report_key(scene), "ledger", report)
-    assert outcome(scene, dead) == UNKNOWN + "its reports do not cover the event yet"
+    assert outcome(scene, dead).startswith(UNKNOWN + "its last report, from ")
+    assert outcome(scene, applied).startswith("finished by ledger, as a worker last reported ")
 
     age_report(scene, 600)
     assert outcome(scene, dead) == UNKNOWN + "its last report, from 10 min ago, does not cover the event"

@@ -20,12 +20,12 @@ from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
 from outbox.cli.status_text import check_lines
+from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.judge.states import ConsumerState, consumer_states
+from outbox.diagnostics.models import Thresholds
 from outbox.doctor import warning
 from outbox.errors import SettingsError
 from outbox.operations import detailed_overview, drop_group, status
-from outbox.operations.models import Thresholds
-from outbox.operations.problems import problems
-from outbox.operations.states import ConsumerState, consumer_states
 from outbox.postgres import schema
 from outbox.transport import Router
 from outbox.transport.reports import REPORTS_KEY, GapSummary

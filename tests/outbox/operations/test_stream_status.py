@@ -111,13 +111,13 @@ def test_status_counts_dead_letters_and_retries(harness: RelayHarness) -> None:
         ((*groups,),) = (stream.groups for stream in status(harness.settings(), schema).streams)
         return {group.name: group.dead for group in groups}
 
-    assert dead() == {GROUP: 0, "other": 0}
+    assert dead() == {GROUP: None, "other": None}, "their tables may be in another database"
     harness.db.execute(
         "INSERT INTO public.dead_letters (consumer, stream, stream_id, reason, error, fields) "
         "SELECT %s, %s, i || '-0', 'undecodable', '', '{}' FROM generate_series(1, 3) i",
         (GROUP, TOPIC),
     )
-    assert dead() == {GROUP: 3, "other": 0}
+    assert dead() == {GROUP: 3, "other": None}
     harness.db.execute(
         "INSERT INTO public.message_failures (consumer, stream, stream_id, topic, fields, reason) "
         "SELECT 'other', %s, i || '-0', 't', '{}', 'failed' FROM generate_series(1, 2) i",
@@ -156,11 +156,11 @@ def test_status_includes_replay_streams(harness: RelayHarness) -> None:
             stopping=RecordedWaits(),
         )
         assert [step.events for step in steps] == [10, 20, 25]
-    assert replay_streams() == [(side, GROUP, 25, 25, 0, 0)], "the group does not exist yet"
+    assert replay_streams() == [(side, GROUP, 25, 25, 0, None)], "the group does not exist yet"
     transport.open(GROUP, [side])
-    assert replay_streams() == [(side, GROUP, 25, 25, 0, 0)]
+    assert replay_streams() == [(side, GROUP, 25, 25, 0, None)]
     read = transport.read(GROUP, "one", [side], 12, 0.01)
-    assert replay_streams() == [(side, GROUP, 25, 13, 12, 0)]
+    assert replay_streams() == [(side, GROUP, 25, 13, 12, None)]
     transport.ack(GROUP, read)
     harness.db.execute(
         "INSERT INTO public.dead_letters (consumer, stream, stream_id, reason, error, fields) "

@@ -14,7 +14,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event
 from outbox.cli import app, completion
-from outbox.operations.trace import Trace, newest_events, trace, trace_key
+from outbox.diagnostics.trace import Trace, newest_events, trace, trace_key
 from outbox.transport import ListTransport
 from tests.support import cached_cli
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -250,7 +250,7 @@ def test_events_are_found_by_topic_and_key(harness: RelayHarness, monkeypatch: p
     assert len(lines) == 20
     assert lines[0].split()[2:6] == ["other", "credited", "key", "9"]
     assert run(harness, "--key", "10").exit_code == 3
-    monkeypatch.setattr("outbox.operations.trace._PAGE", 2)
+    monkeypatch.setattr("outbox.diagnostics.read.search._PAGE", 2)
     assert not newest_events(harness.settings(), None, "9", search_seconds=-1).searched
     for words in ([], [written[0], "--key", "9"]):
         assert "--topic" in str(run(harness, *words).exception)

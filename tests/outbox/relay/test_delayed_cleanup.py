@@ -12,8 +12,8 @@ import pytest
 from consumer.cli import app
 from consumer.operations.reconcile import reconcile
 from outbox import operations
+from outbox.diagnostics.judge.problems import problems
 from outbox.doctor.relay import examine
-from outbox.operations.problems import problems
 from outbox.store import Store
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers

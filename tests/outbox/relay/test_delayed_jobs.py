@@ -15,9 +15,9 @@ import pytest
 from consumer.ledger import Ledger, Operations
 from consumer.operations.jobs import cancel
 from outbox import Job, jobs, record
+from outbox.diagnostics.monitoring import queues
+from outbox.diagnostics.trace import trace
 from outbox.errors import InvalidEvent, TransportUnavailable
-from outbox.operations.queue_status import queues
-from outbox.operations.trace import trace
 from outbox.relay import Relay
 from outbox.store import Store
 from outbox.store.delayed import DelayedQueries

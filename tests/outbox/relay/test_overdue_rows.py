@@ -14,8 +14,8 @@ import pytest
 
 from consumer.operations.reconcile import Report, reconcile
 from outbox import operations
+from outbox.diagnostics.judge.problems import problems
 from outbox.doctor.relay import examine
-from outbox.operations.problems import problems
 from outbox.relay import Relay
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store

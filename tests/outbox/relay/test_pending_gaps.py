@@ -10,8 +10,8 @@ from consumer.cli import app
 from consumer.ledger.gaps import Cause
 from outbox import operations
 from outbox.cli.status_text import status_lines
+from outbox.diagnostics.judge.problems import problems
 from outbox.errors import TransportUnavailable
-from outbox.operations.problems import problems
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
 from tests.support import cached_cli
 from tests.support.backfill import BackfillHarness, handlers

@@ -17,7 +17,7 @@ from consumer import Consumer, Envelope, Order
 from consumer.cli import gaps
 from consumer.settings import ConsumerSettings
 from outbox import Event, Job, operations, record
-from outbox.operations.problems import problems
+from outbox.diagnostics.judge.problems import problems
 from outbox.settings import RelaySettings
 from outbox.transport import streams_of
 from tests.proof.models.restore_promises import Commit, Results

@@ -5,9 +5,9 @@ import pytest
 from consumer import Consumer, Order
 from consumer.testing import Rehearsal
 from outbox import Event
+from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.errors import SettingsError
-from outbox.operations.consumer_status import stored_consumers
-from outbox.operations.problems import consumer_problems
 from outbox.transport import MemoryTransport
 from tests.consumer.processing.versions.catalog import NEXT, SHARED, change
 from tests.support.waiting import eventually

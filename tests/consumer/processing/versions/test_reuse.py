@@ -9,9 +9,9 @@ import pytest
 
 from consumer.ledger import Ledger
 from consumer.ledger.operator.inspection import reuse_summaries
+from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.metrics import Metrics
-from outbox.operations.consumer_status import stored_consumers
-from outbox.operations.problems import consumer_problems
 from outbox.transport import MemoryTransport
 from tests.consumer.processing.versions.catalog import NEXT, PER_TYPE, SHARED, change, republished
 from tests.support.wallet import TOPIC, drain

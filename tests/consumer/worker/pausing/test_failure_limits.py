@@ -82,3 +82,7 @@ def test_consumer_of_one_job_type_pauses(scenes, caplog, error, reason):
     assert Paused("ledger", reason == "dead_letters", reason == "waiting") in observed
     assert reported_pauses(scene, worker, observed) == [reason == "dead_letters"] * 3
     assert not warnings(caplog)
+
+    pause = "INSERT INTO consumer_pauses (consumer, reason) VALUES ('ledger', 'maintenance')"
+    scene.production.db.execute(pause)
+    assert reported_pauses(scene, worker, observed) == [reason == "dead_letters"] * 3

@@ -20,8 +20,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.running import serial
 from outbox import Event, Job, record
+from outbox.diagnostics.judge.problems import Thresholds, problems
 from outbox.operations import overview
-from outbox.operations.problems import Thresholds, problems
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import OperatorPause

@@ -18,12 +18,12 @@ from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker.restores import gaps as gap_tracking
 from outbox import Job, record
+from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.read.ledger import stored_consumers
+from outbox.diagnostics.trace import trace
 from outbox.embedded import ValkeyServer
 from outbox.errors import SettingsError
-from outbox.operations.consumer_status import stored_consumers
-from outbox.operations.problems import consumer_problems
 from outbox.operations.replay import Selection, replay
-from outbox.operations.trace import trace
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.store import Store
 from outbox.telemetry import OpenGaps

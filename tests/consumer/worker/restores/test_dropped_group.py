@@ -9,9 +9,9 @@ from consumer import Consumer, Order
 from consumer.ledger.gaps import Gaps
 from consumer.worker.restores.checkpoints import Checkpointer
 from outbox.cli import app
+from outbox.diagnostics.judge.problems import problems
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.operations import detailed_overview, drop_group
-from outbox.operations.problems import problems
 from outbox.relay.retention import purge_expired
 from outbox.store import Expiry, Store
 from tests.outbox.operations.status import command as outbox_command

@@ -20,8 +20,8 @@ from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
+from outbox.diagnostics.judge.problems import consumer_problems
 from outbox.errors import AccessDenied, DatabaseUnavailable, SettingsError, TransportUnavailable
-from outbox.operations.problems import consumer_problems
 from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store
 from outbox.store.events import EventQueries

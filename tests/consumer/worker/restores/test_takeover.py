@@ -15,10 +15,10 @@ from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.operations.doctor import examine
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
+from outbox.diagnostics.judge.problems import problems
 from outbox.doctor import Finding, dangerous
 from outbox.errors import DatabaseUnavailable
 from outbox.operations import detailed_overview
-from outbox.operations.problems import problems
 from tests.support import cached_cli
 from tests.support.clocks import advance_clock, age_consumer_tables
 from tests.support.outbox_findings import redis_client, single

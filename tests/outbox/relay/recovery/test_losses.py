@@ -13,13 +13,14 @@ import pytest
 from consumer import Consumer
 from outbox import operations
 from outbox.cli.status_text import status_lines
+from outbox.diagnostics.judge import losses as loss_rules
+from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.models import RedisLoss
+from outbox.diagnostics.monitoring import detailed_overview
+from outbox.diagnostics.read.redis import read_losses
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.metrics import Metrics
-from outbox.operations.losses import redis_losses
-from outbox.operations.models import RedisLoss
-from outbox.operations.monitoring import detailed_overview
-from outbox.operations.problems import problems
 from outbox.postgres.schema import Branch
 from outbox.relay import Relay
 from outbox.transport import Marker, Part, Router
@@ -35,6 +36,10 @@ pytestmark = pytest.mark.long
 
 QUEUE = "queue/mail"
 Snapshot = dict[bytes, bytes]
+
+
+def redis_losses(router, topics):
+    return loss_rules.redis_losses(read_losses(router, topics), time.time())
 
 
 def snapshot(harness: RelayHarness) -> Snapshot:
@@ -100,7 +105,7 @@ def shift_record(router: Router, seconds: int) -> None:
 
 @pytest.fixture(autouse=True)
 def _long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("outbox.operations.stream_status.REDIS_TIMEOUT_SECONDS", 30)
+    monkeypatch.setattr("outbox.diagnostics.monitoring.REDIS_TIMEOUT_SECONDS", 30)
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from outbox.doctor.findings import Finding, error, split_remedy, warning
+from outbox.diagnostics.findings import Finding, error, split_remedy, warning
 from outbox.store.moves import NOT_ADOPTED
 from outbox.text.spelling import closest_name
 from outbox.transport import is_queue, queue_of, topic_of
@@ -44,6 +44,16 @@ def unread_topics(published: set[str], subscribed: set[str]) -> Iterator[Finding
     for topic in sorted(published - subscribed):
         do = f"{suggest_topic(topic, subscribed)}Check the topic name in the producer, or start a consumer."
         yield warning("topic-unread", f"topic {topic} has events but no consumer", do).about(topics=[topic])
+
+
+def table_unrecorded(name: str, fault: str) -> Finding:
+    """Report a recorded table whose changes may not reach its copies."""
+    return error(
+        "table-unrecorded",
+        f"changes of table {name} can go unrecorded, because {fault}",
+        "Call outbox_record_changes for it again, run `outbox record-rows`, and remove the missed deletions from its "
+        "copies (docs/how-to/rebuild.md). If it has no copies, call outbox_stop_recording.",
+    )
 
 
 def suggest_topic(topic: str, candidates: Iterable[str]) -> str:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from outbox import clock
-from outbox.operations import Overview, StreamStatus
-from outbox.operations.monitoring import site_overview
+from outbox.diagnostics.models import Overview, StreamStatus
+from outbox.diagnostics.monitoring import site_overview
 from outbox.settings import RelaySettings
 
 #: Response timeout after which PostgreSQL is reported as unavailable.
@@ -22,13 +22,20 @@ class Rates:
 
     Attributes:
         recorded: Committed to the outbox.
-        published: Added to streams and queues, including republished events. Omits foreign queues.
+        published: Added to streams and queues, including republished events. Omits foreign queues. None if Redis
+            failed.
         applied: Acknowledged, by stream and group.
     """
 
     recorded: float = 0.0
-    published: float = 0.0
+    published: float | None = 0.0
     applied: Mapping[tuple[str, str], float] = field(default_factory=dict)
+
+    def applied_by(self, consumer: str | None = None) -> float | None:
+        """Return the rate of one consumer or of all, or None if Redis failed."""
+        if self.published is None:
+            return None
+        return sum(rate for (_, name), rate in self.applied.items() if consumer in (None, name))
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +87,8 @@ def _rates(before: Overview, now: Overview, seconds: float) -> Rates:
             was, rest = left.get(group.name), group.outstanding
             if was is not None and rest is not None:
                 applied[stream.stream, group.name] = max(0, new + was - rest) / seconds
-    return Rates(max(0.0, recorded) / seconds, published / seconds, applied)
+    is_unknown = before.status.redis_error or now.status.redis_error
+    return Rates(max(0.0, recorded) / seconds, None if is_unknown else published / seconds, applied)
 
 
 def _published(before: StreamStatus, now: StreamStatus, sealed: int) -> int | None:

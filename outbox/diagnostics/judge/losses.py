@@ -1,19 +1,16 @@
-"""Data loss in Redis, and whether the relays have republished everything. Needs no database."""
+"""Data loss in Redis, and whether the relays have republished everything."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Collection, Iterable, Iterator
 from datetime import UTC, datetime
 
-from outbox.doctor import Finding, error, warning
+from outbox.diagnostics.facts import LossFacts
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.diagnostics.models import Overview, Recovery, RedisLoss, Thresholds
 from outbox.envelope import is_queue
-from outbox.errors import StreamUnusable
-from outbox.operations.consumer_status import unnamed_streams
-from outbox.operations.models import Overview, Recovery, RedisLoss, Thresholds
 from outbox.text.formatting import format_duration
-from outbox.transport import Marker, Router, queue_of, topic_of
-from outbox.transport.losses import LossRecord
+from outbox.transport import queue_of, topic_of
 
 #: For how long an incomplete recovery is an error. Nothing can complete it, so it then becomes a warning.
 _INCOMPLETE_ERROR_SECONDS = 86_400
@@ -21,59 +18,28 @@ _INCOMPLETE_ERROR_SECONDS = 86_400
 _NAMED_TOPICS = 5
 
 
-def redis_losses(transport: Router, topics: Collection[str], identity: str = "") -> list[RedisLoss]:
-    """Return the latest loss of each outbox that concerns a database, newest first.
-
-    Args:
-        topics: The topics and queues that its consumers read. Other outboxes' losses are limited to these.
-        identity: The `EpochQueries.identity` of its own outbox, if it has one.
-
-    Raises:
-        TransportError: Redis is unavailable.
-    """
-    try:
-        records = transport.losses.read() if transport.losses else {}
-    except StreamUnusable:  # the ACL denies the key, or its node is unavailable
-        return []
-    losses = []
-    for owner, record in records.items():
-        is_own = owner == identity
-        relevant = record if is_own else _limited_to(record, topics)
-        if not record.has_expired and (is_own or relevant.affected):
-            losses.append(_assess(transport, relevant, is_own))
-    return sorted(losses, key=lambda loss: loss.seconds)
+def redis_losses(losses: Iterable[LossFacts], now: float) -> list[RedisLoss]:
+    """Return the state of each loss's recovery, newest first."""
+    return sorted((_assess(loss, now) for loss in losses), key=lambda loss: loss.seconds)
 
 
-def _limited_to(record: LossRecord, topics: Collection[str]) -> LossRecord:
-    affected = frozenset(stream for stream in record.affected if topic_of(stream) in topics)
-    pending = {stream: through for stream, through in record.pending.items() if stream in affected}
-    return replace(record, affected=affected, pending=pending, incomplete=record.incomplete & affected)
-
-
-def _assess(transport: Router, record: LossRecord, is_own: bool) -> RedisLoss:
-    unfinished = _still_behind(transport, record.pending)
+def _assess(loss: LossFacts, now: float) -> RedisLoss:
+    record = loss.record
     recovery: Recovery = "complete"
-    if unfinished:
+    if loss.behind:
         recovery = "unfinished"
     elif record.incomplete:
         recovery = "incomplete"
     return RedisLoss(
         detected_at=f"{datetime.fromtimestamp(record.detected_at, UTC):%Y-%m-%dT%H:%M:%SZ}",
-        seconds=record.age_seconds,
+        seconds=max(0.0, now - record.detected_at),
         outbox=record.outbox,
-        is_own=is_own,
+        is_own=loss.is_own,
         recovery=recovery,
         topics=_topics(record.affected),
-        unfinished_topics=_topics(unfinished),
+        unfinished_topics=_topics(loss.behind),
         incomplete_topics=_topics(record.incomplete),
     )
-
-
-def _still_behind(transport: Router, pending: Mapping[str, int]) -> list[str]:
-    """Return the pending streams that lack their batch. A relay of 0.5.0 republishes without updating the record."""
-    with unnamed_streams(transport):  # the names are qualified
-        markers = transport.markers(list(pending))
-    return [name for name, marker in markers.items() if not isinstance(marker, Marker) or marker.seq < pending[name]]
 
 
 def _topics(streams: Collection[str]) -> list[str]:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, Literal
 
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
+from outbox.diagnostics.facts import Facts
 from outbox.envelope import QUEUE_PREFIX
-from outbox.transport import QueueState, topic_of
+from outbox.transport import topic_of
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -89,7 +89,7 @@ class StreamStatus:
         missing: Entries removed outside the relay.
         paused: The pause reason last persisted by the relay: ``memory`` or ``length``.
         paused_seconds: Time since the pause began.
-        error: The reason the stream is unusable or was not inspected.
+        error: The reason the stream is unusable or was not inspected. Its counts from Redis are then meaningless.
         oldest_seconds: For a queue without a consumer, the time since its oldest retained batch was sealed.
         is_foreign: Whether this database's consumers read it and another outbox publishes it. It then has the name
             of `LocalOutbox.status_name`, and only their groups. Pauses and missing entries are unknown.
@@ -139,6 +139,7 @@ class QueueBacklog:
     """A queue's unfinished jobs, from an `outbox.transport.QueueState`. Like all of `Status`, it has only JSON types.
 
     Attributes:
+        counts: Jobs by status. They are lower bounds if Redis has lost the queue.
         overdue_seconds: Time since the first delayed job became due, or 0.
         foreign_stream: The name in `Status.streams`, if the jobs do not come from this database's outbox.
     """
@@ -150,11 +151,6 @@ class QueueBacklog:
     oldest_ready_seconds: float | None
     overdue_seconds: float
     foreign_stream: str | None = None
-
-    @classmethod
-    def of(cls, state: QueueState) -> QueueBacklog:
-        overdue = max(0.0, time.time() - state.next_due.timestamp()) if state.next_due else 0.0
-        return cls(state.queue, state.group, dict(state.counts), state.orphaned, state.oldest_ready_seconds, overdue)
 
     @property
     def stream(self) -> str:
@@ -256,7 +252,7 @@ class FailureCounts:
     Attributes:
         readers: Registered (consumer, topic) pairs.
         dead, waiting: Counts by stream and consumer. None if the consumer tables are missing or inaccessible.
-        consumers: The consumers according to their tables. Only `failure_counts` reads them.
+        consumers: The consumers according to their tables.
     """
 
     readers: list[tuple[str, str]]
@@ -275,7 +271,7 @@ class Overview:
         table_bytes: Table sizes, including indexes and partitions.
         oldest_transaction_seconds: Age of the database's oldest open transaction visible to this role.
         sealed: Events per stream sealed after the batches given in `since`.
-        identity: See `EpochQueries.identity`. Empty without an outbox, and in `detailed_overview`.
+        facts: What `status` was judged from, for the problems that need more than it has.
     """
 
     status: Status
@@ -283,7 +279,7 @@ class Overview:
     table_bytes: Mapping[str, int]
     oldest_transaction_seconds: float
     sealed: Mapping[str, int] = field(default_factory=dict)
-    identity: str = ""
+    facts: Facts = field(default_factory=Facts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,14 +288,14 @@ class QueueStatus:
 
     Attributes:
         consumer: The owning consumer, or None until a worker opens the queue.
-        whole: Whether the queue is intact in Redis. If not, the relay republishes unfinished jobs (see `status`).
+        whole: Whether the queue is intact in Redis. If not, its counts are lower bounds until the relay republishes it.
         ready: Jobs ready to run, by priority.
         oldest_ready_seconds: Wait time of the oldest ready job, if any.
         delayed: Jobs that are not yet due.
         next_due: Due time of the earliest delayed job.
         running: Claimed jobs.
         orphaned: Running jobs with an expired or lost claim, which another worker will reclaim.
-        waiting: Jobs that await another attempt. None if the consumer tables are in another database or schema.
+        waiting: Jobs that await another attempt. None if the consumer has neither tables here nor a report.
         dead: Dead letters. None as for `waiting`.
         kept: Recently finished jobs retained in Redis, by status.
     """

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from outbox.diagnostics.models import Thresholds
 from outbox.envelope import is_queue
-from outbox.operations.models import Thresholds
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration, plain
 from outbox.transport.reports import LOST, LOST_APPLIED, VERSION_REUSED, ConsumerStatus, FailureSummary

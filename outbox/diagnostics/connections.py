@@ -12,6 +12,7 @@ from outbox.postgres import schema as schemas
 from outbox.settings import RelaySettings, Settings
 from outbox.store import Connection, Store
 from outbox.transport import Router
+from outbox.transport.naming import Namespace
 
 #: Per-request timeouts of `status`. After a Redis timeout it skips Redis; after a PostgreSQL timeout it fails.
 REDIS_TIMEOUT_SECONDS, DATABASE_TIMEOUT_SECONDS = 0.4, 10.0
@@ -23,7 +24,7 @@ class Site:
 
     Attributes:
         store: None if the database has only consumer tables.
-        seconds: Timeout for each PostgreSQL request.
+        seconds: Timeout for each group of PostgreSQL requests.
     """
 
     store: Store | None
@@ -84,6 +85,17 @@ def open_transport(settings: Settings, seconds: float) -> closing[Router]:
     """Return a context manager for a transport with the given Redis timeout. It connects on first use."""
     url = settings.redis_url.get_secret_value()
     return closing(Router.from_url(url, prefix=settings.key_prefix, timeout_seconds=seconds))
+
+
+@contextmanager
+def unnamed_streams(transport: Router) -> Iterator[None]:
+    """Address the unnamed outbox's streams within the block."""
+    namespace = transport.namespace
+    transport.select_namespace(Namespace())
+    try:
+        yield
+    finally:
+        transport.select_namespace(namespace)
 
 
 @contextmanager

@@ -1,12 +1,13 @@
-"""The problems of streams that the relay has paused or cannot use."""
+"""The problems of streams that the relay has paused, cannot use or has not republished."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from outbox.doctor.findings import Finding, error, split_remedy, warning
-from outbox.operations.models import Overview, Status, StreamStatus, Thresholds
-from outbox.operations.states import consumer_states
+from outbox.diagnostics.findings import Finding, error, split_remedy, warning
+from outbox.diagnostics.judge.foreign_streams import NOT_REPUBLISHED
+from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.models import Overview, Status, StreamStatus, Thresholds
 from outbox.text.formatting import format_duration
 from outbox.transport import is_queue, queue_of, topic_of
 
@@ -22,7 +23,9 @@ def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     for stream in found.status.streams:
         if stream.paused:
             paused.setdefault((topic_of(stream.stream), stream.paused), []).append(stream)
-        if stream.error and stream.error != found.status.redis_error:
+        if stream.error == NOT_REPUBLISHED:
+            yield _not_republished(found.status, thresholds, stream)
+        elif stream.error and stream.error != found.status.redis_error:
             yield _unusable(found.status, stream)
     for (topic, reason), lanes in paused.items():
         if is_queue(topic):
@@ -37,6 +40,22 @@ def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding
             what += f": {cause}"
         do = f"{remedy} {_GENERAL_REMEDIES.get(reason, '')}".strip()
         yield error("stream-paused", what, do).about(topics=[topic])
+
+
+def _not_republished(status: Status, thresholds: Thresholds, stream: StreamStatus) -> Finding:
+    """Only a warning if the consumers are running: a relay does not restore a topic that has no retained events."""
+    topic = topic_of(stream.stream)
+    what = f"the backlog of stream {stream.stream} is unknown: {stream.error}"
+    do = (
+        "Check that the producer's relay is running, with the same REDIS_URL and OUTBOX_KEY_PREFIX. If it is, the "
+        "topic has had no recent events, and its next one ends this report."
+    )
+    readers = {each.name for each in status.consumers if topic in each.topics and each.is_local}
+    for state in consumer_states(status, thresholds):
+        if state.name in readers and state.state == "absent":
+            what = f"consumer {state.name} is not running, and {what}"
+            return error("redis-data-lost", what, f"Start the consumer. {do}").about(state.name, [topic])
+    return warning("redis-data-lost", what, do).about(topics=[topic])
 
 
 def _unusable(status: Status, stream: StreamStatus) -> Finding:

@@ -1,13 +1,13 @@
-"""The problems of periodic jobs, for `outbox.operations.problems`. Queries no server."""
+"""The problems of periodic jobs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from outbox.doctor import Finding, error, warning
-from outbox.operations.failures import describe_pause
-from outbox.operations.models import Overview, Thresholds
-from outbox.operations.states import consumer_states
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.diagnostics.judge.failures import describe_pause
+from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.models import Overview, Thresholds
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport.reports import ConsumerStatus, ScheduleSummary

@@ -1,9 +1,8 @@
 """The current problems, shared by `outbox status`, `outbox top` and the dashboard. The doctor checks configuration.
 
-A check is a function of an `Overview` that queries no server. Level ``error`` means that events are delayed or may be
-lost, and fails `outbox status --check`; anything else is a ``warning``. To add a problem, collect its facts in
-`Status`, add a check to `_CHECKS`, rank its code in `BY_HARM`, and list it in docs/operations/monitoring.md.
-A problem that the doctor also reports is decided in `outbox.doctor.verdicts`.
+A check is a function of an `Overview`, which has the status and its facts. Level ``error`` means that events are
+delayed or may be lost, and fails `outbox status --check`; anything else is a ``warning``. CONTRIBUTING.md says how to
+add a problem. One that the doctor also reports is decided in `verdicts`.
 """
 
 from __future__ import annotations
@@ -13,19 +12,25 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from outbox.doctor import TRANSACTION_SECONDS, Finding, error, warning
-from outbox.doctor.table_checks import table_unrecorded
-from outbox.doctor.verdicts import group_missing, relay_problem, suggest_topic, unread_topics
+from outbox.defaults import TRANSACTION_SECONDS
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.diagnostics.judge import failures
+from outbox.diagnostics.judge.failures import causes, describe, in_state, total
+from outbox.diagnostics.judge.losses import loss_problems
+from outbox.diagnostics.judge.schedules import schedule_problems
+from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays
+from outbox.diagnostics.judge.stream_problems import stream_problems
+from outbox.diagnostics.judge.verdicts import (
+    group_missing,
+    relay_problem,
+    suggest_topic,
+    table_unrecorded,
+    unread_topics,
+)
+from outbox.diagnostics.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
+from outbox.diagnostics.models import Overview, Status, StreamStatus
+from outbox.diagnostics.models import Thresholds as Thresholds
 from outbox.envelope import QUEUE_PREFIX, is_queue
-from outbox.operations import failures
-from outbox.operations.failures import causes, describe, in_state, total
-from outbox.operations.losses import loss_problems
-from outbox.operations.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
-from outbox.operations.models import Overview, Status, StreamStatus
-from outbox.operations.models import Thresholds as Thresholds
-from outbox.operations.schedules import schedule_problems
-from outbox.operations.states import RESTART_SECONDS, Delay, consumer_states, delays
-from outbox.operations.stream_problems import stream_problems
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import queue_of, topic_of
@@ -218,7 +223,7 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], *, has_out
         f"consumer {consumer} reads {_source(topic)}, {fact}",
         f"{suggest_topic(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
         "another database needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
-        "If the producer has not published since Redis was started or emptied, no action is needed.",
+        "If the producer has not recorded an event yet, no action is needed.",
     ).about(consumer, [topic])
 
 
@@ -276,11 +281,23 @@ def _redis(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
+        if _is_remote(found.status, consumer) and _reads_only_unknown_topics(found.status, consumer):
+            continue
         for problem in consumer_problems(consumer, thresholds):
             if not consumer.is_local and "`consumer " in problem.do:
                 yield replace(problem, do=f"{problem.do} The `consumer` commands need its own database.")
             else:
                 yield problem
+
+
+def _is_remote(status: Status, consumer: ConsumerStatus) -> bool:
+    """Return whether a consumer is known only from the Redis that it shares, and so may belong to another team."""
+    return status.has_outbox and not consumer.is_local
+
+
+def _reads_only_unknown_topics(status: Status, consumer: ConsumerStatus) -> bool:
+    unknown = {topic for topic in status.unknown_topics if not is_queue(topic)}
+    return bool(consumer.topics) and unknown.issuperset(consumer.topics)
 
 
 def _outdated(found: Overview, _: Thresholds) -> Iterator[Finding]:
@@ -434,12 +451,16 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     remedies = _GroupRemedies(status, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
     for consumer in status.consumers:
-        for topic in consumer.topics:
-            if topic in status.unknown_topics and not consumer.schedules:  # ticks bypass the outbox
-                existing = recorded - {*consumer.topics}
-                finding = unknown_topic(consumer.name, topic, existing, has_outbox=status.has_outbox)
+        if consumer.schedules:  # ticks bypass the outbox
+            continue
+        existing = recorded - {*consumer.topics}
+        for topic in sorted({*consumer.topics} & {*status.unknown_topics}):
+            finding = unknown_topic(consumer.name, topic, existing, has_outbox=status.has_outbox)
+            if not _is_remote(status, consumer):
                 forget = f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
                 yield replace(finding, do=remedies.remedy(consumer.name, topic, finding.do, forget))
+            elif suggestion := suggest_topic(topic, existing):  # otherwise it waits for another producer
+                yield replace(finding, do=f"{suggestion}If so, tell the team that runs the consumer.")
 
 
 def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -1,6 +1,4 @@
-"""Decide whether a consumer's rows in a database are current, or left over because it now runs with another.
-
-Every view that combines consumer tables with reports asks here, and ignores leftover rows.
+"""Read the consumer tables, and whether a consumer's rows are left over because it now runs with another database.
 
 A worker commits a random writer ID to ``consumer_checkpoints`` before it saves that ID in Redis, so the consumer's
 database is the one that has its latest writer. Unlike an address or a system identifier, the row is independent of
@@ -14,19 +12,35 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Collection, Iterable
-from dataclasses import replace
-from typing import TypeVar
 
+from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, Site, open_transport
+from outbox.diagnostics.facts import LedgerFacts
 from outbox.errors import TransportError
-from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, consumer_extension
-from outbox.operations.connections import REDIS_TIMEOUT_SECONDS, open_transport
-from outbox.operations.consumer_status import Counts, first_streams
+from outbox.extension import consumer_extension
 from outbox.settings import Settings
 from outbox.store import Connection
 from outbox.transport import Router
-from outbox.transport.reports import CURRENT_REPORT_SECONDS
+from outbox.transport.naming import first_streams
+from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
 
-_Row = TypeVar("_Row", LedgerRow, FailureRecord, PastFailure)
+
+def read_ledger(site: Site, count_limit: int) -> LedgerFacts:
+    """Return the facts of the consumer tables, with up to `count_limit` waiting events per consumer."""
+    extension = consumer_extension()
+    connection = site.connection
+    schema = site.consumer_schema
+    with site.timeout():
+        consumers = stored_consumers(connection, schema)
+        sources = extension.received_sources(connection, schema) if consumers else None
+    with site.timeout():
+        dead = extension.count_dead_letters(connection, schema)
+        waiting = extension.count_waiting_events(connection, schema, count_limit)
+    return LedgerFacts(consumers, dead, waiting, sources or {})
+
+
+def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerStatus]:
+    """Return the consumers whose tables are readable in this database."""
+    return consumer_extension().stored_consumers(connection, schema) or {}
 
 
 def leftover_consumers(connection: Connection, schema: str, transport: Router, names: Collection[str]) -> set[str]:
@@ -66,27 +80,3 @@ def _current_writers(transport: Router, name: str, topics: Iterable[str]) -> set
     return {
         each.writer for each in checkpoints if each.joined_ms == newest or each.idle_seconds <= CURRENT_REPORT_SECONDS
     }
-
-
-def current_counts(counts: Counts | None, leftovers: Collection[str]) -> Counts | None:
-    """Omit the counts of leftover consumers."""
-    if counts is None:
-        return None
-    return {(stream, name): count for (stream, name), count in counts.items() if name not in leftovers}
-
-
-def current_records(records: EventRecords, leftovers: Collection[str]) -> EventRecords:
-    """Omit the rows of leftover consumers."""
-
-    def current(table: dict[uuid.UUID, list[_Row]]) -> dict[uuid.UUID, list[_Row]]:
-        return {event_id: [row for row in rows if row.consumer not in leftovers] for event_id, rows in table.items()}
-
-    return replace(
-        records,
-        consumers=[name for name in records.consumers if name not in leftovers],
-        ledger=current(records.ledger),
-        dead=current(records.dead),
-        waiting=current(records.waiting),
-        history=current(records.history),
-        versions=[each for each in records.versions if each.consumer not in leftovers],
-    )

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Literal
 
+from outbox.diagnostics.judge.failures import describe_job_status, describe_reason
+from outbox.diagnostics.judge.reported_outcomes import ReportedOutcome, describe_decided, describe_undecided
+from outbox.diagnostics.judge.states import ConsumerState
 from outbox.envelope import is_queue
 from outbox.errors import PayloadMismatch
 from outbox.extension import FailureRecord, KeyVersion, LedgerRow, PastFailure
-from outbox.operations.failures import describe_job_status, describe_reason
-from outbox.operations.reported_outcomes import ReportedOutcome, describe_decided, describe_undecided
-from outbox.operations.states import ConsumerState
 from outbox.store import DelayedCopy, OutboxRow, SealedBatch
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration

@@ -1,4 +1,4 @@
-"""A consumer's state and backlog. Every command and page that shows one takes it from here. Queries no server."""
+"""A consumer's state and backlog. Every command and page that shows one takes it from here."""
 
 from __future__ import annotations
 
@@ -7,10 +7,17 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from outbox.diagnostics.judge.failures import (
+    dead_noun,
+    describe_failing,
+    describe_pause,
+    failure_noun,
+    report_age,
+    total,
+)
+from outbox.diagnostics.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
 from outbox.envelope import is_queue
-from outbox.operations.failures import dead_noun, describe_failing, describe_pause, failure_noun, report_age, total
-from outbox.operations.models import DEFAULT_THRESHOLDS, GroupStatus, Status, Thresholds
-from outbox.text.counts import format_count
+from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 from outbox.transport.reports import ConsumerStatus
@@ -27,7 +34,7 @@ class ConsumerState:
 
     Attributes:
         detail: One sentence that explains the state. It may contain an operator's text.
-        workers: Running workers. None if unknown.
+        workers: Running workers. Like each of the following figures, it is None if unknown.
         backlog: Events that it has not acknowledged, or jobs that are due or running.
         lag_seconds: Age of the oldest of them, not counting running jobs. 0 without a backlog.
         waiting: Events waiting for a retry, a handler or an earlier version.
@@ -38,10 +45,10 @@ class ConsumerState:
     state: State
     detail: str
     workers: int | None
-    backlog: int
-    lag_seconds: float
-    waiting: int
-    dead: int
+    backlog: int | None
+    lag_seconds: float | None
+    waiting: int | None
+    dead: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +90,7 @@ def state_without_outbox(consumer: ConsumerStatus) -> ConsumerState:
     dead = sum(each.count for each in consumer.failures if each.state == "dead")
     waiting = total(consumer.failures) - dead
     advice = "for its backlog, run `outbox status` with a role that can read the outbox"
-    return _Observation(consumer, DEFAULT_THRESHOLDS, [], waiting, dead, no_backlog=advice).state()
+    return _Observation(consumer, DEFAULT_THRESHOLDS, [], waiting, dead, unknown_backlog=advice).state()
 
 
 def delays(status: Status, thresholds: Thresholds) -> list[Delay]:
@@ -131,6 +138,7 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
     for name, own in sorted(by_consumer.items()):
         consumer = consumers.get(name) or ConsumerStatus(name, [])
         is_outdated = any(name in names for names in status.outdated_consumers.values())
+        is_unknown = status.is_backlog_unknown(name) or any(isinstance(each.count, LowerBound) for each in own)
         yield _Observation(
             consumer,
             thresholds,
@@ -139,7 +147,7 @@ def _observations(status: Status, thresholds: Thresholds) -> Iterator[_Observati
             dead[name],
             is_outdated=is_outdated,
             is_redis_unavailable=bool(status.redis_error),
-            no_backlog="its backlog is unknown" if status.is_backlog_unknown(name) else "no backlog",
+            unknown_backlog="its backlog is unknown" if is_unknown else None,
         )
 
 
@@ -171,19 +179,30 @@ class _Observation:
     dead: int
     is_outdated: bool = False
     is_redis_unavailable: bool = False
-    no_backlog: str = "no backlog"  # the words for a backlog of 0
+    unknown_backlog: str | None = None  # what to say if `backlogs` may be incomplete, and are empty
 
     def state(self) -> ConsumerState:
         read = [each for each in self.backlogs if not self._is_unsubscribed(each)]
         count, lag = sum(each.count for each in read), max((each.seconds for each in read), default=0.0)
         noun = "job" if any(is_queue(each.stream) for each in read) else "event"
         backlog = f"{format_count(count, f'unprocessed {noun}')}, oldest {format_duration(lag)}"
-        state, clause = self._classify(backlog if count else self.no_backlog, lag)
+        state, clause = self._classify(backlog if count else self.unknown_backlog or "no backlog", lag)
         workers = (self.consumer.workers or None) if self._is_alive or self.is_redis_unavailable else 0
         if (age := report_age(self.consumer)) and not self.consumer.paused_at:  # a pause is already dated
             clause += f"; {' and '.join(self._failure_counts) or 'no failures'}{age}"
         detail = f"{clause[0].upper()}{clause[1:]}."
-        return ConsumerState(self.consumer.name, state, detail, workers, count, lag, self.waiting, self.dead)
+        is_backlog_known = bool(count) or not self.unknown_backlog
+        are_failures_known = self.consumer.is_local or self.consumer.reported_seconds is not None
+        return ConsumerState(
+            name=self.consumer.name,
+            state=state,
+            detail=detail,
+            workers=workers,
+            backlog=count if is_backlog_known else None,
+            lag_seconds=lag if is_backlog_known else None,
+            waiting=self.waiting if are_failures_known else self.waiting or None,
+            dead=self.dead if are_failures_known else self.dead or None,
+        )
 
     def _classify(self, backlog: str, lag: float) -> tuple[State, str]:
         """Return the first state that applies, and the reason."""

@@ -1,0 +1,218 @@
+"""Read what the outbox, the consumer tables and Redis have of some events."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, TypeVar
+
+from outbox.diagnostics.connections import Site
+from outbox.diagnostics.facts import DeliveryFacts, OutcomeFacts, TraceFacts, is_server_error
+from outbox.diagnostics.judge.trace_report import Trace
+from outbox.diagnostics.read.ledger import leftover_consumers
+from outbox.envelope import is_queue
+from outbox.errors import DatabaseUnavailable, TransportError
+from outbox.extension import EventRecords, FailureRecord, LedgerRow, PastFailure, consumer_extension
+from outbox.settings import RelaySettings
+from outbox.store import Connection, OutboxRow, groups_by_stream
+from outbox.transport import JobState, Marker, Router, batch_number, queue_of, stream_of, topic_of
+from outbox.transport.types import or_raise
+
+T = TypeVar("T")
+_Row = TypeVar("_Row", LedgerRow, FailureRecord, PastFailure)
+
+
+class QueryDatabases(Protocol):
+    """Calls ``function(connection, schema)`` on each consumer database. Returns the results and the error messages."""
+
+    def __call__(self, function: Callable[[Connection, str], T], /) -> tuple[list[T], list[str]]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Search:
+    """Events of one key with their outbox rows. `is_complete` says whether the missing rows were sought."""
+
+    events: Mapping[uuid.UUID, OutboxRow | None]
+    key: str | None
+    is_complete: bool
+    settings: RelaySettings
+
+
+def read_failed_events(
+    site: Site, databases: QueryDatabases | None, key: str, limit: int
+) -> tuple[list[uuid.UUID], list[str]]:
+    """Return up to `limit` failed events of a key per database, newest first, and the database errors."""
+    results, errors = _query_databases(
+        site, databases, lambda connection, schema: consumer_extension().failed_events(connection, schema, key, limit)
+    )
+    return sorted({event_id for ids in results for event_id in ids}, reverse=True), errors
+
+
+def read_stored_events(site: Site, search: Search, databases: QueryDatabases | None) -> tuple[list[Trace], TraceFacts]:
+    """Return a trace of each event that has only the rows in PostgreSQL, and the facts that the events share."""
+    with site.timeout():
+        traces = _read_outbox(site, search)
+        groups = groups_by_stream(site.store.groups.all(site.connection)) if site.store else {}
+        pauses = site.store.pauses.all(site.connection) if site.store else {}
+    names = {name for in_stream in groups.values() for name in in_stream}
+
+    def read_records(connection: Connection, schema: str) -> EventRecords | None:
+        stored = consumer_extension().event_records(connection, schema, list(search.events), names, search.key)
+        if stored is None:
+            return None
+        consumers = names.union(stored.consumers, (each.consumer for each in stored.versions))
+        return _current_records(stored, leftover_consumers(connection, schema, site.transport, consumers))
+
+    records, errors = _query_databases(site, databases, read_records)
+    readable = {name for each in records for name in each.consumers}
+    versions = [version for each in records for version in each.versions]
+    facts = TraceFacts(groups, pauses, readable, versions, errors)
+    return [_with_records(site, each, records) for each in traces], facts
+
+
+def _query_databases(
+    site: Site, databases: QueryDatabases | None, function: Callable[[Connection, str], T | None]
+) -> tuple[list[T], list[str]]:
+    """Return the results of the databases whose consumer tables are readable, and the errors."""
+    if databases:
+        try:
+            results, errors = databases(function)
+        except DatabaseUnavailable as error:  # the outbox and Redis still show how far the event got
+            return [], [str(error)]
+    else:
+        with site.timeout():
+            results, errors = [function(site.connection, site.consumer_schema)], []
+    return [result for result in results if result is not None], errors
+
+
+def _read_outbox(site: Site, search: Search) -> list[Trace]:
+    store = site.store
+    connection = site.connection
+    if store is None:
+        [(now,)] = connection.execute("SELECT clock_timestamp()", binary=True)
+        return [Trace(event_id, now, search.settings.schema_name, has_outbox=False) for event_id in search.events]
+    rows = [event for event in search.events.values() if event]
+    heads = store.batches.heads(connection)
+    streams = [] if len(rows) == len(search.events) else [head.stream for head in heads]
+    kept_since = store.events.retained_since(connection, store.retention.expired_position(connection, streams))
+    batches = store.events.sealed_in(connection, rows)
+    relays = None if len(batches) == len(rows) else store.status.relay_count(connection)
+    now = store.events.now(connection)
+    delayed = store.delayed.find(connection, list(search.events))
+    # The newest batch has the current lane count: local settings may differ from the relay's.
+    lanes = {**search.settings.lanes}
+    lanes |= {topic_of(head.stream): head.lanes for head in sorted(heads, key=lambda head: head.seq)}
+    traces = []
+    for event_id, event in search.events.items():
+        copy = delayed.get(event_id)
+        stream = copy.topic if copy else None
+        if event:
+            stream = stream_of(event.topic, event.key, lanes.get(event.topic, 1))
+        is_sealed = event is not None and event.position in batches
+        trace = Trace(
+            event_id,
+            now,
+            store.schema,
+            event,
+            searched=search.is_complete or event is not None,
+            kept_since=kept_since,
+            sealed=is_sealed,
+            batch=batches.get(event.position) if event else None,
+            relays=relays if event and not is_sealed else None,
+            stream=stream,
+            delayed=copy,
+            outbox=site.transport.namespace.outbox,
+        )
+        traces.append(trace)
+    return traces
+
+
+def _current_records(records: EventRecords, leftovers: Collection[str]) -> EventRecords:
+    """Omit the rows of leftover consumers."""
+
+    def current(table: dict[uuid.UUID, list[_Row]]) -> dict[uuid.UUID, list[_Row]]:
+        return {event_id: [row for row in rows if row.consumer not in leftovers] for event_id, rows in table.items()}
+
+    return replace(
+        records,
+        consumers=[name for name in records.consumers if name not in leftovers],
+        ledger=current(records.ledger),
+        dead=current(records.dead),
+        waiting=current(records.waiting),
+        history=current(records.history),
+        versions=[each for each in records.versions if each.consumer not in leftovers],
+    )
+
+
+def _with_records(site: Site, trace: Trace, records: Sequence[EventRecords]) -> Trace:
+    """Add the rows of the consumer tables. For an event that is not in the outbox, they may name the stream."""
+
+    def rows(tables: Iterable[Mapping[uuid.UUID, list[T]]]) -> list[T] | None:
+        return [row for table in tables for row in table.get(trace.id, ())] if records else None
+
+    recorded = replace(
+        trace,
+        ledger=rows(each.ledger for each in records),
+        dead=rows(each.dead for each in records),
+        waiting=rows(each.waiting for each in records),
+        history=rows(each.history for each in records),
+    )
+    if recorded.stream is None and (failure := recorded.failure):
+        stream = site.transport.namespace.localize(failure.stream)
+        return replace(recorded, stream=stream, foreign_stream=None if stream else failure.stream)
+    return recorded
+
+
+def read_deliveries(transport: Router, traces: Sequence[Trace]) -> dict[uuid.UUID, DeliveryFacts]:
+    """Return each event's state in Redis, or the error."""
+    deliveries = {}
+    failed = None  # after an error of the server, every further request would wait for its timeout
+    for trace in traces:
+        try:
+            deliveries[trace.id] = failed or _read_delivery(transport, trace)
+        except TransportError as error:
+            deliveries[trace.id] = DeliveryFacts(error)
+            if is_server_error(error):
+                failed = deliveries[trace.id]
+    return deliveries
+
+
+def _read_delivery(transport: Router, trace: Trace) -> DeliveryFacts:
+    stream = trace.stream
+    if stream is None:  # a job enqueued directly to Redis bypasses the outbox
+        jobs = (_read_job(transport, each.queue, trace.id) for each in transport.lists.queues())
+        return DeliveryFacts(job=next(filter(None, jobs), None))
+    marker = or_raise(transport.markers([stream])[stream])
+    published = marker.seq if isinstance(marker, Marker) else None
+    if is_queue(stream):
+        return DeliveryFacts(published_batch=published, job=_read_job(transport, queue_of(stream), trace.id))
+    if trace.batch is None or marker is None:
+        return DeliveryFacts(published_batch=published)
+    entry, _ = transport.streams.find(stream, trace.id, trace.batch.seq, trace.batch.sealed_at)
+    standings = transport.streams.standings(stream, entry) if entry else ()
+    return DeliveryFacts(published_batch=published, entry=entry, standings=standings)
+
+
+def _read_job(transport: Router, queue: str, job_id: uuid.UUID) -> JobState | None:
+    """Return a job without its payload and result."""
+    job = transport.lists.job(queue, job_id)
+    return job and replace(job, fields={}, result=None)
+
+
+def read_outcomes(site: Site) -> OutcomeFacts | None:
+    """Return what the consumers have reported about this outbox's events, or None if Redis fails."""
+    if site.store is None or site.transport.reports is None:
+        return None
+    try:
+        reports = site.transport.reports.read_outcomes()
+        # With Redis's clock read first, a delay makes no event seem younger than it is, and no start time earlier.
+        redis_now = site.transport.reports.now() if reports else 0.0
+    except TransportError:
+        return None
+    labels = {each.label for _, outcomes in reports.values() if outcomes for each in outcomes.batches.values()}
+    valid = {label for label in labels if batch_number(label) is not None}
+    with site.timeout():
+        now = site.store.events.now(site.connection)
+        own_labels = site.store.batches.known_labels(site.connection, valid)
+    return OutcomeFacts(reports, site.transport.namespace, own_labels, redis_now, now)

@@ -1,0 +1,110 @@
+"""Search the outbox for an event, or for the newest events of a topic or key.
+
+The outbox has no index on IDs, because it would slow writers. A UUIDv7 contains its creation time and positions follow
+time, so only about a minute of the outbox is scanned. For other IDs, or if that scan fails, the outbox is searched
+backwards from the newest event for a limited time. So are keys, and each search says where the next one continues.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Final
+
+import psycopg
+
+from outbox import clock
+from outbox.diagnostics.connections import Site
+from outbox.diagnostics.judge.trace_report import creation_time
+from outbox.store import OutboxRow, Store, read_only_transaction
+
+#: Search range around the timestamp of a UUIDv7, which comes from the producer's clock.
+_BEFORE, _AFTER = timedelta(seconds=10), timedelta(seconds=60)
+#: Positions scanned between deadline checks.
+_PAGE = 100_000
+#: Maximum events listed for a topic or key.
+MAX_LISTED: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Newest:
+    """Up to `MAX_LISTED` events of a topic or key, newest first.
+
+    Attributes:
+        searched: False if the search timed out. The outbox has no index on keys.
+        next_before: The position below which the search continues. None if no older event matches.
+        has_outbox: See `Trace`.
+    """
+
+    events: list[OutboxRow] = field(default_factory=list)
+    searched: bool = True
+    next_before: int | None = None
+    has_outbox: bool = True
+
+
+def find_newest(site: Site, topic: str | None, key: str | None, before: int | None, seconds: float) -> Newest:
+    store = site.store
+    if store is None:
+        return Newest(has_outbox=False)
+    events: list[OutboxRow] = []
+    deadline = clock.monotonic() + seconds
+    unread = _positions_before(site, store, before)
+    next_before = unread.stop
+    try:
+        with read_only_transaction(site.connection, max(seconds, 1.0)):
+            for last in _pages_newest_first(unread, deadline):
+                limit = MAX_LISTED + 1 - len(events)  # one more shows where the next page starts
+                events += store.events.newest(site.connection, topic, key, last - _PAGE, last, limit)
+                if len(events) > MAX_LISTED:
+                    return Newest(events[:-1], next_before=events[-1].position + 1)
+                next_before = last - _PAGE + 1
+    except _TIMEOUT_ERRORS:
+        return Newest(events, searched=False, next_before=next_before)
+    return Newest(events)
+
+
+def find_event(site: Site, event_id: uuid.UUID, before: int | None, seconds: float) -> tuple[OutboxRow | None, bool]:
+    """Return the event's row, if any, and whether the search finished in time."""
+    store = site.store
+    if store is None:
+        return None, True
+    deadline = clock.monotonic() + seconds
+    unread = _positions_before(site, store, before)
+    try:
+        with read_only_transaction(site.connection, max(seconds, 1.0)):
+            if created := creation_time(event_id):
+                first = store.events.position_at(site.connection, created - _BEFORE)
+                last = store.events.position_at(site.connection, created + _AFTER)
+                if row := store.events.find(site.connection, event_id, first - 1, last):
+                    return row, True
+            for last in _pages_newest_first(unread, deadline):
+                if row := store.events.find(site.connection, event_id, last - _PAGE, last):
+                    return row, True
+    except _TIMEOUT_ERRORS:
+        return None, False
+    return None, True
+
+
+_TIMEOUT_ERRORS: Final = (TimeoutError, psycopg.errors.QueryCanceled)
+
+
+def _positions_before(site: Site, store: Store, before: int | None) -> range:
+    with site.timeout():
+        lowest, highest = store.events.positions(site.connection)
+    if before is not None:
+        highest = min(highest, before - 1)
+    return range(max(lowest, 1), highest + 1)
+
+
+def _pages_newest_first(positions: range, deadline: float) -> Iterator[int]:
+    """Yield the last position of each outbox page, newest first. The first page is exempt from the deadline.
+
+    Raises:
+        TimeoutError: The deadline passed with pages remaining.
+    """
+    for last in positions[::-_PAGE]:
+        if last < positions[-1] and clock.monotonic() > deadline:
+            raise TimeoutError
+        yield last
