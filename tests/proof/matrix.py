@@ -60,6 +60,7 @@ FEATURE_TESTS = (
     "tests/consumer/test_idempotency.py",
     "tests/consumer/worker",
     "tests/migrations",
+    "tests/outbox/diagnostics",
     "tests/outbox/doctor",
     "tests/outbox/operations",
     "tests/outbox/postgres",

@@ -1,0 +1,18 @@
+"""Shared fixtures."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.relay_harness import RelayHarness
+
+
+@pytest.fixture
+def harness(database_url: str, redis_url: str, prefix: str) -> Iterator[RelayHarness]:
+    with RelayHarness(database_url, redis_url, prefix) as instance:
+        yield instance
+
+
+@pytest.fixture
+def database_template(partitioned_template: str) -> str:
+    return partitioned_template
