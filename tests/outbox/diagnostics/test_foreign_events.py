@@ -53,7 +53,7 @@ def consume(store, consumer):
     return worker
 
 
-@pytest.fixture(params=["no outbox", "unused outbox", "outbox", "named outbox"])
+@pytest.fixture
 def incident(team, request):
     """The store has applied one price and rejected the next. Its own outbox has only newer events."""
     applied, dead = saved(1, 300), saved(2, -1)
@@ -66,6 +66,7 @@ def incident(team, request):
     return store, worker, applied, dead
 
 
+@pytest.mark.parametrize("incident", ["no outbox", "named outbox"], indirect=True)
 def test_command_shows_outcomes_and_never_calls_the_event_expired(incident):
     store, _, applied, dead = incident
     results = [store.run("trace", str(event.id)) for event in (applied, dead)]
@@ -88,6 +89,7 @@ def test_command_shows_outcomes_and_never_calls_the_event_expired(incident):
     assert "store" not in store.run("trace", "--key", "tea", "--topic", "other").stdout.replace("outbox store", "")
 
 
+@pytest.mark.parametrize("incident", ["no outbox", "outbox"], indirect=True)
 def test_history_explains_a_stale_copy(incident):
     store, worker, applied, dead = incident
     worker.close()
@@ -100,6 +102,7 @@ def test_history_explains_a_stale_copy(incident):
     assert "applied by store" in browser.get(f"/event?id={applied.id}").text
 
 
+@pytest.mark.parametrize("incident", ["unused outbox"], indirect=True)
 def test_overview_lists_the_consumer_once_after_a_flush(incident):
     store, worker, *_ = incident
     worker.close()
@@ -144,6 +147,7 @@ def test_key_shows_a_version_once_if_the_types_share_it(team):
     assert lines == [f"store has applied version 1 of products saved, from event {event.id}"]
 
 
+@pytest.mark.parametrize("incident", ["outbox"], indirect=True)
 def test_command_shows_a_discarded_event_of_the_key(incident):
     store, *_ = incident
     discard = ["dead", "discard", "store", "--id", "1", "--yes"]

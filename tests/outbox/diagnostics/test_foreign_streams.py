@@ -46,7 +46,7 @@ def shop(team: NewTeam) -> Team:
     return team("outbox")
 
 
-@pytest.fixture(params=["no outbox", "unused outbox", "outbox", "named outbox"])
+@pytest.fixture
 def store(team: NewTeam, request: pytest.FixtureRequest) -> Team:
     if request.param == "no outbox":
         return team("consumer")
@@ -88,6 +88,7 @@ def catch_up(team: Team, worker: Worker) -> None:
     eventually(lambda: worker.run_once() is not None and not any(backlogs(team.status()).values()))
 
 
+@pytest.mark.parametrize("store", ["no outbox", "outbox"], indirect=True)
 def test_check_is_quiet_until_the_worker_stops_with_a_backlog(team: NewTeam, shop: Team, store: Team) -> None:
     team("consumer").start(consumer("search")).close()
     worker = store.start(consumer())
@@ -106,6 +107,7 @@ def test_check_is_quiet_until_the_worker_stops_with_a_backlog(team: NewTeam, sho
     assert "search" not in json.dumps(report)
 
 
+@pytest.mark.parametrize("store", ["unused outbox", "named outbox"], indirect=True)
 def test_failures_are_reported(shop: Team, store: Team) -> None:
     worker = store.start(consumer())
     shop.publish(*orders(2, "invalid"), *orders(1, "failing"))

@@ -19,7 +19,6 @@ from outbox.diagnostics.trace import trace
 from outbox.operations import detailed_overview, failure_counts, status
 from outbox.postgres import schema
 from outbox.transport import Router
-from outbox.transport.reports import REPORTS_KEY
 from tests.outbox.operations.status import command
 from tests.support import cached_cli
 from tests.support.clocks import advance_clock
@@ -185,8 +184,7 @@ def test_unpublished_topic_names_the_relay_of_its_producer(harness, start, caplo
     assert "topic-unknown" not in [each.code for each in current(harness)], "another producer may publish the topic"
 
 
-@pytest.mark.parametrize("state", ["running", "stopped", "stopped without a report"])
-def test_leftover_group_is_dropped_only_from_its_topic(harness, start, state):
+def test_leftover_group_is_dropped_only_from_its_topic(harness, start):
     start(billing(TOPIC, "clicks")).close()
     worker = start()
     harness.write(1, topic="clicks")
@@ -201,10 +199,7 @@ def test_leftover_group_is_dropped_only_from_its_topic(harness, start, state):
     harness.db.execute(
         "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '60 days'"
     )
-    if state != "running":
-        worker.close()
-    if state == "stopped without a report":
-        harness.redis.delete(harness.prefix + REPORTS_KEY)
+    worker.close()
     findings = current(harness)
     harness.redis.xgroup_destroy(f"{harness.prefix}{{clicks}}", "billing")
     findings = [each for each in findings + current(harness) if "clicks" in each.topics]

@@ -207,8 +207,7 @@ def test_replay(site: NamedOutboxes, arguments: tuple[str, ...]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("topic", [TOPIC, "queue/mail"])
-@pytest.mark.parametrize("has_report", [True, False])
+@pytest.mark.parametrize(("topic", "has_report"), [(TOPIC, False), ("queue/mail", True)])
 def test_outdated_consumer(site: NamedOutboxes, topic: str, has_report: bool) -> None:
     for harness in (site.us, site.unnamed):
         harness.write() if topic == TOPIC else add_job(harness)

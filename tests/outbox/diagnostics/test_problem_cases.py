@@ -1,20 +1,54 @@
-"""The problems that follow from a site's facts."""
+"""The problems that follow from a site's facts, at the default thresholds of 60 seconds and 10 failing events."""
 
+import re
 from dataclasses import replace
 
 import pytest
 
-from outbox.diagnostics.facts import ForeignFacts
-from outbox.diagnostics.judge.problems import problems
+from outbox.diagnostics.facts import ForeignFacts, LossFacts, OutboxFacts, RedisFacts, ReportFacts
+from outbox.diagnostics.judge.problems import BY_HARM, problems
+from outbox.diagnostics.models import Overview, Thresholds
 from outbox.errors import AccessDenied
-from outbox.transport.reports import AbsentOutbox, FailureSummary
-from tests.outbox.diagnostics.sites import TOPIC, emptied, overview, producer, report, reports, subscriber, tables
+from outbox.store import StoredPause
+from outbox.store.recorded_tables import RecordedTable
+from outbox.transport import GroupState, StreamState
+from outbox.transport.losses import LossRecord
+from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, ReuseSummary, ScheduleSummary
+from outbox.transport.workers import WorkerReport
+from tests.outbox.diagnostics.sites import (
+    NAME,
+    NOW,
+    PAUSED_AT,
+    QUEUE,
+    TOPIC,
+    emptied,
+    failures,
+    gaps,
+    overview,
+    producer,
+    queue,
+    report,
+    reporting,
+    reports,
+    subscriber,
+    tables,
+    unavailable,
+    with_outbox,
+    without_group,
+)
 
 DENIED = AccessDenied("no permission", "NOPERM")
+DAY = 86_400
+SILENT = {"reported_seconds": 61.0}
+LEFT = {"topics": ["clicks"]}
+CLICKS = {"clicks": False}
+FULL = {"pauses": {TOPIC: StoredPause("length", 5.0)}}
+FULL_QUEUE = {"pauses": {QUEUE: StoredPause("memory", 5.0)}}
+ABSENT_EU = [AbsentOutbox(TOPIC, "eu")]
 
 
 def failing(topic):
-    return [FailureSummary(topic, "retrying", "TimeoutError", 50, 600.0)]
+    return failures("retrying", 50, 600.0, stream=topic)
 
 
 def beside(other, **redis):
@@ -22,55 +56,414 @@ def beside(other, **redis):
     return producer(reports=reports(report(), other), **redis)
 
 
+def unsealed(seconds, **outbox):
+    return {"unsealed": {TOPIC: (1, seconds)}, **outbox}
+
+
+def lost(seconds=1, *, behind=(), incomplete=()):
+    record = LossRecord(int(NOW - seconds), None, frozenset([TOPIC]), {}, frozenset(incomplete))
+    return producer(losses=[LossFacts(record, True, behind)])
+
+
+def recorded_table(fault):
+    return producer(outbox={"tables": [RecordedTable(1, "prices", [1], fault, [])]})
+
+
+def scheduled(state, seconds=0.0, workers=1, **fields):
+    schedule = ScheduleSummary("report", "hourly", None, PAUSED_AT, state, overdue_seconds=seconds)
+    return queue(ledger=tables(QUEUE, schedules=[schedule], **fields), workers=workers)
+
+
+def unnamed_stream(idle):
+    """Return the unnamed outbox's stream of the topic, which the consumer ``old`` has polled."""
+    return {TOPIC: StreamState(1, 0, 0, [GroupState("old", 0, None, 1, 1, 0, idle_seconds=idle)])}
+
+
+def namesakes(database, topic):
+    """Return a producer whose consumer has a second worker with this database and topic."""
+    services = [("first", TOPIC), (database, topic)]
+    workers = [WorkerReport(NAME, "w", "p", [topic], 1, 1.0, 0, [], database=database) for database, topic in services]
+    return producer(reports=ReportFacts({NAME: report()}, workers), published=CLICKS)
+
+
+def acknowledged_recently():
+    """Return a producer whose stopped consumer has finished an old batch, which only Redis shows so far."""
+    before, after = producer(age=300, workers=0), producer(workers=0)
+    stream = replace(before.redis.streams[0], state=after.redis.streams[0].state)
+    return replace(before, redis=replace(before.redis, streams=[stream]), totals=before.totals | after.totals)
+
+
+def misspelt_by_the_producer():
+    facts = without_group(producer("ordres", published={TOPIC: False}), is_declared=False)
+    return replace(facts, ledger=tables())
+
+
+def unread_and_lost(age, **fields):
+    """Return a producer that retains events for 5 seconds, and whose stream has no consumer and is not in Redis."""
+    return without_group(producer(marker=None, retention_seconds=5, **fields), is_declared=False, age=age)
+
+
+def in_transaction(facts, seconds):
+    return replace(overview(facts), oldest_transaction_seconds=seconds)
+
+
+#: By code and name: the facts, the code's level or None if it stays quiet, and the levels of any other problems.
 CASES = {
-    "healthy producer": (producer(), {}),
-    "healthy subscriber": (subscriber(), {}),
-    "lost stream of a stopped consumer": (emptied(subscriber()), {"redis-data-lost": "error"}),
-    "lost stream of a running consumer": (emptied(subscriber(), is_running=True), {"redis-data-lost": "warning"}),
-    "lost stream beside an unused outbox": (
-        replace(emptied(subscriber()), outbox=replace(producer().outbox, heads=[], groups={}, batch=0, relays=0)),
-        {"redis-data-lost": "error"},
-    ),
-    "lost stream of one of two outboxes": (
-        subscriber(ledger=tables(sources=[TOPIC, f"{TOPIC}:outbox=eu"])),
-        {"redis-data-lost": "warning"},
-    ),
-    "lost stream that the consumer has left": (subscriber(ledger=tables(sources=[TOPIC, "clicks"])), {}),
-    "unreadable stream is not called lost": (
-        subscriber(ledger=tables(sources=[f"{TOPIC}:outbox=eu"]), foreign=ForeignFacts(streams={TOPIC: DENIED})),
-        {"stream-unusable": "error"},
-    ),
-    "topic that never had an event": (emptied(subscriber(ledger=tables())), {"topic-unknown": "warning"}),
-    "another team's consumer awaits its producer": (beside(report("search", ["products"])), {}),
-    "another team's consumer fails after a flush": (
-        beside(report("search", ["products"], failures=failing("products"), paused_at="2027-01-01T00:00:00Z")),
-        {},
-    ),
-    "another team's consumer fails in a third topic": (
-        beside(report("search", [TOPIC, "products"], failures=failing("products"))),
-        {},
-    ),
-    "another team's consumer misses a third outbox": (
-        beside(
-            report("search", [TOPIC, "products"], absent_outboxes=[AbsentOutbox("products", "eu")]),
-            published={"products": True},
+    "redis-unavailable": {
+        "healthy producer": (producer(), None),
+        "healthy subscriber": (subscriber(), None),
+        "healthy queue": (queue(), None),
+        "down": (unavailable(), "error"),
+    },
+    "stale-relay": {
+        "current": (producer(stale=None), None),
+        "stale": (producer(stale="This database is a copy. Stop its relay."), "error"),
+        "explains a backlog": (producer(stale="A copy.", outbox=unsealed(600, relays=0)), "error"),
+    },
+    "relay-missing": {
+        "nothing to publish": (producer(outbox={"relays": 0}), "warning"),
+        "an event to publish": (producer(outbox=unsealed(0.1, relays=0)), "error"),
+        "moved outbox": (producer(outbox={"is_moved": True}), "error"),
+        "behind a pooler": (producer(outbox=unsealed(0.1, relays=None)), None),
+        "unused outbox of a subscriber": (with_outbox(subscriber(), is_used=False), None),
+    },
+    "stream-unusable": {
+        "own stream": (producer(marker=DENIED), "error"),
+        "foreign stream, which is not called lost": (
+            subscriber(ledger=tables(sources=[f"{TOPIC}:outbox=eu"]), foreign=ForeignFacts(streams={TOPIC: DENIED})),
+            "error",
         ),
-        {},
-    ),
-    "another team's consumer fails in our topic": (
-        beside(report("search", failures=failing(TOPIC))),
-        {"consumer-failing": "error"},
-    ),
-    "another team's consumer misspells our topic": (beside(report("search", ["ordres"])), {"topic-unknown": "warning"}),
+        "foreign stream of a producer": (
+            with_outbox(subscriber(foreign=ForeignFacts(streams={TOPIC: DENIED}))),
+            "warning",
+        ),
+        "Redis is down": (unavailable(), None, {"redis-unavailable": "error"}),
+    },
+    "backlog-old": {
+        "10 s": (producer(outbox=unsealed(10)), None),
+        "11 s": (producer(outbox=unsealed(11)), "warning"),
+        "60 s": (producer(outbox=unsealed(60)), "warning"),
+        "61 s": (producer(outbox=unsealed(61)), "error"),
+        "sealed but unpublished": (
+            producer(marker=None, age=61),
+            "error",
+            {"group-missing": "warning", "group-behind": "warning"},
+        ),
+        "Redis is down": (unavailable(outbox=unsealed(61)), None, {"redis-unavailable": "error"}),
+    },
+    "events-lost": {
+        "applied": (reporting(failures=failures("dead", cause=LOST_APPLIED, keys=["tea"])), "error"),
+        "not applied": (reporting(failures=failures("dead", 10, cause=LOST, recent=10)), "warning"),
+        "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "warning"}),
+    },
+    "redis-data-lost": {
+        "complete recovery": (lost(), None),
+        "unfinished recovery": (lost(2 * DAY, behind=[TOPIC]), "error"),
+        "incomplete for less than a day": (lost(DAY - 1, incomplete=[TOPIC]), "error"),
+        "incomplete for a day": (lost(DAY, incomplete=[TOPIC]), "warning"),
+        "stream of a stopped consumer": (emptied(subscriber()), "error"),
+        "stream of a running consumer": (emptied(subscriber(), is_running=True), "warning"),
+        "stream beside an unused outbox": (with_outbox(emptied(subscriber()), is_used=False), "error"),
+        "stream of one of two outboxes": (subscriber(ledger=tables(sources=[TOPIC, f"{TOPIC}:outbox=eu"])), "warning"),
+        "stream that the consumer has left": (subscriber(ledger=tables(sources=[TOPIC, "clicks"])), None),
+    },
+    "table-unrecorded": {
+        "intact": (recorded_table(None), None),
+        "disabled trigger": (recorded_table("its trigger is disabled"), "error"),
+    },
+    "database-copy": {
+        "refused 60 s ago": (reporting(refused_seconds=60), "error"),
+        "refused 61 s ago": (reporting(refused_seconds=61), None),
+    },
+    "consumer-gap": {
+        "backfilling": (reporting(gaps=gaps("backfilling")), "warning"),
+        "skipped": (reporting(gaps=gaps("skipped")), "warning"),
+        "stalled": (reporting(gaps=gaps("stalled")), "error"),
+        "expired": (reporting(gaps=gaps("expired")), "error"),
+        "in another outbox": (reporting(gaps=gaps("expired", f"{TOPIC}:outbox=eu")), None),
+    },
+    "consumer-outdated": {
+        "no report, polled 60 s ago": (producer(unnamed=unnamed_stream(60)), "error"),
+        "no report, polled 61 s ago": (producer(unnamed=unnamed_stream(61)), None),
+        "earlier version's report, which explains its backlog": (
+            producer(age=61, workers=0, consumer={"absent_outboxes": None}, unnamed=unnamed_stream(None)),
+            "error",
+        ),
+        "current version's report": (producer(workers=0, unnamed=unnamed_stream(None)), None),
+        "rolling upgrade": (producer(consumer={"absent_outboxes": None}, unnamed=unnamed_stream(None)), None),
+    },
+    "consumer-absent": {
+        "stopped without a backlog": (producer(workers=0), None),
+        "stopped, 10 s": (producer(age=10, workers=0), None),
+        "stopped, 11 s": (producer(age=11, workers=0), "error"),
+        "killed, 60 s": (producer(age=60, workers=None, idle=61, consumer=SILENT), None),
+        "killed, 61 s": (producer(age=61, workers=None, idle=61, consumer=SILENT), "error"),
+        "subscriber, 10 s": (subscriber(age=10, workers=0), None),
+        "subscriber, 11 s": (subscriber(age=11, workers=0), "error"),
+        "subscriber with an unused outbox": (with_outbox(subscriber(age=11, workers=0), is_used=False), "error"),
+        "subscriber with an outbox": (with_outbox(subscriber(age=11, workers=0)), "error"),
+        "subscriber with a named outbox": (with_outbox(subscriber(age=11, workers=0), name="eu"), "error"),
+        "running, but has left the topic": (producer(age=61, idle=61, consumer=LEFT, published=CLICKS), "error"),
+        "acknowledged since the relay stored its progress": (acknowledged_recently(), None),
+        "ready job without a consumer, 10 s": (queue(ready=1, oldest=10, is_owned=False), None),
+        "ready job without a consumer, 11 s": (queue(ready=1, oldest=11, is_owned=False), "error"),
+        "delayed job that is not due": (queue(delayed=1, due=3600, age=300, workers=0), None),
+        "delayed job that is overdue": (queue(delayed=1, due=-11, age=300, workers=0), "error"),
+        "paused according to its tables": (
+            producer(age=300, workers=0, ledger=tables(paused_at=PAUSED_AT)),
+            None,
+            {"operator-pause": "warning"},
+        ),
+        "paused according to a stopped worker": (
+            producer(age=300, workers=0, consumer={"paused_at": PAUSED_AT}),
+            "error",
+            {"operator-pause": "warning"},
+        ),
+    },
+    "consumer-stalled": {
+        "60 s": (producer(age=60, consumer=SILENT), None),
+        "61 s": (producer(age=61, consumer=SILENT), "error"),
+        "in a slow handler": (producer(age=300, idle=300, consumer=SILENT), "error"),
+        "polls without a report": (producer(age=61, workers=None, reports=reports()), "error"),
+        "reported 60 s ago": (producer(age=61, consumer={"reported_seconds": 60}), None, {"group-behind": "warning"}),
+    },
+    "consumer-paused": {
+        "dead letters": (reporting(paused="dead_letters"), "error"),
+        "waiting events, which explains its backlog": (producer(age=300, consumer={"paused": "waiting"}), "error"),
+        "stopped since": (producer(workers=0, consumer={"paused": "waiting"}), None),
+    },
+    "schedule-overdue": {
+        "60 s": (scheduled("overdue", 60), None),
+        "61 s": (scheduled("overdue", 61), "warning"),
+        "an hour": (scheduled("overdue", 3600), "warning"),
+        "more than an hour": (scheduled("overdue", 3601), "error"),
+        "due with a worker": (scheduled("due", 61), None),
+        "due without a worker": (scheduled("due", 61, workers=0), "error"),
+        "paused": (scheduled("overdue", 3601, paused_at=PAUSED_AT), None, {"operator-pause": "warning"}),
+    },
+    "operator-pause": {
+        "explains its backlog": (producer(age=300, consumer={"paused_at": PAUSED_AT}), "warning"),
+        "resumed according to its tables": (producer(ledger=tables(), consumer={"paused_at": PAUSED_AT}), None),
+        "leftover row": (
+            producer(ledger=tables(paused_at=PAUSED_AT), reports=ReportFacts({NAME: report()}, leftovers=[NAME])),
+            None,
+        ),
+    },
+    "stream-paused": {
+        "topic": (producer(outbox=FULL), "error"),
+        "queue": (queue(outbox=FULL_QUEUE), "error"),
+        "resumed": (producer(outbox={"pauses": {}}), None),
+    },
+    "consumer-failing": {
+        "9 events": (reporting(failures=failures("retrying", 9)), None, {"consumer-retrying": "warning"}),
+        "10 events": (reporting(failures=failures("retrying", 10)), "error"),
+        "10 jobs": (queue(consumer={"failures": failures("retrying", 10, stream=QUEUE)}), "error"),
+        "10 events of a subscriber": (subscriber(ledger=tables(failures=failures("retrying", 10))), "error"),
+        "60 s": (reporting(failures=failures("retrying", 1, 60)), None, {"consumer-retrying": "warning"}),
+        "61 s": (reporting(failures=failures("retrying", 1, 61)), "error"),
+        "61 s in a pause": (
+            reporting(failures=failures("retrying", 1, 61), paused_at=PAUSED_AT),
+            None,
+            {"consumer-retrying": "warning", "operator-pause": "warning"},
+        ),
+        "another team's, in our topic": (beside(report("search", failures=failing(TOPIC))), "error"),
+        "another team's, in a third topic": (
+            beside(report("search", [TOPIC, "products"], failures=failing("products"))),
+            None,
+        ),
+        "another team's, after a flush": (
+            beside(report("search", ["products"], failures=failing("products"), paused_at=PAUSED_AT)),
+            None,
+        ),
+    },
+    "dead-letters": {
+        "9 recent": (reporting(failures=failures("dead", 50, recent=9)), "warning"),
+        "10 recent": (reporting(failures=failures("dead", 50, recent=10)), "error"),
+        "requeued": (reporting(failures=failures("requeued", 50, 600)), None),
+        "discarded according to its tables": (producer(ledger=tables(), consumer={"failures": failures("dead")}), None),
+    },
+    "version-reused": {
+        "in our topic": (reporting(reused_versions=[ReuseSummary(TOPIC, 1, ["tea"])]), "warning"),
+        "in a third topic": (
+            reporting(topics=[TOPIC, "products"], reused_versions=[ReuseSummary("products", 1, ["tea"])]),
+            None,
+        ),
+    },
+    "schedule-blocked": {
+        "scheduled": (scheduled("scheduled"), None),
+        "blocked": (scheduled("blocked"), "warning"),
+        "also overdue": (scheduled("blocked", 61), None, {"schedule-overdue": "warning"}),
+    },
+    "consumer-retrying": {
+        "one event": (reporting(failures=failures("retrying")), "warning"),
+        "postponed by its handler": (reporting(failures=failures("postponed", 50, 600)), None),
+    },
+    "group-missing": {
+        "not in Redis": (without_group(producer(), is_declared=True), "warning"),
+        "unusable stream": (producer(marker=DENIED), None, {"stream-unusable": "error"}),
+    },
+    "jobs-orphaned": {
+        "claimed": (queue(running=1), None),
+        "orphaned": (queue(running=1, orphaned=1), "warning"),
+    },
+    "group-behind": {
+        "60 s": (producer(age=60), None),
+        "61 s": (producer(age=61), "warning"),
+        "subscriber": (subscriber(age=61), "warning"),
+        "busy with retries": (
+            producer(age=300, idle=300, consumer={"failures": failing(TOPIC)}),
+            "warning",
+            {"consumer-failing": "error"},
+        ),
+        "ready jobs behind a running one": (
+            queue(ready=2, running=1, oldest=61, workers=None, idle=300, reports=reports()),
+            "warning",
+        ),
+        "backfilling": (producer(age=300, consumer={"gaps": gaps("backfilling")}), None, {"consumer-gap": "warning"}),
+    },
+    "events-parked": {
+        "60 s": (reporting(failures=failures("parked", 50, 60, "no_handler")), None),
+        "61 s": (reporting(failures=failures("parked", 1, 61, "no_handler")), "warning"),
+    },
+    "name-shared": {
+        "two databases": (namesakes("second", "clicks"), "warning"),
+        "one database": (namesakes("first", "clicks"), None),
+        "a common topic": (namesakes("second", TOPIC), None),
+    },
+    "topic-unknown": {
+        "never had an event": (emptied(subscriber(ledger=tables())), "warning"),
+        "recorded but not sealed": (
+            producer(
+                ledger=tables("clicks"),
+                consumer={"topics": [TOPIC, "clicks"]},
+                outbox={"unsealed": {"clicks": (1, 1.0)}},
+            ),
+            None,
+        ),
+        "queue of a periodic job": (replace(scheduled("scheduled"), outbox=OutboxFacts(), redis=RedisFacts()), None),
+        "another team's consumer awaits its producer": (beside(report("search", ["products"])), None),
+        "another team's consumer misspells our topic": (beside(report("search", ["ordres"])), "warning"),
+    },
+    "topic-unread": {
+        "no consumer": (without_group(producer(), is_declared=False), "warning"),
+        "only a group": (producer(reports=reports()), None),
+        "a queue": (queue(is_owned=False), None),
+    },
+    "outbox-absent": {
+        "reported 60 s ago": (reporting(absent_outboxes=ABSENT_EU, reported_seconds=60), "warning"),
+        "reported 61 s ago": (reporting(absent_outboxes=ABSENT_EU, reported_seconds=61), None),
+        "another team's consumer misses a third outbox": (
+            beside(
+                report("search", [TOPIC, "products"], absent_outboxes=[AbsentOutbox("products", "eu")]),
+                published={"products": True},
+            ),
+            None,
+        ),
+    },
+    "oldest-transaction": {
+        "an hour": (in_transaction(producer(), 3600), None),
+        "more than an hour": (in_transaction(producer(), 3601), "warning"),
+        "no outbox": (in_transaction(subscriber(), 3601), None),
+    },
+    "cleanup-delayed": {
+        "unacknowledged within retention": (producer(age=30, retention_seconds=30), None),
+        "unacknowledged beyond retention": (producer(age=31, retention_seconds=30), "warning"),
+        "foreign stream": (with_outbox(subscriber(age=31, retention_seconds=30)), None),
+        "jobs without a consumer": (
+            without_group(queue(is_owned=False, retention_seconds=30), is_declared=False, age=31),
+            "warning",
+        ),
+        "unpublished within retention": (unread_and_lost(5), None),
+        "unpublished beyond retention": (unread_and_lost(6), "warning"),
+        "unpublished, but expires unread": (unread_and_lost(6, outbox=FULL), None, {"stream-paused": "error"}),
+        "backfill for 60 s": (producer(outbox={"backfill_seconds": {(TOPIC, NAME): 60}}), None),
+        "backfill for 61 s": (producer(outbox={"backfill_seconds": {(TOPIC, NAME): 61}}), "warning"),
+    },
 }
 
 
-@pytest.mark.parametrize(("facts", "expected"), CASES.values(), ids=CASES)
-def test_problems(facts, expected):
-    assert {each.code: each.level for each in problems(overview(facts))} == expected
+def judge(site, **thresholds):
+    """Return the problems of facts, or of an overview of them."""
+    return problems(site if isinstance(site, Overview) else overview(site), Thresholds(**thresholds))
+
+
+@pytest.mark.parametrize(("code", "name"), [(code, name) for code, cases in CASES.items() for name in cases])
+def test_problems(code, name):
+    site, level, *others = CASES[code][name]
+    expected = dict(*others) | ({code: level} if level else {})
+    assert {each.code: each.level for each in judge(site)} == expected
+
+
+def test_every_code_has_a_case_for_each_rank_and_a_quiet_one():
+    ranks = [rank.partition(":") for rank in BY_HARM if not rank.startswith("doctor")]
+    assert CASES.keys() == {code for code, _, _ in ranks}
+    for code, _, level in ranks:
+        levels = {case[1] for case in CASES[code].values()}
+        assert None in levels, code
+        assert levels >= {"error", level} if level else len(levels) > 1, code
+
+
+def test_thresholds_can_be_changed():
+    facts = producer(age=5, consumer={"failures": failures("retrying")})
+    assert [each.code for each in judge(facts, max_age_seconds=4, max_failing=1)] == [
+        "consumer-failing",
+        "group-behind",
+    ]
+
+
+def test_causes_come_first_and_a_warning_can_rank_below_its_error():
+    facts = producer(outbox=unsealed(11, **FULL), consumer={"failures": failures("dead"), "gaps": gaps("expired")})
+    assert [each.code for each in judge(facts)] == ["consumer-gap", "stream-paused", "dead-letters", "backlog-old"]
+
+
+#: The facts, and words of their first problem or its remedy.
+WORDING = {
+    "running with failures": (reporting(failures=failing(TOPIC)), "is failing with TimeoutError: 50 events"),
+    "stopped with failures": (producer(workers=0, consumer={"failures": failing(TOPIC)}), "was failing with"),
+    "failures in an old report": (reporting(failures=failing(TOPIC), **SILENT), "last reported 61 s ago"),
+    "another database's failures": (reporting(failures=failing(TOPIC)), "commands need its own database"),
+    "left topic": (producer(age=61, idle=61, consumer=LEFT, published=CLICKS), "no longer reads topic orders"),
+    "foreign backlog": (subscriber(age=11, workers=0), "with the producer's database"),
+    "misspelt by the producer": (misspelt_by_the_producer(), "Did you mean orders?"),
+    "full, stopped": (producer(age=1, workers=0, outbox=FULL), "consumer store is not running"),
+    "full, behind": (producer(age=1, outbox=FULL), "consumer store is behind"),
+    "full, left": (producer(age=1, consumer=LEFT, published=CLICKS, outbox=FULL), "no longer reads it"),
+    "full, unread": (without_group(producer(outbox=FULL), is_declared=False), "no consumer reads it"),
+    "full queue, delayed": (queue(ready=1, delayed=2, outbox=FULL_QUEUE), "most of its jobs are delayed"),
+    "full queue, stopped": (queue(ready=1, workers=0, outbox=FULL_QUEUE), "consumer store is not running"),
+}
+
+
+@pytest.mark.parametrize(("facts", "words"), WORDING.values(), ids=WORDING)
+def test_problem_names_its_cause(facts, words):
+    first, *_ = judge(facts)
+    assert words in f"{first.what} {first.do}"
+
+
+ONLY_THE_TOPIC = {f"outbox drop-group {NAME} --topic {TOPIC}"}
+EXPIRED = {"age": 300, "retention_seconds": 100, "published": CLICKS}
+#: The facts, and the forms of `outbox drop-group` that their remedies suggest.
+DROPS = {
+    "stopped": (producer(workers=0, **EXPIRED), {f"outbox drop-group {NAME}"}),
+    "running": (producer(**EXPIRED), set()),
+    "refused as a copy": (producer(workers=0, consumer={"refused_seconds": 1}, **EXPIRED), set()),
+    "running in another topic": (producer(idle=300, consumer=LEFT, **EXPIRED), ONLY_THE_TOPIC),
+    "stopped in another topic": (producer(workers=0, consumer=LEFT, **EXPIRED), ONLY_THE_TOPIC),
+    "stopped without a report": (
+        producer(workers=0, ledger=tables("clicks"), reports=reports(), **EXPIRED),
+        ONLY_THE_TOPIC,
+    ),
+}
+
+
+@pytest.mark.parametrize(("facts", "expected"), DROPS.values(), ids=DROPS)
+def test_remedy_drops_no_group_that_is_in_use(facts, expected):
+    remedies = [each.do for each in judge(facts)]
+    assert len(remedies) > 1
+    assert set(re.findall("`(outbox drop-group.*?)`", " ".join(remedies))) == expected
 
 
 def test_only_its_own_team_is_told_to_correct_a_topic():
-    [theirs] = problems(overview(beside(report("search", ["ordres"]))))
-    [ours] = problems(overview(producer(ledger=tables("ordres"), reports=reports(report(topics=[TOPIC, "ordres"])))))
+    [theirs] = judge(beside(report("search", ["ordres"])))
+    [ours] = judge(producer(ledger=tables("ordres"), reports=reports(report(topics=[TOPIC, "ordres"]))))
     assert ["restart the consumer" in each.do for each in (theirs, ours)] == [False, True]

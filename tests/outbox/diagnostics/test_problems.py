@@ -7,9 +7,8 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import asdict, replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any
-from unittest import mock
 
 import psycopg
 import pytest
@@ -34,7 +33,7 @@ from outbox.doctor import Finding
 from outbox.doctor.findings import dangerous
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
-from outbox.operations import detailed_overview, drop_group, opened, queues, status
+from outbox.operations import detailed_overview, drop_group, queues, status
 from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
@@ -94,12 +93,6 @@ def levels(findings: list[Finding]) -> dict[str, str]:
 def run(harness: RelayHarness, *arguments: str, app: Any = outbox_cli, **environment: str) -> Result:
     urls = {"DATABASE_URL": harness.database_url, "REDIS_URL": harness.redis_url, "OUTBOX_KEY_PREFIX": harness.prefix}
     return cached_cli.invoke(app, list(arguments), env=urls | environment)
-
-
-def age_batches(harness: RelayHarness) -> None:
-    harness.db.execute(
-        "UPDATE public.outbox_batch SET sealed_by = pg_current_xact_id(), sealed_at = sealed_at - interval '5 min'"
-    )
 
 
 @pytest.mark.long
@@ -185,16 +178,6 @@ def test_summaries_read_a_bounded_number_of_rows(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_backlog_without_a_relay_fails_the_check(harness: RelayHarness) -> None:
-    assert run(harness, "status", "--check").exit_code == 0
-    harness.write(1)
-    checked = run(harness, "status", "--check")
-    assert (checked.exit_code, checked.stdout.split()[1]) == (1, "relay-missing:")
-    drain(harness.relay())
-    assert levels(current(harness)) == {"topic-unread": "warning"}
-
-
-@pytest.mark.long
 def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> None:
     harness.write(1)
     drain(first := harness.relay())
@@ -208,26 +191,6 @@ def test_relay_is_counted_while_redis_is_unavailable(harness: RelayHarness) -> N
     found = detailed_overview(settings)
     relay.close()
     assert (found.status.relays, levels(problems(found))) == (1, {"redis-unavailable": "error"})
-
-
-@pytest.mark.long
-def test_old_backlog_distinguishes_absent_stalled_and_slow_consumers(harness: RelayHarness) -> None:
-    transport = harness.transport()
-    transport.open("wallet", [TOPIC])
-    harness.write(5)
-    drain(harness.relay())
-    assert current(harness) == [], "the consumer may be restarting"
-    age_batches(harness)
-    assert levels(current(harness)) == {"consumer-absent": "error"}
-    transport.read("wallet", "one", [TOPIC], 1, 0.01)
-    assert levels(current(harness)) == {"consumer-stalled": "error"}
-    eventually(lambda: levels(current(harness, max_age_seconds=0.01)) == {"consumer-absent": "error"})
-    harness.redis.hset(
-        harness.prefix + REPORTS_KEY,
-        "wallet",
-        f"{harness.redis.time()[0]} " + json.dumps({"topics": [TOPIC], "failures": [], "paused": None}),
-    )
-    assert levels(current(harness)) == {"group-behind": "warning"}
 
 
 @pytest.mark.long
@@ -249,42 +212,6 @@ def test_worker_reports_between_fetches_of_one_read(
     assert worker.run_once().total() == 1
     report = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").partition(b" ")[2]
     assert [(each["cause"], each["count"]) for each in json.loads(report)["failures"]] == [("TimeoutError", 1)]
-
-
-@pytest.mark.long
-def test_finished_backlog_is_no_problem_before_the_relay_stores_progress(
-    harness: RelayHarness, start_worker: StartWorker
-) -> None:
-    harness.write(1)
-    drain(harness.relay())
-    age_batches(harness)
-    start_worker(wallet())
-    assert status(harness.settings()).streams[0].groups[0].acked_batch == 0
-    assert current(harness) == []
-
-
-@pytest.mark.long
-def test_delayed_jobs_count_only_when_due(harness: RelayHarness, start_worker: StartWorker) -> None:
-    record_jobs(harness, 3, run_at=timedelta(hours=1))
-    drain(harness.relay())
-    age_batches(harness)
-    assert current(harness, max_age_seconds=0.001) == []
-    with mock.patch("outbox.diagnostics.read.site.time") as clock:
-        clock.time.return_value = (datetime.now(UTC) + timedelta(minutes=65)).timestamp()
-        assert levels(current(harness)) == {"consumer-absent": "error"}
-    start_worker(wallet(queues=["mail"]))
-    assert current(harness, max_age_seconds=0.001) == []
-
-
-@pytest.mark.long
-def test_ready_jobs_behind_a_running_job_are_a_warning(harness: RelayHarness) -> None:
-    record_jobs(harness, 3)
-    drain(harness.relay())
-    eventually(lambda: levels(current(harness, max_age_seconds=0.01)) == {"consumer-absent": "error"})
-    with opened(harness.settings()) as (_, _, transport):
-        transport.open("wallet", ["queue/mail"])
-        assert transport.read("wallet", "one", ["queue/mail"], 1, 0.01)
-        assert levels(current(harness, max_age_seconds=0.01)) == {"group-behind": "warning"}
 
 
 @pytest.mark.long
@@ -369,18 +296,6 @@ def test_consumer_doctor_warns_of_failing_jobs_without_blocking_startup(
 
 
 @pytest.mark.long
-def test_topic_misspelt_by_the_producer_is_a_warning(harness: RelayHarness, start_worker: StartWorker) -> None:
-    harness.write(1, topic="orders")
-    harness.write(1, topic="ordres")
-    drain(harness.relay())
-    start_worker(wallet(topics=["orders"]))
-    (problem,) = current(harness)
-    assert (problem.code, problem.level, "ordres" in problem.what) == ("topic-unread", "warning", True)
-    assert problem.do.startswith("Did you mean orders?")
-    assert run(harness, "status", "--check").exit_code == 0
-
-
-@pytest.mark.long
 def test_remedy_clears_the_unknown_topic_of_a_stopped_consumer(harness: RelayHarness) -> None:
     drain(harness.relay())
     worker = Worker(wallet(topics=["ordres"]), consumer_settings(harness))
@@ -430,15 +345,6 @@ def test_dead_letter_log_names_a_job_once(
     eventually(lambda: worker.run_once() is not None and "dead-letters" in levels(current(harness)))
     (logged,) = (vars(each) for each in caplog.records if getattr(each, "action", "") == "dead_letter")
     assert f"credited {logged['event_id']} from queue/mail: " in logged["message"]
-
-
-@pytest.mark.long
-def test_status_describes_progress_without_batch_numbers(harness: RelayHarness, start_worker: StartWorker) -> None:
-    start_worker(wallet(queues=["mail"]))
-    record_jobs(harness, 1)
-    assert "1 event awaiting a relay" in run(harness, "status").stdout
-    drain(harness.relay())
-    assert re.search("wallet: .*unacknowledged jobs", run(harness, "status").stdout)
 
 
 @pytest.mark.long

@@ -92,11 +92,6 @@ def report_key(scene):
     return scene.outbox.prefix + REPORTS_KEY
 
 
-def age_report(scene, seconds):
-    written_at, text = scene.redis.hget(report_key(scene), "ledger").split(b" ", 1)
-    scene.redis.hset(report_key(scene), "ledger", b"%d %s" % (int(written_at) - seconds, text))
-
-
 def age_history(scene, seconds=10):
     """Make the events and failures so far older than the error in a report's age."""
     interval = f"{seconds} s"
@@ -128,9 +123,8 @@ def trim(scene):
     eventually(is_empty, 60)
 
 
-@pytest.mark.parametrize("start", [None, "earliest", "latest"])
-def test_each_outcome_reaches_the_producer(scene, start):
-    worker = scene.worker(consumer=store(start=start))
+def test_each_outcome_reaches_the_producer(scene):
+    worker = scene.worker()
     worker.run_once()
     types = ["credited", "viewed", "rejected", "failing", "unheard_of"]
     ids = [publish(scene, type, key="4711")[0] for type in types]
@@ -254,25 +248,6 @@ def test_undecodable_event_is_unknown(scene):
     assert outcome(scene, event_id).startswith(UNKNOWN + "its report lists only")
 
 
-def test_report_from_before_the_acknowledgement_decides_nothing(scene):
-    worker = scene.worker()
-    [applied] = publish(scene)
-    settle(scene, worker)
-    report = scene.redis.hget(report_key(scene), "ledger")
-    [dead] = publish(scene, "rejected")
-    process(scene, worker)
-    worker.close()
-    scene.redis.hset(report_key(scene), "ledger", report)
-    assert outcome(scene, dead).startswith(UNKNOWN + "its last report, from ")
-    assert outcome(scene, applied).startswith("finished by ledger, as a worker last reported ")
-
-    age_report(scene, 600)
-    assert outcome(scene, dead) == UNKNOWN + "its last report, from 10 min ago, does not cover the event"
-    assert outcome(scene, applied) == "finished by ledger, as a worker last reported 10 min ago"
-    [unread] = publish(scene)
-    assert outcome(scene, unread).startswith("not yet delivered to ledger")
-
-
 def test_outcomes_are_unknown_after_redis_loses_data_until_the_next_report(scene):
     worker = scene.worker()
     ids = [*publish(scene), *publish(scene, "rejected")]
@@ -287,17 +262,6 @@ def test_outcomes_are_unknown_after_redis_loses_data_until_the_next_report(scene
     settle(scene, worker)
     expected = [FINISHED, "dead-lettered by ledger (Reject)", "waiting in ledger (KeyError)"]
     assert [outcome(scene, event_id) for event_id in (*ids, unread)] == expected
-
-
-def test_stopped_consumer_is_still_listed_after_redis_loses_its_group(scene):
-    worker = scene.worker()
-    publish(scene)
-    settle(scene, worker)
-    worker.close()
-    [unread] = publish(scene)
-    scene.redis.delete(*scene.redis.scan_iter(f"{scene.outbox.prefix}*"))
-    eventually(lambda: (scene.relay.run_once(), scene.outbox.length())[1])
-    assert outcome(scene, unread) == "no acknowledgement is recorded from ledger, which is absent"
 
 
 def test_event_that_a_restored_database_lacks_is_not_finished(scene):

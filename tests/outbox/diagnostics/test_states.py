@@ -6,8 +6,7 @@ import json
 import re
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import replace
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import psycopg
@@ -19,16 +18,13 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.cli.application import app as outbox_cli
-from outbox.cli.status_text import check_lines
 from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import ConsumerState, consumer_states
 from outbox.diagnostics.models import Thresholds
-from outbox.doctor import warning
 from outbox.errors import SettingsError
 from outbox.operations import detailed_overview, drop_group, status
 from outbox.postgres import schema
-from outbox.transport import Router
-from outbox.transport.reports import REPORTS_KEY, GapSummary
+from outbox.transport.reports import REPORTS_KEY
 from tests.support import cached_cli
 from tests.support.clocks import advance_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -41,9 +37,6 @@ class OutboxAndConsumer:
     def __init__(self, harness: RelayHarness, stack: ExitStack, url: str, jobs: bool) -> None:
         self.harness, self._stack, self.url, self.jobs = harness, stack, url, jobs
         self._relay = harness.relay()
-        reports = stack.enter_context(closing(Router.from_url(harness.redis_url, prefix=harness.prefix))).reports
-        assert reports is not None
-        self.reports = reports
 
     def publish(self, count: int, age: str = "0") -> None:
         if self.jobs:
@@ -57,8 +50,8 @@ class OutboxAndConsumer:
             (age,),
         )
 
-    def worker(self, handler: Callable[[], object] = lambda: None, topic: str = TOPIC, **options: Any) -> Worker:
-        consumer = Consumer("wallet", queues=["mail"]) if self.jobs else Consumer("wallet", topics=[topic])
+    def worker(self, handler: Callable[[], object] = lambda: None, **options: Any) -> Worker:
+        consumer = Consumer("wallet", queues=["mail"]) if self.jobs else Consumer("wallet", topics=[TOPIC])
 
         @(consumer.job if self.jobs else consumer.on)("credited")
         def credit(event: Any, session: Any) -> None:
@@ -171,14 +164,6 @@ def test_events_are_not_flowing_while_jobs_wait(site: OutboxAndConsumer) -> None
     assert site.outbox("status", "--check").startswith("ok    no errors, but consumer wallet has work that is retrying")
 
 
-def test_events_are_flowing_only_without_a_delay_or_a_warning() -> None:
-    running = ConsumerState("wallet", "running", "", 1, 5, 0.2, 0, 0)
-    occupied = replace(running, state="catching up", lag_seconds=40)
-    assert next(check_lines([], [running])) == "ok    events are flowing"
-    assert next(check_lines([], [occupied])) == "ok    no errors, but work has waited 40 s for consumer wallet"
-    assert next(check_lines([warning("jobs-orphaned", "", "")], [running])) == "ok    no errors (1 warning)"
-
-
 @pytest.mark.long
 def test_worker_that_changes_its_writer_counts_once(site: OutboxAndConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("consumer.worker.restores.checkpoints._CHECKPOINTS_PER_WRITER", 1)
@@ -223,10 +208,10 @@ def test_pause_of_an_earlier_version_is_shown(site: OutboxAndConsumer) -> None:
 
 
 @pytest.mark.long
-@everywhere
 @pytest.mark.parametrize(
-    ("error", "setting"),
-    [(Reject("no"), "dead_letter_limit"), (TimeoutError(), "max_waiting")],
+    ("site", "error", "setting"),
+    [("topic", Reject("no"), "dead_letter_limit"), ("queue, own database", TimeoutError(), "max_waiting")],
+    indirect=["site"],
     ids=["dead", "waiting"],
 )
 def test_pause_by_a_limit_names_it(site: OutboxAndConsumer, error: Exception, setting: str) -> None:
@@ -236,25 +221,6 @@ def test_pause_by_a_limit_names_it(site: OutboxAndConsumer, error: Exception, se
     assert (found.detail, found.dead + found.waiting) == (f"Paused: it has reached CONSUMER_{setting.upper()}.", 2)
     site.publish(1, "5 min")
     assert not site.problems(max_age_seconds=0.001).keys() & {"consumer-absent", "consumer-stalled"}
-
-
-@pytest.mark.long
-@everywhere
-def test_consumer_that_is_busy_with_retries_is_failing(site: OutboxAndConsumer) -> None:
-    site.publish(12)
-    found = site.run_until(site.worker(raising(TimeoutError())), "failing")
-    assert re.match(r"Failing with TimeoutError( in task credited)?: 1", found.detail)
-    site.publish(1, "5 min")
-    assert "consumer-absent" not in site.problems(max_age_seconds=0.001)
-
-
-@pytest.mark.long
-def test_slow_handler_is_never_absent(site: OutboxAndConsumer) -> None:
-    with in_slow_handler(site, after=0, count=3):
-        assert site.state().state == "catching up"
-        site.age_report(300)
-        assert (site.state().state, site.state().workers) == ("failing", 1)
-        assert site.problems(max_age_seconds=0.001).keys() == {"consumer-stalled"}
 
 
 @pytest.mark.long
@@ -271,71 +237,6 @@ def test_every_view_shows_the_same_backlog(site: OutboxAndConsumer) -> None:
 
 @pytest.mark.long
 @own_database
-def test_backfill_explains_an_unread_stream(site: OutboxAndConsumer) -> None:
-    site.worker()
-    site.publish(2, "5 min")
-    gap = GapSummary(TOPIC, "backfilling", "consumer wallet is running a backfill", "")
-    site.reports.write("wallet", [TOPIC], [], None, [gap])
-    assert site.state().state == "backfilling"
-    assert site.problems(max_age_seconds=0.001).keys() == {"consumer-gap"}
-
-
-@pytest.mark.long
-def test_refused_copy_is_failing(site: OutboxAndConsumer) -> None:
-    site.worker().close()
-    site.publish(2, "5 min")
-    assert "outbox drop-group wallet" in site.problems()["consumer-absent"]
-    site.reports.write_refusal("wallet", [TOPIC])
-    assert (site.state().state, "copy" in site.state().detail) == ("failing", True)
-    assert "drop-group" not in str(site.problems())
-
-
-@pytest.mark.long
-def test_running_consumer_that_left_a_topic_keeps_its_other_groups(site: OutboxAndConsumer) -> None:
-    site.worker().close()
-    site.publish(2, "5 min")
-    site.worker(topic="other")
-    found = site.problems()
-    assert f"no longer reads topic {TOPIC}" in found["consumer-absent"]
-    assert (site.state().state, "topic-unknown" in found) == ("running", True)
-    assert re.findall("`(outbox drop-group.*?)`", str(found)) == [f"outbox drop-group wallet --topic {TOPIC}"]
-
-
-@pytest.mark.long
-def test_killed_worker_is_not_catching_up(site: OutboxAndConsumer) -> None:
-    site.worker()
-    site.publish(3, "30 s")
-    found = status(site.harness.settings())
-    assert consumer_states(found)[0].state == "catching up"
-    (stream,), (consumer,) = found.streams, found.consumers
-    silent = replace(
-        found,
-        streams=[replace(stream, groups=[replace(stream.groups[0], idle_seconds=20.0)])],
-        consumers=[replace(consumer, workers=None, reported_seconds=20.0)],
-    )
-    (state,) = states = consumer_states(silent)
-    assert (state.state, "stopped responding" in state.detail) == ("failing", True)
-    assert list(check_lines([], states)) == ["ok    no errors, but consumer wallet is failing"]
-
-
-@pytest.mark.long
-def test_stopped_consumer_has_failed_but_is_not_failing(site: OutboxAndConsumer) -> None:
-    site.publish(12)
-    site.run_until(worker := site.worker(raising(TimeoutError())), "failing")
-    assert "is failing with TimeoutError" in site.problems()["consumer-failing"]
-    worker.close()
-    assert (site.state().state, "was failing with" in site.problems()["consumer-failing"]) == ("absent", True)
-
-
-@pytest.mark.long
-def test_running_consumer_mentions_its_dead_letters(site: OutboxAndConsumer) -> None:
-    site.publish(1)
-    worker = site.worker(raising(Reject("no")))
-    eventually(lambda: worker.run_once() is not None and site.state().detail == "No backlog; 1 dead letter.")
-
-
-@pytest.mark.long
-@own_database
 def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: OutboxAndConsumer) -> None:
     site.worker()
     site.url = site.harness.database_url
@@ -344,7 +245,7 @@ def test_status_in_the_wrong_database_does_not_deny_the_dead_letters(site: Outbo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("site", ["topic", "queue", "topic, own database", "queue, own database"], indirect=True)
+@everywhere
 def test_busy_worker_is_not_absent_after_redis_loses_data(site: OutboxAndConsumer) -> None:
     redis = site.harness.redis
     with in_slow_handler(site, after=0, count=1):

@@ -11,13 +11,22 @@ from outbox.diagnostics.facts import ForeignFacts
 from outbox.diagnostics.judge.consumers import Failures, consumer_statuses
 from outbox.diagnostics.judge.queues import queue_status
 from outbox.diagnostics.judge.states import consumer_states
-from outbox.errors import TransportError
 from outbox.transport import QueueState, StreamState
-from tests.outbox.diagnostics.sites import NAME, emptied, overview, producer, report, reports, subscriber, tables
+from tests.outbox.diagnostics.sites import (
+    NAME,
+    QUEUE,
+    emptied,
+    overview,
+    producer,
+    report,
+    reports,
+    subscriber,
+    tables,
+    unavailable,
+)
 
-QUEUE = "queue/mail"
 NO_JOBS = QueueState("mail", {"ready": 0, "running": 0, "delayed": 0}, 0, None, None, NAME, {"normal": 0})
-DOWN = producer(marker=TransportError("down", "ConnectionError"), error="down", reports=reports(), queues=None)
+DOWN = unavailable()
 
 
 def foreign_queue(sources):
