@@ -180,8 +180,8 @@ def test_unpublished_topic_names_the_relay_of_its_producer(harness, start, caplo
     check(worker)
     logged = [(each.topic, each.levelname) for each in caplog.records if advice in each.getMessage()]
     assert logged == [("clicks", "INFO")]
-    assert [each.topics for each in examine(consumer, settings(harness)) if advice in each.do] == [["clicks"]]
-    assert "topic-unknown" not in [each.code for each in current(harness)], "another producer may publish the topic"
+    for findings in (current(harness), examine(consumer, settings(harness))):
+        assert [list(each.topics) for each in findings if advice in each.do] == [["clicks"]]
 
 
 def test_leftover_group_is_dropped_only_from_its_topic(harness, start):
