@@ -387,11 +387,11 @@ def judge(site, **thresholds):
     return problems(site if isinstance(site, Overview) else overview(site), Thresholds(**thresholds))
 
 
-@pytest.mark.parametrize(("code", "name"), [(code, name) for code, cases in CASES.items() for name in cases])
-def test_problems(code, name):
-    site, level, *others = CASES[code][name]
-    expected = dict(*others) | ({code: level} if level else {})
-    assert {each.code: each.level for each in judge(site)} == expected
+@pytest.mark.parametrize("code", CASES)
+def test_problems(code):
+    for name, (site, level, *others) in CASES[code].items():
+        expected = dict(*others) | ({code: level} if level else {})
+        assert {each.code: each.level for each in judge(site)} == expected, name
 
 
 def test_every_code_has_a_case_for_each_rank_and_a_quiet_one():

@@ -201,6 +201,7 @@ def test_pause_names_the_operator_and_outlasts_the_workers(
     assert ("last reported" in found["operator-pause"]) == ("consumer-absent" in found) == site.jobs
 
 
+@pytest.mark.long
 def test_pause_of_an_earlier_version_is_shown(site: OutboxAndConsumer) -> None:
     site.harness.db.execute("ALTER TABLE public.consumer_pauses DROP COLUMN paused_by, DROP COLUMN reason")
     site.harness.db.execute("INSERT INTO public.consumer_pauses VALUES ('wallet', '2020-01-02 03:04:05Z')")

@@ -241,12 +241,12 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize(("place", "name"), [(place, name) for place, cases in CASES.items() for name in cases])
-def test_step(place, name):
-    trace, state, words = CASES[place][name]
-    *_, step = (each for each in trace.steps if each.place == place)
-    assert step.state == state
-    assert words in f"{step.text}; {step.do}"
+@pytest.mark.parametrize("place", CASES)
+def test_steps(place):
+    for name, (trace, state, words) in CASES[place].items():
+        *_, step = (each for each in trace.steps if each.place == place)
+        assert step.state == state, name
+        assert words in f"{step.text}; {step.do}", name
 
 
 @pytest.mark.parametrize(
