@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
+from outbox.diagnostics.facts import OutboxFacts
 from outbox.diagnostics.findings import Finding, error, ok, split_remedy, warning
 from outbox.diagnostics.judge.verdicts import group_missing, relay_problem, unread_topics
 from outbox.doctor.findings import Limits
@@ -32,54 +33,37 @@ _MAX_UNSEALED: Final = 10_000
 
 
 @dataclass(slots=True)
-class OutboxFacts:
-    """PostgreSQL state needed by the Redis checks."""
+class DatabaseState:
+    """PostgreSQL state needed by the Redis checks. `outbox` has only the facts that `check_publishing` uses."""
 
     facts: DatabaseFacts | None = None
-    streams: Sequence[str] = ()
     progress: Sequence[GroupProgress] = ()
-    published: PublishingState | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class PublishingState:
-    """The publishing state according to PostgreSQL.
-
-    Attributes:
-        outbox: See `Store.epochs.identity`.
-        unsealed: Topics with unsealed events.
-        relays: See `Store.status.relay_count`.
-        moved: See `outbox.store.moves.Location.moved`.
-    """
-
-    outbox: str
-    epoch: int
-    heads: Sequence[StreamHead]
-    unsealed: Collection[str]
-    relays: int | None
-    moved: bool
+    outbox: OutboxFacts = field(default_factory=OutboxFacts)
     candidate: Candidate | None = None
+
+    @property
+    def streams(self) -> list[str]:
+        return [head.stream for head in self.outbox.heads]
 
 
 def check_outbox(
-    connection: Connection, store: Store, settings: RelaySettings, known: OutboxFacts
+    connection: Connection, store: Store, settings: RelaySettings, known: DatabaseState
 ) -> Iterator[Finding]:
     yield check_purge_privileges(connection, settings.schema_name, merge_privileges(MAINTENANCE, DELAYING))
     yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
-    candidate = Candidate.read(store, connection)
+    known.candidate = Candidate.read(store, connection)
     with read_only_transaction(connection):
-        heads, known.progress = store.batches.heads(connection), store.groups.progress(connection)
-        known.published = PublishingState(
-            store.epochs.identity(connection),
-            store.epochs.current(connection),
-            heads,
-            store.status.unsealed(connection, _MAX_UNSEALED),
-            store.status.relay_count(connection),
-            moves.locate(connection, store.schema).moved,
-            candidate,
+        heads = store.batches.heads(connection)
+        known.progress = store.groups.progress(connection)
+        known.outbox = OutboxFacts(
+            identity=store.epochs.identity(connection),
+            epoch=store.epochs.current(connection),
+            heads=heads,
+            unsealed=store.status.unsealed(connection, _MAX_UNSEALED),
+            relays=store.status.relay_count(connection),
+            is_moved=moves.locate(connection, store.schema).moved,
         )
-    known.streams = [head.stream for head in heads]
     yield from _lanes(heads, settings)
 
 
@@ -103,7 +87,7 @@ def check_name(connection: Connection, store: Store, router: Router, settings: R
 
 
 def check_retention(
-    connection: Connection, store: Store, settings: RelaySettings, topics: set[str], consumer_schema: str
+    connection: Connection, settings: RelaySettings, topics: set[str], consumer_schema: str
 ) -> Iterator[Finding]:
     """Check that ledger retention covers the period in which an event can be redelivered."""
     stream_seconds = math.ceil(settings.stream_keep_seconds)
@@ -214,28 +198,28 @@ def check_groups(router: Router, progress: Sequence[GroupProgress], limits: Limi
         )
 
 
-def check_publishing(
-    router: Router, known: PublishingState, groups: Sequence[GroupProgress], settings: RelaySettings
-) -> Iterator[Finding]:
+def check_publishing(router: Router, known: DatabaseState, settings: RelaySettings) -> Iterator[Finding]:
     """Check that recorded events are published and that their topics have consumers."""
-    streams = {stream for topic in known.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
-    streams.update(head.stream for head in known.heads)
-    markers = check_marker_owners(router, known.outbox, router.markers(sorted(streams)))
+    outbox = known.outbox
+    groups = known.progress
+    streams = {stream for topic in outbox.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
+    streams.update(head.stream for head in outbox.heads)
+    markers = check_marker_owners(router, outbox.identity, router.markers(sorted(streams)))
     for stream, found in markers.items():
         if isinstance(found, OtherOutbox):
             yield stream_unusable(stream, found)
-    has_backlog = known.unsealed or any(_is_unpublished(head, markers[head.stream], groups) for head in known.heads)
+    has_backlog = outbox.unsealed or any(_is_unpublished(head, markers[head.stream], groups) for head in outbox.heads)
     refusal = known.candidate.refusal(router) if known.candidate else None
     if problem := relay_problem(
-        stale=refusal or stale_reason(markers, known.epoch),
-        is_moved=known.moved,
-        relays=known.relays,
+        stale=refusal or stale_reason(markers, outbox.epoch or 0),
+        is_moved=outbox.is_moved,
+        relays=outbox.relays,
         backlog="there are unpublished events" if has_backlog else "",
         is_relay_expected=False,
     ):
         yield problem
-    elif known.relays is not None:
-        connected = f"{format_count(known.relays, 'relay')} connected"
+    elif outbox.relays is not None:
+        connected = f"{format_count(outbox.relays, 'relay')} connected"
         yield ok("relay-missing", connected if has_backlog else f"{connected}, no unpublished events")
     yield from _unread(router, [stream for stream, found in markers.items() if isinstance(found, Marker)], groups)
 

@@ -10,7 +10,7 @@ from outbox.doctor.examination import Examination, connect, transport
 from outbox.doctor.findings import Limits
 from outbox.doctor.function_checks import check_functions
 from outbox.doctor.outbox_checks import (
-    OutboxFacts,
+    DatabaseState,
     check_groups,
     check_name,
     check_outbox,
@@ -34,13 +34,13 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
         consumer_schema: Schema of the consumer tables, if they share this database.
     """
     examination, limits = Examination(), limits or Limits()
-    known = OutboxFacts()
+    known = DatabaseState()
     with closing(transport(settings)) as router:
         connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
         if connection is not None:
             with closing(connection):
                 _check_database(examination, connection, settings, limits, known, consumer_schema)
-                if known.published is not None:
+                if known.outbox.exists:
                     examination.add(check_name(connection, Store(settings.schema_name), router, settings))
         servers = query_servers(examination, router)
         if servers:
@@ -49,8 +49,8 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
             examination.add(check_acl(router, known.streams, "relay"))
             examination.add(check_scripts(router, known.streams, settings))
             examination.add(check_groups(router, known.progress, limits))
-            if known.published is not None:
-                examination.add(check_publishing(router, known.published, known.progress, settings))
+            if known.outbox.exists:
+                examination.add(check_publishing(router, known, settings))
     examination.add(clocks(known.facts, servers, limits))
     return examination.findings
 
@@ -60,7 +60,7 @@ def _check_database(
     connection: Connection,
     settings: RelaySettings,
     limits: Limits,
-    known: OutboxFacts,
+    known: DatabaseState,
     consumer_schema: str,
 ) -> None:
     store = Store(settings.schema_name)
@@ -80,6 +80,5 @@ def _check_database(
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
     examination.add(check_recorded_tables(connection, settings.schema_name))
-    examination.add(
-        check_retention(connection, store, settings, {topic_of(stream) for stream in known.streams}, consumer_schema)
-    )
+    topics = {topic_of(stream) for stream in known.streams}
+    examination.add(check_retention(connection, settings, topics, consumer_schema))
