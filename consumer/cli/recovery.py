@@ -28,15 +28,7 @@ from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
 from outbox import doctor, operations
 from outbox.cli import completion
-from outbox.cli.commands import (
-    Json,
-    Rate,
-    confirmed,
-    reject_json_prompt,
-    report_elapsed,
-    signal_flag,
-    with_progress,
-)
+from outbox.cli.commands import Json, Rate, confirm_or_abort, report_elapsed, signal_flag, with_progress
 from outbox.errors import SchemaError, SettingsError, TransportError
 from outbox.operations.replay import EVENTS_PER_SECOND, replay_positions
 from outbox.postgres import connections
@@ -321,9 +313,7 @@ def adopt(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json = 
 
     Example: consumer adopt wallet
     """
-    reject_json_prompt(as_json and not yes)
-    if not (yes or confirmed(f"Let this database take over the streams of consumer {name}?")):
-        raise typer.Abort
+    confirm_or_abort(f"Let this database take over the streams of consumer {name}?", yes=yes, as_json=as_json)
     settings = load_settings(schema)
     with connections.connect(settings.database_url.get_secret_value(), "consumer adopt", autocommit=True) as connection:
         schemas.check_revision(connection, "consumer", settings.schema_name)
@@ -345,9 +335,8 @@ def forget(name: _Name, schema: Schema = None, yes: Yes = False, as_json: Json =
 
     Example: consumer forget reports
     """
-    reject_json_prompt(as_json and not yes)
-    if not (yes or confirmed(f"Deregister consumer {name} and allow cleanup of the ledger rows that only it needs?")):
-        raise typer.Abort
+    question = f"Deregister consumer {name} and allow cleanup of the ledger rows that only it needs?"
+    confirm_or_abort(question, yes=yes, as_json=as_json)
     settings = load_settings(schema)
     url = settings.database_url.get_secret_value()
     with connections.connect(url, "consumer forget", autocommit=True) as connection:

@@ -154,6 +154,13 @@ def confirmed(question: str) -> bool:
     return False
 
 
+def confirm_or_abort(question: str, *, yes: bool, as_json: bool) -> None:
+    """Abort the command unless it has ``--yes`` or is `confirmed`. See also `reject_json_prompt`."""
+    reject_json_prompt(as_json and not yes)
+    if not (yes or confirmed(question)):
+        raise typer.Abort
+
+
 @contextmanager
 def report_elapsed(what: str) -> Iterator[None]:
     """Periodically print the elapsed time to standard error while the block runs."""

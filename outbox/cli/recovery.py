@@ -17,6 +17,7 @@ from outbox.cli.commands import (
     Json,
     Rate,
     WrongCommandLine,
+    confirm_or_abort,
     confirmed,
     reject_json_prompt,
     report_elapsed,
@@ -54,10 +55,9 @@ def drop_group(
     """
     from outbox import operations
 
-    reject_json_prompt(as_json and not yes)
     source = "all its topics" if topic is None else topic
-    if not (yes or confirmed(f"Drop group {name} from {source}, and let its unacknowledged events expire?")):
-        raise typer.Abort
+    question = f"Drop group {name} from {source}, and let its unacknowledged events expire?"
+    confirm_or_abort(question, yes=yes, as_json=as_json)
     streams = operations.drop_group(relay_settings(schema), name, force=force, topic=topic)
     message = "\n".join(f"dropped group {name} from stream {stream}" for stream in streams)
     typer.echo(json.dumps({"group": name, "streams": streams}) if as_json else message)
@@ -100,9 +100,7 @@ def new_epoch(
     """
     from outbox import operations
 
-    reject_json_prompt(as_json and not yes)
-    if not (yes or confirmed("Make this database the only active publisher?")):
-        raise typer.Abort
+    confirm_or_abort("Make this database the only active publisher?", yes=yes, as_json=as_json)
     epoch = operations.new_epoch(relay_settings(schema))
     typer.echo(json.dumps({"epoch": epoch}) if as_json else f"started epoch {epoch}")
 
