@@ -156,7 +156,7 @@ class ConsumerExtension(Protocol):
         """Return (consumer, topic, ledger retention in seconds) for every subscription."""
 
     def received_sources(self, connection: Connection[Any], schema: str) -> dict[str, list[str]] | None:
-        """Return, by consumer, the `source_of` each stream that it has finished a batch of, except retired ones."""
+        """Return, by consumer, the `batch_source` each stream that it has finished a batch of, except retired ones."""
 
     def consumers_with_writers(
         self, connection: Connection[Any], schema: str, writers: Sequence[tuple[str, uuid.UUID]]

@@ -117,7 +117,7 @@ class Checkpoints(ConsumerQueries):
         """Commit checkpoint `seq` and return the server's identity, or None if checkpoint `previous` is missing.
 
         Args:
-            batches: By `source_of`, the newest batch that the checkpoint covers. Stored values only grow.
+            batches: By `batch_source`, the newest batch that the checkpoint covers. Stored values only grow.
         """
         statement = f"""
             UPDATE {{consumer_checkpoints}}

@@ -25,7 +25,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from consumer.ledger.statements import Connection, ConsumerQueries, execute, qualify, uuid_array
-from outbox.transport.naming import source_of
+from outbox.transport.naming import batch_source
 
 Cause = Literal["restored", "unverified", "late"]
 State = Literal["pending", "skipped", "expired"]
@@ -130,7 +130,7 @@ class Gaps(ConsumerQueries):
                 request = excluded.request, through = NULL, events = NULL, sample = DEFAULT,
                 progress_at = coalesce(excluded.progress_at, g.progress_at)
         """
-        self._transact(connection, statement, stream=stream, source=source_of(stream), **values)
+        self._transact(connection, statement, stream=stream, source=batch_source(stream), **values)
 
     def bounds(self, connection: Connection, gap: Gap) -> tuple[str | None, int | None, float]:
         """Return the `start`, `newest_batch` and `absent_seconds` of a gap's `BackfillRequest`."""

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import groupby, islice
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from consumer.handlers import Consumer
 from consumer.ledger import Connection, Ledger
@@ -33,6 +33,10 @@ from consumer.operations.unrestorable import find_unrestorable
 from outbox.store import Recorded, Store
 from outbox.store.reconciliation import RepeatedEvent
 from outbox.transport import is_queue, topic_of
+
+Verdict = Literal[
+    "recorded_again", "before_start", "stale", "late", "missing", "explained", "older", "unchecked", "extra"
+]
 
 #: IDs per outbox lookup.
 _LOOKUP_BATCH = 100_000
@@ -194,7 +198,7 @@ def reconcile(
     expected = (each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps)
     unmatched = Found()
     unapplied = _unapplied(expected, queries.processed.since(ledger, ledger_since), report, unmatched)
-    verdicts = defaultdict[str, Found](Found)
+    verdicts = defaultdict[Verdict, Found](Found)
     for facts in _read_unapplied(store, outbox, queries, ledger, unapplied, ledger_since, starts):
         verdicts[classify_unapplied(facts, now - grace)].add(facts.event.id, facts.event.position)
     repeated = store.reconciliation.repeated(outbox, topics, since)
@@ -219,7 +223,7 @@ def reconcile(
     return report
 
 
-def classify_unapplied(facts: Unapplied, deadline: datetime) -> str:
+def classify_unapplied(facts: Unapplied, deadline: datetime) -> Verdict:
     """Return why an event was not applied. It is missing only if it was due by `deadline`."""
     if facts.was_processed_earlier:
         return "recorded_again"
@@ -233,7 +237,7 @@ def classify_unapplied(facts: Unapplied, deadline: datetime) -> str:
     return "late" if due > deadline else "missing"
 
 
-def classify_unmatched(consumer: Consumer, row: Unmatched, unchecked_outboxes: Collection[str]) -> str:
+def classify_unmatched(consumer: Consumer, row: Unmatched, unchecked_outboxes: Collection[str]) -> Verdict:
     """Return why a ledger row has no event. It is extra only if no outbox can have recorded it."""
     if row.is_in_an_outbox or _is_tick(consumer, row.id):
         return "explained"
@@ -242,7 +246,7 @@ def classify_unmatched(consumer: Consumer, row: Unmatched, unchecked_outboxes: C
     return "unchecked" if unchecked_outboxes else "extra"
 
 
-def _summarize(verdicts: defaultdict[str, Found], report: Report) -> None:
+def _summarize(verdicts: defaultdict[Verdict, Found], report: Report) -> None:
     report.late = verdicts["late"]
     report.extra = verdicts["extra"]
     report.older = len(verdicts["older"])

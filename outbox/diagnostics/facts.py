@@ -1,6 +1,7 @@
 """What the outbox, the consumer tables and Redis said, before any interpretation.
 
-Every fact has a default, which stands for a source that is absent or was not read. A count that was not read is None.
+Every fact has a default, which stands for a source that is absent or was not read.
+An error says why a source or a stream is unavailable.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from outbox.transport.workers import WorkerReport
 Counts = Mapping[tuple[str, str], int]  # by stream and consumer
 BatchRange = tuple[str, int, int]  # stream, start batch (exclusive), end batch (inclusive)
 States = Mapping[str, StreamState | TransportError]  # by stream
+Replays = Mapping[tuple[str, str], StreamBacklog | TransportError | None]  # by replay stream and consumer
 
 
 def is_server_error(reply: object) -> TypeGuard[TransportError]:
@@ -165,29 +167,20 @@ class StreamFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class ReplayFacts:
-    """A replay stream of the outbox. See `ReplayStreamStatus`."""
-
-    stream: str
-    consumer: str
-    entries: int | None = None
-    undelivered: int | None = None
-    group: GroupState | None = None
-
-
-@dataclass(frozen=True, slots=True)
 class ForeignFacts:
     """The streams that the database's consumers read and that its outbox does not publish, by qualified name.
 
     Attributes:
         sources: The topics, qualified by their outboxes, of which Redis has a relay's registration or metadata.
+        unreadable: The topics for which `sources` may be incomplete, because Redis answered with an error.
     """
 
     sources: Collection[str] = ()
     streams: Mapping[str, StreamBacklog | TransportError] = field(default_factory=dict)
-    replays: Mapping[str, StreamBacklog | TransportError] = field(default_factory=dict)
+    replays: Replays = field(default_factory=dict)
     queues: States = field(default_factory=dict)
     jobs: Mapping[str, QueueState] = field(default_factory=dict)
+    unreadable: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +217,7 @@ class RedisFacts:
     losses: Sequence[LossFacts] = ()
     queues: Sequence[QueueState] | None = None
     foreign: ForeignFacts | None = None
-    replays: Sequence[ReplayFacts] = ()
+    replays: Replays = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

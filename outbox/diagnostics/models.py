@@ -9,7 +9,7 @@ from typing import Final, Literal
 
 from outbox.defaults import MAX_AGE_SECONDS, MAX_FAILING
 from outbox.diagnostics.facts import Facts
-from outbox.envelope import QUEUE_PREFIX
+from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.transport import topic_of
 from outbox.transport.reports import ConsumerStatus
 
@@ -92,7 +92,7 @@ class StreamStatus:
         error: The reason the stream is unusable or was not inspected. Its counts from Redis are then meaningless.
         oldest_seconds: For a queue without a consumer, the time since its oldest retained batch was sealed.
         is_foreign: Whether this database's consumers read it and another outbox publishes it. It then has the name
-            of `LocalOutbox.status_name`, and only their groups. Pauses and missing entries are unknown.
+            of `OutboxFacts.status_name`, and only their groups. Pauses and missing entries are unknown.
         added_entries: For a foreign stream other than a queue, the entries added since it was created in Redis.
     """
 
@@ -118,7 +118,7 @@ class ReplayStreamStatus:
 
     Attributes:
         entries: Stream length, including entries acknowledged in the last minute. None if Redis is unavailable.
-        undelivered: Unread entries, counted up to 10,000. None if unknown.
+        undelivered: Unread entries. None if unknown.
         pending: Entries delivered but not acknowledged.
         oldest_pending_seconds: Age of the oldest pending entry.
         dead, waiting: See `GroupStatus`.
@@ -240,7 +240,9 @@ class Status:
 
     def is_backlog_unknown(self, name: str) -> bool:
         """Return whether a consumer's backlog may be larger than the streams show, because Redis cannot be read."""
-        unreadable = {topic_of(each.stream) for each in self.streams if each.is_foreign and each.error}
+        # The outbox can count the backlog of its own topics, but not jobs that were enqueued directly.
+        in_redis_only = [each for each in self.streams if each.is_foreign or is_queue(each.stream)]
+        unreadable = {topic_of(each.stream) for each in in_redis_only if each.error}
         reads_one = any(each.name == name and unreadable.intersection(each.topics) for each in self.consumers)
         return bool(self.redis_error) or reads_one
 

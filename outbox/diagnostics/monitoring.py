@@ -127,7 +127,7 @@ def queues(settings: RelaySettings, consumer_schema: str = "public") -> list[Que
         markers = transport.markers(recorded)
         reports = read_reports(site, ledger.consumers)
         states = transport.lists.queues(map(queue_of, recorded))
-    facts = Facts(outbox, ledger, RedisFacts(reports=reports))
+    facts = Facts(outbox, ledger, RedisFacts(reports=reports), with_foreign=False)
     failures = Failures.of(facts, consumer_statuses(facts))
     statuses = []
     for state in states:

@@ -76,7 +76,7 @@ def outbox_of(stream: str) -> str | None:
     return stream.partition(_OUTBOX)[2] or None
 
 
-def source_of(stream: str) -> str:
+def batch_source(stream: str) -> str:
     """Return a qualified stream's topic, qualified by its outbox. Batch numbers are comparable only within one."""
     return qualified(topic_of(stream), outbox_of(stream))
 

@@ -32,7 +32,7 @@ def limit_effect(failures: int, limit: int, *, is_exempt: bool) -> Literal["none
     """Return what a failure limit does. This is the rule for the workers, `consumer status` and the doctor.
 
     Args:
-        is_exempt: The consumer `has_several_job_types`. One of them must not hold up the others.
+        is_exempt: The consumer may have several job types, one of which must not hold up the others.
     """
     if not 0 < limit <= failures:
         return "none"

@@ -35,7 +35,7 @@ from outbox.scheduler import Timer
 from outbox.telemetry import Paused
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Delivery, batch_number
-from outbox.transport.naming import source_of
+from outbox.transport.naming import batch_source
 from outbox.transport.redis.checkpoints import CheckpointStore, StreamCheckpoints
 
 _log = Logger("consumer.worker")
@@ -122,7 +122,7 @@ class Checkpointer:
         self._on_gap = on_gap
         self.is_replaced = False
         self._writer: CheckpointWriter | None = None  # None until this worker is admitted
-        self._batches: dict[str, int] = {}  # by `source_of`, the newest batch whose last entry this worker finished
+        self._batches: dict[str, int] = {}  # by `batch_source`, the newest batch whose last entry this worker finished
         self.server = ""
         self._has_lost_commits = False  # this worker saw its database lose commits, and has not yet taken over
         self._foreign = ForeignActivity()  # since this database was last admitted
@@ -169,7 +169,7 @@ class Checkpointer:
         for delivery in deliveries:
             label = delivery.fields.get(b"batch", b"")[:_LABEL_BYTES]  # only a batch's last entry has one
             if label and delivery.stream in self._subscription.published:  # a replay stream has its own numbers
-                source = source_of(delivery.stream)
+                source = batch_source(delivery.stream)
                 number = batch_number(label.decode(errors="replace")) or 0
                 self._batches[source] = max(self._batches.get(source, 0), number)
         streams = {delivery.stream for delivery in deliveries}.difference(self._rejected)

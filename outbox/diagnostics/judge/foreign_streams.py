@@ -7,19 +7,39 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Final
 
-from outbox.diagnostics.facts import Facts, ForeignFacts
-from outbox.diagnostics.judge.consumers import Failures
+from outbox.diagnostics.facts import Facts, ForeignFacts, Replays
+from outbox.diagnostics.judge.consumers import Failures, merge_consumers
 from outbox.diagnostics.judge.queues import queue_backlog
-from outbox.diagnostics.models import GroupStatus, QueueBacklog, ReplayStreamStatus, StreamStatus
+from outbox.diagnostics.models import GroupStatus, QueueBacklog, StreamStatus
 from outbox.errors import TransportError
 from outbox.transport import Marker, StreamState, topic_of
 from outbox.transport.naming import outbox_of
-from outbox.transport.stream.backlogs import GroupBacklog
+from outbox.transport.stream.backlogs import GroupBacklog, StreamBacklog
 
-#: The `StreamStatus.error` of a source that is missing from Redis, although a consumer has received its events.
-NOT_REPUBLISHED: Final = "Redis has lost it, and no relay has republished it"
+
+def lost_sources(facts: Facts) -> list[str]:
+    """Return the sources that a consumer has received events from and still reads, but of which Redis has no trace."""
+    foreign = facts.redis.foreign
+    if foreign is None:
+        return []
+    sources = {
+        source
+        for consumer in merge_consumers(facts.outbox, facts.ledger, facts.redis.reports)
+        for source in facts.ledger.sources.get(consumer.name, ())
+        if consumer.is_local and topic_of(source) in consumer.topics
+    }
+    return sorted(source for source in sources if _is_lost(facts, foreign, source))
+
+
+def _is_lost(facts: Facts, foreign: ForeignFacts, source: str) -> bool:
+    topic = topic_of(source)
+    if facts.outbox.could_publish(source) and (topic in facts.outbox.topics or topic in facts.redis.published):
+        return False
+    if source in foreign.sources or topic in foreign.unreadable:
+        return False
+    queue = foreign.queues.get(source)
+    return not (isinstance(queue, StreamState) and queue.marker)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,52 +54,29 @@ class ForeignStreams:
     def streams(self) -> list[StreamStatus]:
         """Return the streams and queues that have been published to."""
         statuses = {each.stream: each for each in (*self._streams(), *self._queue_streams())}
-        for source in self._lost_sources():
+        for source in lost_sources(self.facts):
             status = self._status(source, None, 0, [])
-            statuses[status.stream] = replace(statuses.get(status.stream, status), error=NOT_REPUBLISHED)
+            error = "Redis has lost it, and no relay has republished it"
+            statuses[status.stream] = replace(statuses.get(status.stream, status), error=error)
         return list(statuses.values())
 
     def queues(self) -> Iterator[QueueBacklog]:
-        lost = self._lost_sources()
+        lost = lost_sources(self.facts)
         for stream, state in self.foreign.queues.items():
             if self._is_queue_in_use(stream, state):
                 backlog = queue_backlog(self.foreign.jobs[stream], self.facts.now, is_whole=stream not in lost)
                 yield replace(backlog, foreign_stream=self.facts.outbox.status_name(stream))
 
-    def replay_streams(self) -> Iterator[ReplayStreamStatus]:
-        """Yield the replay streams that have entries or failures."""
-        for stream, backlog in self.foreign.replays.items():
-            if isinstance(backlog, TransportError) or not backlog.groups:
-                continue
-            name = self.facts.outbox.status_name(stream)
-            [group] = backlog.groups
-            dead, waiting = self.failures.count(name, group.name)
-            if backlog.length or group.pending or dead or waiting:
-                counts = backlog.length, group.undelivered, group.pending, group.oldest_pending_seconds, dead, waiting
-                yield ReplayStreamStatus(name, group.name, *counts)
-
-    def _lost_sources(self) -> list[str]:
-        """Return the sources that a consumer has received events from and still reads, but of which Redis has none."""
-        sources = {
-            source
-            for name, received in self.facts.ledger.sources.items()
-            for source in received
-            if self._is_subscribed(name, topic_of(source))
+    def replays(self) -> Replays:
+        """Return the replay streams that exist, by their names in the status."""
+        return {
+            (self.facts.outbox.status_name(stream), name): backlog
+            for (stream, name), backlog in self.foreign.replays.items()
+            if isinstance(backlog, StreamBacklog) and backlog.groups
         }
-        return sorted(source for source in sources if not self._is_known(source))
-
-    def _is_known(self, source: str) -> bool:
-        topic = topic_of(source)
-        outbox = self.facts.outbox
-        if outbox.could_publish(source) and (topic in outbox.topics or topic in self.facts.redis.published):
-            return True
-        if isinstance(self.foreign.streams.get(topic) or self.foreign.queues.get(topic), TransportError):
-            return True  # Redis may have it, and its error is reported
-        queue = self.foreign.queues.get(source)
-        return source in self.foreign.sources or (isinstance(queue, StreamState) and queue.marker is not None)
 
     def _is_subscribed(self, name: str, topic: str) -> bool:
-        return name in self.readers.get(topic, ()) and topic in self.failures.consumers[name].topics
+        return topic in self.failures.consumers[name].topics
 
     def _streams(self) -> Iterator[StreamStatus]:
         for stream, backlog in self.foreign.streams.items():

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from outbox.diagnostics.facts import Counts, Facts
-from outbox.diagnostics.judge.consumers import Failures
+from outbox.diagnostics.judge.consumers import Failures, reported_counts
 from outbox.diagnostics.models import QueueBacklog, QueueStatus
 from outbox.envelope import QUEUE_PREFIX
 from outbox.text.counts import LowerBound
@@ -40,8 +40,12 @@ def queue_status(state: QueueState, consumer: str | None, failures: Failures, *,
     counts = _bounded(state.counts, is_whole)
     dead = _total(failures.dead, stream)
     waiting = _total(failures.waiting, stream)
-    if consumer and not (consumer in failures.consumers and failures.consumers[consumer].is_local):
-        dead, waiting = failures.count(stream, consumer)
+    owner = failures.consumers.get(consumer or "")
+    if owner and not owner.is_local and owner.reported_seconds is not None:
+        dead, waiting = reported_counts(owner, stream)
+    elif consumer and not (owner and owner.is_local):  # that this database has no rows of it says nothing
+        dead = dead or None
+        waiting = waiting or None
     return QueueStatus(
         queue=state.queue,
         consumer=consumer,

@@ -31,7 +31,7 @@ def judge_status(facts: Facts) -> Status:
         redis_error=redis.error,
         unsealed=dict(outbox.unsealed),
         streams=[*(stream_status(facts, each, failures) for each in redis.streams), *foreign_streams],
-        side_streams=[*replay_statuses(facts, failures), *foreign.replay_streams()],
+        side_streams=list(replay_statuses({**redis.replays, **foreign.replays()}, failures)),
         stale=redis.stale,
         moved=outbox.is_moved,
         consumers=consumers,

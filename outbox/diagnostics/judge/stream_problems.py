@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from outbox.diagnostics.findings import Finding, error, split_remedy, warning
-from outbox.diagnostics.judge.foreign_streams import NOT_REPUBLISHED
+from outbox.diagnostics.judge.foreign_streams import lost_sources
 from outbox.diagnostics.judge.states import consumer_states
 from outbox.diagnostics.models import Overview, Status, StreamStatus, Thresholds
 from outbox.text.formatting import format_duration
@@ -19,11 +19,12 @@ _GENERAL_REMEDIES = {
 
 def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     """Report each unusable stream, and each paused topic or queue."""
+    lost = set(map(found.facts.outbox.status_name, lost_sources(found.facts)))
     paused: dict[tuple[str, str], list[StreamStatus]] = {}
     for stream in found.status.streams:
         if stream.paused:
             paused.setdefault((topic_of(stream.stream), stream.paused), []).append(stream)
-        if stream.error == NOT_REPUBLISHED:
+        if stream.stream in lost:
             yield _not_republished(found.status, thresholds, stream)
         elif stream.error and stream.error != found.status.redis_error:
             yield _unusable(found.status, stream)

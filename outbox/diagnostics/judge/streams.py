@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from outbox.diagnostics.facts import Facts, LedgerFacts, OutboxFacts, StreamFacts, is_server_error
+from collections.abc import Iterator
+
+from outbox.diagnostics.facts import Facts, LedgerFacts, OutboxFacts, Replays, StreamFacts, is_server_error
 from outbox.diagnostics.judge.consumers import Failures
 from outbox.diagnostics.models import GroupStatus, ReplayStreamStatus, StreamStatus
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport import GroupState, replay_stream, topic_of
+from outbox.transport.stream.backlogs import StreamBacklog
 
 
 def stream_status(facts: Facts, stream: StreamFacts, failures: Failures) -> StreamStatus:
@@ -80,17 +83,26 @@ def replay_owners(outbox: OutboxFacts, ledger: LedgerFacts) -> dict[str, str]:
     return owners
 
 
-def replay_statuses(facts: Facts, failures: Failures) -> list[ReplayStreamStatus]:
-    """Return the outbox's replay streams that have entries or failures."""
-    statuses = []
-    for replay in facts.redis.replays:
-        dead, waiting = failures.count(replay.stream, replay.consumer)
-        pending = replay.group.pending if replay.group else 0
-        seconds = _pending_seconds(replay.group, facts.now)
-        if replay.entries or pending or dead or waiting:
-            counts = replay.entries, replay.undelivered, pending, seconds, dead, waiting
-            statuses.append(ReplayStreamStatus(replay.stream, replay.consumer, *counts))
-    return statuses
+def replay_statuses(replays: Replays, failures: Failures) -> Iterator[ReplayStreamStatus]:
+    """Yield the replay streams that have entries or failures."""
+    for (stream, name), backlog in replays.items():
+        entries = None
+        group = None
+        if isinstance(backlog, StreamBacklog):
+            entries = backlog.length
+            group = next(iter(backlog.groups), None)  # none if the stream does not exist
+        dead, waiting = failures.count(stream, name)
+        if entries or dead or waiting or (group and group.pending):
+            yield ReplayStreamStatus(
+                stream=stream,
+                group=name,
+                entries=entries,
+                undelivered=group.undelivered if group else entries,
+                pending=group.pending if group else 0,
+                oldest_pending_seconds=group.oldest_pending_seconds if group else None,
+                dead=dead,
+                waiting=waiting,
+            )
 
 
 def _pending_seconds(group: GroupState | None, now: float) -> float | None:

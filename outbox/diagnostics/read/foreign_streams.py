@@ -15,7 +15,8 @@ from outbox.errors import TransportError
 from outbox.extension import consumer_extension
 from outbox.relay.streams import is_other_outbox
 from outbox.transport import Router, streams_of, topic_of
-from outbox.transport.naming import first_streams, qualified, replay_stream_of, source_of
+from outbox.transport.naming import batch_source, first_streams, qualified, replay_stream_of
+from outbox.transport.stream.backlogs import Publisher
 
 #: How many lanes are searched for an unnamed outbox's topic whose lane 0 has had no event. Only a lane with events
 #: states the lane count.
@@ -30,20 +31,20 @@ def read_foreign_streams(
     Raises:
         TransportError: Redis failed. The error of a single stream is returned in its place.
     """
-    names, sources = _find_streams(transport, outbox, readers)
+    names, sources, unreadable = _find_streams(transport, outbox, readers)
     groups = {name: readers[topic_of(name)] for name in names if not is_queue(name)}
-    replays = {}
+    owners = {}
     if with_replays:
-        replays = {replay_stream_of(stream, name): [name] for stream, names in groups.items() for name in names}
+        owners = {replay_stream_of(stream, name): name for stream, names in groups.items() for name in names}
     queues = [name for name in names if is_queue(name)]
     with unnamed_streams(transport):
-        backlogs = transport.streams.backlogs(groups | replays)
+        backlogs = transport.streams.backlogs(groups | {stream: [name] for stream, name in owners.items()})
         states = transport.lists.look(queues)
         jobs = transport.lists.queue_states(queues)
     streams = {name: backlogs[name] for name in groups}
-    for reply in (*streams.values(), *states.values()):
-        _raise_server_error(reply)
-    return ForeignFacts(sources, streams, {name: backlogs[name] for name in sorted(replays)}, states, jobs)
+    unreadable |= _failed_topics({**streams, **states})
+    replays = {(stream, name): backlogs[stream] for stream, name in sorted(owners.items())}
+    return ForeignFacts(sources, streams, replays, states, jobs, unreadable)
 
 
 def has_foreign_streams(site: Site) -> bool:
@@ -55,57 +56,61 @@ def has_foreign_streams(site: Site) -> bool:
         identity = site.store.epochs.identity(site.connection)
         outbox = OutboxFacts(identity, site.transport.namespace, heads=site.store.batches.heads(site.connection))
     try:
-        streams, _ = _find_streams(site.transport, outbox, {topic for _, topic, _ in subscriptions})
+        streams, _, _ = _find_streams(site.transport, outbox, {topic for _, topic, _ in subscriptions})
     except TransportError:
         return False
     return bool(streams)
 
 
-def _find_streams(transport: Router, outbox: OutboxFacts, topics: Collection[str]) -> tuple[list[str], set[str]]:
-    """Return the topics' foreign streams, sorted, and `ForeignFacts.sources`. Raises `TransportError`."""
+def _find_streams(
+    transport: Router, outbox: OutboxFacts, topics: Collection[str]
+) -> tuple[list[str], set[str], set[str]]:
+    """Return the topics' foreign streams, sorted, with `ForeignFacts.sources` and `ForeignFacts.unreadable`."""
+    own = {topic for topic in outbox.topics if outbox.could_publish(topic)}
     with unnamed_streams(transport):
         registry = transport.streams.outboxes.read(sorted(topics))
-        streams = set(_streams_without_name(transport, outbox, topics))
-    sources = {source_of(stream) for stream in streams if not is_queue(stream)}
+        publishers = _read_publishers(transport, {topic for topic in topics if not is_queue(topic)} - own)
+    unreadable = _failed_topics(registry) | _failed_topics(publishers)
+    streams = set(_streams_without_name(outbox, publishers))
+    sources = set(map(batch_source, streams))
     for topic, entries in registry.items():
-        if isinstance(entries, TransportError):
-            _raise_server_error(entries)
-            continue
-        for name, entry in entries.items():
+        if is_queue(topic) and not outbox.could_publish(topic):  # its status has every queue in its namespace
+            streams.add(topic)
+        for name, entry in () if isinstance(entries, TransportError) else entries.items():
             sources.add(qualified(topic, name))
             if name and name != outbox.namespace.outbox and entry.registered_at is not None:
                 streams.update(qualified(stream, name) for stream in streams_of(topic, entry.lanes))
-    return sorted(streams), sources
+    return sorted(streams), sources, unreadable
 
 
-def _streams_without_name(transport: Router, outbox: OutboxFacts, topics: Collection[str]) -> Iterator[str]:
-    """Yield the foreign streams without an outbox name. They have no registry, so only their metadata shows them."""
-    # An outbox's status already has every queue in its namespace.
-    yield from (topic for topic in topics if is_queue(topic) and not outbox.could_publish(topic))
-    own = {topic for topic in outbox.topics if outbox.could_publish(topic)}
-    sought = {topic for topic in topics if not is_queue(topic)} - own
-    publishers = transport.streams.publishers(first_streams(sought))
-    for topic in sorted(sought):
-        if isinstance(publishers[topic], TransportError):
-            _raise_server_error(publishers[topic])
-            sought.remove(topic)
-            yield topic  # so that the status names the error
-    found = {stream: each for stream, each in publishers.items() if not isinstance(each, TransportError)}
-    counted = {topic_of(stream) for stream, each in found.items() if each.lanes}
-    counted.update(topic for topic in sought if found[topic].outbox)
-    later_lanes = [lane for topic in sorted(sought - counted) for lane in streams_of(topic, _SEARCHED_LANES)[1:]]
-    for stream, each in transport.streams.publishers(later_lanes).items():
-        if not isinstance(each, TransportError):
-            found[stream] = each
-    for stream, publisher in found.items():
-        if outbox.could_publish(stream) and not is_other_outbox(publisher.outbox, outbox.identity):
+def _read_publishers(transport: Router, topics: set[str]) -> dict[str, Publisher | TransportError]:
+    """Read the metadata of the unnamed outbox's streams. It has no registry, so nothing else shows them."""
+    first = transport.streams.publishers(first_streams(topics))
+    settled = {topic_of(stream) for stream, each in first.items() if isinstance(each, Publisher) and each.lanes}
+    for topic in topics:
+        publisher = first[topic]
+        if isinstance(publisher, TransportError) or publisher.outbox:
+            settled.add(topic)
+    later_lanes = [lane for topic in sorted(topics - settled) for lane in streams_of(topic, _SEARCHED_LANES)[1:]]
+    return first | transport.streams.publishers(later_lanes)
+
+
+def _streams_without_name(outbox: OutboxFacts, publishers: Mapping[str, Publisher | TransportError]) -> Iterator[str]:
+    for stream, publisher in publishers.items():
+        if isinstance(publisher, TransportError):
+            if stream == topic_of(stream):
+                yield stream  # so that the status names the error
+        elif outbox.could_publish(stream) and not is_other_outbox(publisher.outbox, outbox.identity):
             continue
-        if publisher.lanes:
+        elif publisher.lanes:
             yield from streams_of(topic_of(stream), publisher.lanes)
         elif publisher.outbox:  # the relay has restored a lost stream that needed no events
             yield stream
 
 
-def _raise_server_error(reply: object) -> None:
-    if is_server_error(reply):
-        raise reply
+def _failed_topics(replies: Mapping[str, object]) -> set[str]:
+    """Return the topics of the streams whose replies are errors. Raise an error that concerns the whole server."""
+    for reply in replies.values():
+        if is_server_error(reply):
+            raise reply
+    return {topic_of(stream) for stream, reply in replies.items() if isinstance(reply, TransportError)}

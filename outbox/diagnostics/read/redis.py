@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from outbox.diagnostics.connections import Site, unnamed_streams
-from outbox.diagnostics.facts import LossFacts, OutboxFacts, ReplayFacts, ReportFacts, States, StreamFacts
+from outbox.diagnostics.facts import LossFacts, OutboxFacts, Replays, ReportFacts, States, StreamFacts
 from outbox.diagnostics.read.ledger import leftover_consumers
 from outbox.envelope import is_queue
 from outbox.errors import AccessDenied, StreamUnusable, TransportError, WrongKeyType
@@ -17,13 +17,10 @@ from outbox.transport.capabilities import capabilities_of
 from outbox.transport.losses import LossRecord
 from outbox.transport.naming import first_streams
 from outbox.transport.reports import ConsumerStatus
-from outbox.transport.types import or_raise
 from outbox.transport.workers import WorkerReport
 
 T = TypeVar("T")
 
-#: Counting limit for a replay stream's unread entries.
-_REPLAY_COUNT_LIMIT: Final = 10_000
 #: Placeholder for a stream that was not inspected.
 _NOT_INSPECTED: Final = StreamState(0, 0, 0, [])
 
@@ -104,7 +101,10 @@ def count_checkpoint_workers(transport: Router, consumers: Iterable[ConsumerStat
 
 
 def read_published_topics(transport: Router, topics: Collection[str], identity: str) -> dict[str, bool]:
-    """See `RedisFacts.published`. A topic that the Redis user may not read counts as another outbox's."""
+    """See `RedisFacts.published`. A topic that the Redis user may not read counts as another outbox's.
+
+    After any other error it counts as this outbox's, so that its consumers' problems stay visible.
+    """
     published = {
         topic: transport.namespace.outbox not in entries
         for topic, entries in transport.streams.outboxes.read(sorted(topics)).items()
@@ -155,25 +155,8 @@ def _still_behind(transport: Router, pending: Mapping[str, int]) -> list[str]:
     return [name for name, marker in markers.items() if not isinstance(marker, Marker) or marker.seq < pending[name]]
 
 
-def read_replays(transport: Router, requests: Requests, owners: Mapping[str, str]) -> list[ReplayFacts]:
+def read_replays(transport: Router, requests: Requests, owners: Mapping[str, str]) -> Replays:
     """Inspect replay streams, given their consumers. An error leaves the counts unknown, and is not raised."""
-    markers = requests.attempt(transport.markers, sorted(owners)) or {}
-    existing = [name for name, marker in markers.items() if isinstance(marker, Marker)]
-    states = requests.attempt(transport.look, existing) or {}
-    return [
-        requests.attempt(_read_replay, transport, stream, name, states) or ReplayFacts(stream, name)
-        for stream, name in sorted(owners.items())
-    ]
-
-
-def _read_replay(transport: Router, stream: str, name: str, states: States) -> ReplayFacts:
-    state = or_raise(states.get(stream, _NOT_INSPECTED))
-    group = next((group for group in state.groups if group.name == name), None)
-    undelivered: int | None = 0
-    if group is None:
-        undelivered = state.length
-    elif group.delivered is None:
-        undelivered = None
-    elif group.undelivered:  # the rest of the current replay step, plus all later steps
-        undelivered = group.undelivered + len(transport.ids_after(stream, group.delivered + 1, _REPLAY_COUNT_LIMIT))
-    return ReplayFacts(stream, name, state.length, undelivered, group)
+    groups = {stream: [name] for stream, name in owners.items()}
+    backlogs = requests.attempt(transport.streams.backlogs, groups) or {}
+    return {(stream, name): backlogs.get(stream) for stream, name in sorted(owners.items())}

@@ -79,7 +79,7 @@ def _read_redis(
         error=str(requests.error) if requests.error else None,
         memory_share=memory_share,
         retention_seconds=retention_seconds,
-        stale=refusal or _stale_reason(outbox, streams),
+        stale=refusal or _read_stale_reason(site, outbox, streams),
         streams=streams,
         reports=reports,
         checkpoint_workers=workers or {},
@@ -98,5 +98,9 @@ def _read_refusal(site: Site) -> str | None:
     return candidate.refusal(site.transport) if candidate else None
 
 
-def _stale_reason(outbox: OutboxFacts, streams: Sequence[StreamFacts]) -> str | None:
-    return stale_reason({each.head.stream: each.marker for each in streams}, outbox.epoch or 0)
+def _read_stale_reason(site: Site, outbox: OutboxFacts, streams: Sequence[StreamFacts]) -> str | None:
+    markers = {each.head.stream: each.marker for each in streams}
+    if site.store is None or stale_reason(markers, outbox.epoch or 0) is None:
+        return None
+    with site.timeout():  # a relay of this database may have begun that epoch since the outbox was read
+        return stale_reason(markers, site.store.epochs.current(site.connection))

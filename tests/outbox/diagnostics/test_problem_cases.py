@@ -38,6 +38,7 @@ from tests.outbox.diagnostics.sites import (
 )
 
 DENIED = AccessDenied("no permission", "NOPERM")
+UNREADABLE = ForeignFacts(streams={TOPIC: DENIED}, unreadable={TOPIC})
 DAY = 86_400
 SILENT = {"reported_seconds": 61.0}
 LEFT = {"topics": ["clicks"]}
@@ -130,11 +131,11 @@ CASES = {
     "stream-unusable": {
         "own stream": (producer(marker=DENIED), "error"),
         "foreign stream, which is not called lost": (
-            subscriber(ledger=tables(sources=[f"{TOPIC}:outbox=eu"]), foreign=ForeignFacts(streams={TOPIC: DENIED})),
+            subscriber(ledger=tables(sources=[f"{TOPIC}:outbox=eu"]), foreign=UNREADABLE),
             "error",
         ),
         "foreign stream of a producer": (
-            with_outbox(subscriber(foreign=ForeignFacts(streams={TOPIC: DENIED}))),
+            with_outbox(subscriber(foreign=UNREADABLE)),
             "warning",
         ),
         "Redis is down": (unavailable(), None, {"redis-unavailable": "error"}),
@@ -157,6 +158,11 @@ CASES = {
         "another cause": (reporting(failures=failures("dead")), None, {"dead-letters": "warning"}),
     },
     "redis-data-lost": {
+        "stream on a cluster node that is down": (subscriber(foreign=ForeignFacts(unreadable={TOPIC})), None),
+        "lost stream of a consumer that has moved": (
+            subscriber(reports=replace(reports(report()), leftovers={NAME}), foreign=ForeignFacts()),
+            None,
+        ),
         "complete recovery": (lost(), None),
         "unfinished recovery": (lost(2 * DAY, behind=[TOPIC]), "error"),
         "incomplete for less than a day": (lost(DAY - 1, incomplete=[TOPIC]), "error"),

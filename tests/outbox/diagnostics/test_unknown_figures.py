@@ -7,10 +7,11 @@ import pytest
 from consumer.dashboard import summary
 from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, status_lines
 from outbox.diagnostics import rates
-from outbox.diagnostics.facts import ForeignFacts
+from outbox.diagnostics.facts import ForeignFacts, LedgerFacts
 from outbox.diagnostics.judge.consumers import Failures, consumer_statuses
 from outbox.diagnostics.judge.queues import queue_status
 from outbox.diagnostics.judge.states import consumer_states
+from outbox.errors import NodeUnavailable
 from outbox.transport import QueueState, StreamState
 from tests.outbox.diagnostics.sites import (
     NAME,
@@ -27,6 +28,7 @@ from tests.outbox.diagnostics.sites import (
 
 NO_JOBS = QueueState("mail", {"ready": 0, "running": 0, "delayed": 0}, 0, None, None, NAME, {"normal": 0})
 DOWN = unavailable()
+EARLIER_OWNER = LedgerFacts(dead={(QUEUE, "former"): 5}, waiting={})
 
 
 def foreign_queue(sources):
@@ -43,6 +45,7 @@ CASES = {
     "lost foreign stream": (emptied(subscriber()), None, 0),
     "queue": (producer(QUEUE, queues=[NO_JOBS]), 0, 0),
     "lost queue": (producer(QUEUE, marker=None, queues=[NO_JOBS]), None, 0),
+    "queue on a cluster node that is down": (producer(QUEUE, marker=NodeUnavailable("down", "CLUSTERDOWN")), None, 0),
     "queue without an outbox": (foreign_queue([]), 0, 0),
     "lost foreign queue": (foreign_queue([QUEUE]), None, 0),
 }
@@ -65,9 +68,10 @@ def test_every_view_agrees(facts, backlog, dead):
         (producer(QUEUE), True, ("0", "0", "0", "0")),
         (producer(QUEUE, reports=reports(), ledger=tables(QUEUE)), True, ("0", "0", "0", "0")),
         (producer(QUEUE, reports=reports()), True, ("0", "0", "?", "?")),
+        (producer(QUEUE, reports=reports(), ledger=EARLIER_OWNER), True, ("0", "0", "?", "5")),
         (producer(QUEUE), False, ("0+", "0+", "0", "0")),
     ],
-    ids=["report", "tables", "neither", "lost"],
+    ids=["report", "tables", "neither", "earlier owner", "lost"],
 )
 def test_queue_table(facts, is_whole, expected):
     status = queue_status(NO_JOBS, NAME, Failures.of(facts, consumer_statuses(facts)), is_whole=is_whole)
