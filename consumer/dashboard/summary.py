@@ -13,7 +13,7 @@ from outbox.diagnostics.models import QueueBacklog
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
-from outbox.text.counts import format_count
+from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
 
@@ -265,8 +265,11 @@ def _consumers_stage(status: Status, rate: float | None) -> Stage:
     caption = f"{_list_counts({'event': count - jobs, 'job': jobs})}, oldest {age}"
     if status.redis_error and not count:
         return Stage("consumers", None, "unknown: Redis is unavailable", rate)
-    if not count and any(each.backlog is None for each in consumer_states(status)):
-        return Stage("consumers", None, "unknown: Redis lacks a stream, or it cannot be read", rate)
+    counts = [each.backlog for each in consumer_states(status)]
+    if not status.redis_error and any(each is None or isinstance(each, LowerBound) for each in counts):
+        if not count:
+            return Stage("consumers", None, "unknown: Redis lacks a stream, or it cannot be read", rate)
+        count = LowerBound(count)
     return Stage("consumers", count, caption if count else "no backlog", rate)
 
 

@@ -189,6 +189,8 @@ def _cells(
 ) -> list[str]:
     entries = None if stream.error else stream.entries
     shared = [format_number(stream.unpublished), format_number(entries)]
+    if group is None and stream.error:
+        return [stream.stream, *["?"] * 8, *shared]
     if group is None:
         return [stream.stream, "no consumer", *["-"] * 7, *shared]
     rate = last.rates.applied.get((stream.stream, group.name)) if last.rates else None

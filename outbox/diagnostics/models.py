@@ -239,12 +239,14 @@ class Status:
         return sum(count for count, _ in self.unsealed.values()) + sum(each.unpublished or 0 for each in self.streams)
 
     def is_backlog_unknown(self, name: str) -> bool:
-        """Return whether a consumer's backlog may be larger than the streams show, because Redis cannot be read."""
+        """Return whether a consumer's backlog may be larger than the streams show."""
         # The outbox can count the backlog of its own topics, but not jobs that were enqueued directly.
         in_redis_only = [each for each in self.streams if each.is_foreign or is_queue(each.stream)]
-        unreadable = {topic_of(each.stream) for each in in_redis_only if each.error}
-        reads_one = any(each.name == name and unreadable.intersection(each.topics) for each in self.consumers)
-        return bool(self.redis_error) or reads_one
+        unknown = {topic_of(each.stream) for each in in_redis_only if each.error}
+        consumer = next((each for each in self.consumers if each.name == name), ConsumerStatus(name, []))
+        if consumer.reported_seconds is None:  # Redis may have lost the topics' first events with the report
+            unknown.update(self.unknown_topics)
+        return bool(self.redis_error) or not unknown.isdisjoint(consumer.topics)
 
 
 @dataclass(frozen=True, slots=True)

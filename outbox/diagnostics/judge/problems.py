@@ -223,7 +223,7 @@ def unknown_topic(consumer: str, topic: str, existing: Iterable[str], *, has_out
         f"consumer {consumer} reads {_source(topic)}, {fact}",
         f"{suggest_topic(topic, existing)}If the name is wrong, correct it and restart the consumer. A producer in "
         "another database needs a relay on its own database, with the same REDIS_URL and OUTBOX_KEY_PREFIX. "
-        "If the producer has not recorded an event yet, no action is needed.",
+        "If the producer has not recorded an event yet, its first one ends this warning.",
     ).about(consumer, [topic])
 
 
@@ -450,6 +450,7 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     status = found.status
     remedies = _GroupRemedies(status, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
+    foreign = {topic_of(stream.stream) for stream in status.streams if stream.is_foreign}
     for consumer in status.consumers:
         if consumer.schedules:  # ticks bypass the outbox
             continue
@@ -459,7 +460,7 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
             if not _is_remote(status, consumer):
                 forget = f" Then run `consumer forget {consumer.name}` once it has been stopped for an hour."
                 yield replace(finding, do=remedies.remedy(consumer.name, topic, finding.do, forget))
-            elif suggestion := suggest_topic(topic, existing):  # otherwise it waits for another producer
+            elif suggestion := suggest_topic(topic, existing - foreign):  # otherwise it waits for another producer
                 yield replace(finding, do=f"{suggestion}If so, tell the team that runs the consumer.")
 
 

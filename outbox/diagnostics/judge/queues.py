@@ -22,10 +22,13 @@ def queue_backlog(state: QueueState, now: float, *, is_whole: bool) -> QueueBack
 
 
 def queue_backlogs(facts: Facts) -> Iterator[QueueBacklog]:
-    """Yield the unfinished jobs of the queues in the outbox's namespace."""
+    """Yield the unfinished jobs of the queues in the outbox's namespace, except those known to be another team's."""
     lost = {each.head.stream for each in facts.redis.streams if each.published is None}
+    own = facts.outbox.topics.union(*(each.topics for each in facts.ledger.consumers.values()))
     for state in facts.redis.queues or ():
         topic = QUEUE_PREFIX + state.queue
+        if topic not in own and facts.redis.published.get(topic):
+            continue
         busy = [worker for worker in facts.redis.reports.workers if worker.running and topic in worker.topics]
         current = state
         if state.group is None and busy:  # Redis has lost the queue, and its workers reopen it only after their calls
@@ -58,7 +61,7 @@ def queue_status(state: QueueState, consumer: str | None, failures: Failures, *,
         orphaned=state.orphaned,
         waiting=waiting,
         dead=dead,
-        kept={status: count for status, count in state.counts.items() if status not in _UNFINISHED},
+        kept={status: count for status, count in counts.items() if status not in _UNFINISHED},
     )
 
 

@@ -184,6 +184,8 @@ class _Observation:
     def state(self) -> ConsumerState:
         read = [each for each in self.backlogs if not self._is_unsubscribed(each)]
         count, lag = sum(each.count for each in read), max((each.seconds for each in read), default=0.0)
+        if self.unknown_backlog and not self.is_redis_unavailable:  # without Redis, the outbox's count may be too high
+            count = LowerBound(count)
         noun = "job" if any(is_queue(each.stream) for each in read) else "event"
         backlog = f"{format_count(count, f'unprocessed {noun}')}, oldest {format_duration(lag)}"
         state, clause = self._classify(backlog if count else self.unknown_backlog or "no backlog", lag)

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from consumer.dashboard import summary
+from outbox.cli import top_screen
 from outbox.cli.status_text import QUEUE_COLUMNS, queue_cells, status_lines
 from outbox.diagnostics import rates
 from outbox.diagnostics.facts import ForeignFacts, LedgerFacts
@@ -13,9 +14,12 @@ from outbox.diagnostics.judge.queues import queue_status
 from outbox.diagnostics.judge.states import consumer_states
 from outbox.errors import NodeUnavailable
 from outbox.transport import QueueState, StreamState
+from outbox.transport.stream.backlogs import GroupBacklog, StreamBacklog
 from tests.outbox.diagnostics.sites import (
+    MARKER,
     NAME,
     QUEUE,
+    TOPIC,
     emptied,
     overview,
     producer,
@@ -43,6 +47,8 @@ CASES = {
     "no report": (producer(reports=reports()), 0, None),
     "Redis is down": (DOWN, None, None),
     "lost foreign stream": (emptied(subscriber()), None, 0),
+    "lost stream that was never read": (emptied(subscriber(ledger=tables())), None, 0),
+    "stream that awaits its first event": (emptied(subscriber(ledger=tables()), is_running=True), 0, 0),
     "queue": (producer(QUEUE, queues=[NO_JOBS]), 0, 0),
     "lost queue": (producer(QUEUE, marker=None, queues=[NO_JOBS]), None, 0),
     "queue on a cluster node that is down": (producer(QUEUE, marker=NodeUnavailable("down", "CLUSTERDOWN")), None, 0),
@@ -85,3 +91,15 @@ def test_rates(facts, expected, monkeypatch):
     before = replace(rates.take_snapshot(None), at=-1.0)
     measured = rates.take_snapshot(None, before=before).rates
     assert (measured.published, measured.applied_by(), measured.applied_by(NAME)) == (expected,) * 3
+
+
+def test_backlog_of_which_one_outbox_is_lost_is_a_lower_bound():
+    stream = StreamBacklog(2, 2, MARKER, [GroupBacklog(NAME, True, 0, None, 2, 1.0, 1.0)])
+    ledger = tables(sources=[TOPIC, f"{TOPIC}:outbox=eu"])
+    found = overview(subscriber(ledger=ledger, foreign=ForeignFacts({TOPIC}, {TOPIC: stream})))
+    snapshot = rates.StatusSnapshot(0, found, None)
+    [state] = consumer_states(found.status)
+    assert state.detail.startswith("2+ unprocessed events")
+    assert [f"{each.count:,}" for each in summary.stages(snapshot) if each.name == "consumers"] == ["2+"]
+    table = top_screen._streams(snapshot, {NAME: state.state}, 200, 10)
+    assert [[cell.plain for cell in table.columns[number].cells] for number in (1, 4)] == [[NAME, "?"], ["2", "?"]]
