@@ -19,13 +19,14 @@ from tests.support.dashboard import TOKEN
 from tests.support.probing import refusing_port
 
 PHONE, DESKTOP = {"width": 360, "height": 740}, {"width": 1120, "height": 760}
+#: In order of preference. The headless shell renders pages as Chromium does, without the cost of its user interface.
+_PROGRAMS = ("chromium-headless-shell", "chromium", "google-chrome")
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    program = (
-        shutil.which("chromium") or shutil.which("google-chrome") or missing("no Chromium: apt-get install chromium")
-    )
+    installed = filter(None, map(shutil.which, _PROGRAMS))
+    program = next(installed, None) or missing("no Chromium: apt-get install chromium-headless-shell")
     with sync_playwright() as playwright:
         chromium = playwright.chromium.launch(executable_path=program)
         yield chromium

@@ -1,10 +1,11 @@
-"""A pytest plugin that lists the quick tests that exceed their CPU budget.
+"""A pytest plugin that lists the quick tests that exceed their CPU budget and, on request, the costliest test files.
 
 It fails no test, because CPU time depends on the machine.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 import pytest
@@ -19,6 +20,7 @@ _LISTED = 20
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cpu-budget", type=float, default=BUDGET_SECONDS, help="CPU seconds allowed per quick test")
+    parser.addoption("--costliest-files", type=int, default=0, metavar="N", help="list the N costliest test files")
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +32,12 @@ def _measure_cpu(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    budget = config.getoption("cpu_budget")
+    _list_tests_over_budget(terminalreporter, config.getoption("cpu_budget"))
+    if number := config.getoption("costliest_files"):
+        _list_costliest_files(terminalreporter, number)
+
+
+def _list_tests_over_budget(terminalreporter: pytest.TerminalReporter, budget: float) -> None:
     over = []
     for report in terminalreporter.getreports(""):  # the successful setups and teardowns
         seconds = dict(report.user_properties).get(_PROPERTY, 0)
@@ -41,3 +48,19 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         for seconds, test in sorted(over, reverse=True)[:_LISTED]:
             terminalreporter.write_line(f"{seconds:.2f} s {test}")
         terminalreporter.write_line("Make them cheaper or, as a last resort, mark them `long`.")
+
+
+def _list_costliest_files(terminalreporter: pytest.TerminalReporter, number: int) -> None:
+    """Rank by duration, which unlike the CPU time includes shared fixtures and processes that outlive a test."""
+    durations: Counter[str] = Counter()
+    cpu_times: Counter[str] = Counter()
+    for outcome in ("", "passed", "failed", "error", "skipped", "xfailed", "xpassed"):
+        for report in terminalreporter.getreports(outcome):
+            if isinstance(report, pytest.TestReport):  # not a collection error
+                durations[report.fspath] += report.duration
+                if report.when == "teardown":
+                    cpu_times[report.fspath] += dict(report.user_properties).get(_PROPERTY, 0)
+    terminalreporter.section("costliest test files")
+    terminalreporter.write_line("duration  CPU time  file")
+    for file, seconds in durations.most_common(number):
+        terminalreporter.write_line(f"{seconds:6.1f} s  {cpu_times[file]:6.1f} s  {file}")

@@ -1,6 +1,7 @@
-"""The report of quick tests that exceed their CPU budget."""
+"""The reports of what tests cost."""
 
 import re
+from xml.etree import ElementTree
 
 import pytest
 
@@ -40,3 +41,16 @@ def test_only_unmarked_tests_that_use_the_cpu_are_listed(tmp_path):
         "test_computes",
         "test_starts_a_process",
     }
+
+
+@pytest.mark.long
+def test_costs_are_stored_by_test_and_listed_by_file(tmp_path):
+    options = ["-p", "tests.support.cpu_budget", "--costliest-files=1", f"--junitxml={tmp_path / 'junit.xml'}"]
+    status, output = run_pytest(tmp_path, *options, files={"test_it.py": TESTS}, forked=True)
+    assert status == 0, output
+    [(duration, cpu_time)] = re.findall(r"^ *([\d.]+) s +([\d.]+) s  test_it.py$", output, re.MULTILINE)
+    stored = ElementTree.parse(tmp_path / "junit.xml")
+    durations = [float(test.get("time")) for test in stored.iter("testcase")]
+    cpu_times = [float(each.get("value")) for each in stored.iterfind(".//property[@name='cpu_seconds']")]
+    assert len(durations) == len(cpu_times) == 4
+    assert (float(duration), float(cpu_time)) == pytest.approx((sum(durations), sum(cpu_times)), abs=0.1)
