@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.django_project import DjangoProject
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("django-addons")]  # start each site only once
 
 MODELS = """
 from contextlib import contextmanager, nullcontext

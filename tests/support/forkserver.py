@@ -269,18 +269,38 @@ class _Ending:
                 os._exit(self.code)
 
 
+def _build_parsers() -> None:
+    """Build the parsers of both programs once, which otherwise takes half the CPU time of a short command."""
+    import typer.main
+
+    import consumer.cli
+    import outbox.cli
+    from outbox.cli.commands import unwrap_help
+
+    build = typer.main.get_command
+    parsers = {}
+    for application in outbox.cli.app, consumer.cli.app:
+        unwrap_help(application)
+        parsers[application] = build(application)
+    typer.main.get_command = lambda application: parsers.get(application) or build(application)
+
+
 def main() -> None:
     """Import the packages, then serve requests."""
     descriptor, *preload = sys.argv[1:]
     ending = _Ending()
     atexit.register(ending.skip_teardown)  # before the imports, so that it runs after every other exit function
+    gc.disable()  # the imports leave little garbage
     for module in _PRELOADED:
         with suppress(ModuleNotFoundError):  # earlier releases lack some
             importlib.import_module(module)
     for module in preload:
         importlib.import_module(module)
+    if Path.cwd() == ROOT:  # not for an earlier release, whose modules differ
+        _build_parsers()
     gc.collect()
     gc.freeze()  # otherwise a child's garbage collector would copy the shared pages
+    gc.enable()
     request = _serve(socket.socket(fileno=int(descriptor)))
     if request["fork_commands"] and (requests := _fork_own_server()):
         request = _serve(requests)
