@@ -20,6 +20,7 @@ from outbox.logs import JsonFormatter, TextFormatter
 from pytest_outbox import missing, new_database, started
 from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
+from tests.support.children import reap_zombies
 from tests.support.shards import Shards
 from tests.support.shared_database import SharedDatabases
 from tests.support.versions import MATRIX_POSTGRES, MATRIX_REDIS
@@ -47,6 +48,17 @@ def _logging() -> Iterator[None]:
     for handler in list(logging.root.handlers):
         if isinstance(handler.formatter, JsonFormatter | TextFormatter):
             logging.root.removeHandler(handler)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _reap_orphans() -> Iterator[None]:
+    """Once this process has a fork server, it adopts the descendants of every command that a test kills.
+
+    Their zombies would slow down each later test, whose CPU time is read from all children. They are reaped only after
+    the module, because until then its fixtures may need an exit status.
+    """
+    yield
+    reap_zombies()
 
 
 @pytest.fixture(scope="session")

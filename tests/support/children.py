@@ -19,6 +19,13 @@ def children() -> list[psutil.Process]:
     return found
 
 
+def reap_zombies() -> None:
+    """Wait for every child that has exited. A `subprocess.Popen` of such a child can no longer get its exit status."""
+    with suppress(ChildProcessError):  # there are no children
+        while os.waitpid(-1, os.WNOHANG) != (0, 0):
+            pass
+
+
 def command_line(process: psutil.Process) -> list[str]:
     """Return the words of a process's command. A forked command has them all in its first argument."""
     return " ".join(process.cmdline()).split()
