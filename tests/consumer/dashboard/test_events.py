@@ -98,7 +98,9 @@ def test_outcomes_come_from_further_databases(harness: RelayHarness, empty_datab
     assert [state for state, _ in outcomes(page)[event_id]] == ["wrong", "done"]
     assert ("unknown recipient" in page, "incomplete" in page) == (True, False)
     page = dashboard(harness).get("/event?id=123").text
-    assert [text for _, text in outcomes(page)[event_id]] == ["dead-lettered by mailer (Reject)", "applied by wallet"]
+    reported, read = (text for _, text in outcomes(page)[event_id])
+    assert reported.startswith("dead-lettered by mailer (Reject), as a worker last reported ")
+    assert read == "applied by wallet"
     assert ("unknown recipient" in page, "incomplete" in page) == (False, False)
 
 
