@@ -18,6 +18,7 @@ import pytest
 from outbox.embedded import PostgresServer, ValkeyServer, redis_servers
 from outbox.logs import JsonFormatter, TextFormatter
 from pytest_outbox import missing, new_database, started
+from tests.support import loop_clock
 from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
 from tests.support.children import reap_zombies
@@ -35,6 +36,20 @@ _HINTS = {
 #: These add no coverage of the Redis client: memory uses none, and the servers receive the same commands as Valkey.
 _OTHER_BACKENDS = {"memory", "redis7", "redis8"}
 _LONG_TIMEOUT_SECONDS = 600  # only detects hangs: a busy machine can be ten times slower than an idle one
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _installed_loop_clock() -> Iterator[None]:
+    with loop_clock.installed():
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _loop_clock(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give each test its own clock for the relays and workers that it steps."""
+    loop_clock.reset(stops_for_loops=request.node.nodeid.startswith(loop_clock.STOPPED_IN))
+    yield
+    loop_clock.reset()
 
 
 @pytest.fixture(autouse=True)

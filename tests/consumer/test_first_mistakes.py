@@ -12,8 +12,8 @@ from consumer.testing import Rehearsal
 from outbox import Event
 from outbox.cli import app as outbox_app
 from outbox.postgres import schema as schemas
+from tests.support import loop_clock
 from tests.support.cached_cli import invoke
-from tests.support.clocks import advance_clock
 from tests.support.shared_topics import SharedTopics
 
 store = Consumer("store", topics=["orders", "invoces", "wallets"], start="earliest")
@@ -66,7 +66,7 @@ def test_worker_names_each_mistake(site, caplog):
     events = [("invoices", "issued"), ("orders", "order.placed"), ("orders", "shipped"), ("orders", "unrelated")]
     site.record(None, *(Event(topic=topic, type=type, payload={}) for topic, type in events))
     site.run(lambda: len(site.sql(None, "SELECT FROM message_failures")) == 3)
-    advance_clock(site._running[-1], 30)
+    loop_clock.advance(30)
     site.run(lambda: logged(caplog, "topic_unpublished"))
     misspelt, unknown = logged(caplog, "topic_unpublished")
     assert ("Did you mean invoices?" in misspelt, "Did you mean" in unknown) == (True, False)

@@ -115,7 +115,7 @@ GUARDS = {
     "ignores-lane-owners": Guard(
         f"{_KEY_ORDER}/test_lanes.py",
         "test_standby_reads_nothing_until_the_lease_expires",
-        "not any(standby.run_once()",
+        "not any(run_steps(standby",
     ),
 }
 

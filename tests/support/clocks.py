@@ -1,54 +1,14 @@
-"""Simulate the passing of time: move a worker's clock forward, or the servers' timestamps into the past."""
+"""Simulate the passing of time: shift a process's wall clock, or move the servers' timestamps into the past."""
 
 from __future__ import annotations
 
 import shutil
 import subprocess
-import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from typing import Any
-from unittest import mock
 
 import psycopg
 
-from consumer.worker import Worker, maintenance, outboxes, renewal
-from consumer.worker.fetching import fetcher, reclaim, retries
-from outbox import scheduler
 from pytest_outbox import missing
-
-#: The modules that set or compare a worker's due times.
-_SCHEDULING = scheduler, fetcher, maintenance, outboxes, reclaim, renewal, retries
-
-
-@contextmanager
-def clock_ahead(seconds: float, thread_name: str) -> Iterator[None]:
-    """Move the clock of the timers forward, for the threads of that name."""
-    previous = vars(scheduler)["clock"]
-
-    class Clock:
-        @staticmethod
-        def monotonic() -> float:
-            return float(previous.monotonic() + (seconds if threading.current_thread().name == thread_name else 0))
-
-    with ExitStack() as stack:
-        for module in _SCHEDULING:
-            stack.enter_context(mock.patch.object(module, "clock", Clock))
-        yield
-
-
-def advance_clock(worker: Worker, seconds: float) -> None:
-    """Let time pass for the later `run_once` calls of one worker.
-
-    Other workers and relays keep their time. So do this worker's renewal threads, which are delayed by `seconds`.
-    """
-    run_once = worker.run_once
-
-    def run_later() -> Any:
-        with clock_ahead(seconds, threading.current_thread().name):
-            return run_once()
-
-    worker.run_once = run_later  # type: ignore[method-assign]  # only this instance moves
 
 
 def skewed_clock(offset: str) -> dict[str, str]:

@@ -34,7 +34,6 @@ def relay(harness: RelayHarness, **options: Any) -> None:
     created = harness.relay(**({"trim_seconds": 0.001, "check_seconds": 0.001} | options))
     for _ in range(2):
         drain(created)
-        time.sleep(0.002)
     created.close()
 
 

@@ -31,6 +31,7 @@ from outbox.relay import Counts, Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamTransport
 from tests.proof import history
+from tests.support import loop_clock
 from tests.support.forkserver import ROOT, Child
 
 TOPIC = "accounts"
@@ -282,9 +283,13 @@ class QueueBench(RelayHarness):
 
 
 def drain(relay: Relay) -> Counts:
-    """Run iterations until one is idle, and return the totals."""
+    """Run iterations until one is idle, and return the totals.
+
+    Each begins 2 ms after the last, so that tasks with an interval of 1 ms run every time and the others rarely do.
+    """
     total = Counts()
     while True:
+        loop_clock.advance(0.002)
         counts = relay.run_once()
         for name in ("sealed", "published", "repaired"):
             setattr(total, name, getattr(total, name) + getattr(counts, name))

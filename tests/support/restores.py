@@ -9,7 +9,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Job, record
 from outbox.errors import StaleConsumer
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
@@ -90,6 +90,7 @@ class Scene:
             self.ids += [str(job.id) for job in jobs]
         else:
             self.ids += self.outbox.write(number)
+        loop_clock.advance(0.01)  # the relay's checks are due
         drain(self.relay)
 
     def apply(self, worker, number, database=None):
@@ -120,7 +121,7 @@ class Scene:
 
 def check(worker, takeover_seconds=TAKEOVER):
     """Run the periodic check now, including the update of the positions."""
-    advance_clock(worker, takeover_seconds)
+    loop_clock.advance(takeover_seconds)
     return worker.run_once()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from consumer import Consumer, Order, Retry
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
 from tests.support.restores import TAKEOVER, Database
 from tests.support.waiting import eventually
@@ -101,7 +101,7 @@ class Shards:
         self.run(worker, until=lambda: all(each.one(known) and not each.unacknowledged() for each in running))
 
     def later(self, worker, seconds):
-        advance_clock(worker, seconds)
+        loop_clock.advance(seconds)
         worker.run_once()
 
     def flush(self):

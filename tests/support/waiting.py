@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 import psycopg
 
+from tests.support import loop_clock
+
 _T = TypeVar("_T")
 
 
@@ -22,6 +24,8 @@ def eventually(
 ) -> _T:
     """Call `condition` until its value is true, and return that value.
 
+    After each unsuccessful call that steps a relay or a worker, a stopped clock advances by `loop_clock.STEP_SECONDS`.
+
     Args:
         ignoring: errors that count as "not yet", such as those of a restarting server.
         poll_seconds: the pause between calls. Increase it for an expensive condition.
@@ -33,6 +37,7 @@ def eventually(
     while True:
         expired = time.monotonic() > deadline  # read first, so the condition is checked once after the deadline
         error: Exception | None = None
+        steps = loop_clock.steps()
         try:
             if value := condition():
                 return value
@@ -43,7 +48,18 @@ def eventually(
         if expired:
             name = message or getattr(condition, "__name__", "the condition")
             raise AssertionError(f"not within {timeout_seconds} s: {name}; last seen: {last}") from error
+        if loop_clock.steps() > steps and loop_clock.is_stopped():
+            loop_clock.advance(loop_clock.STEP_SECONDS)
         time.sleep(poll_seconds)
+
+
+def run_steps(loop: Any, number: int) -> list[Any]:
+    """Step a relay or a worker, with `loop_clock.STEP_SECONDS` before each step, and return the results."""
+    results = []
+    for _ in range(number):
+        loop_clock.advance(loop_clock.STEP_SECONDS)
+        results.append(loop.run_once())
+    return results
 
 
 def flush_statistics(connection: psycopg.Connection[Any]) -> None:

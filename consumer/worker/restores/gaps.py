@@ -78,7 +78,7 @@ def _first_batch(context: WorkerContext, stream: str) -> tuple[int | None, int]:
 
 @dataclass(slots=True)
 class _Request:
-    seen_at: float = field(default_factory=clock.monotonic)
+    seen_at: float
     resend: Timer = field(default_factory=Timer)
     lock_timeouts: int = 0
 
@@ -203,7 +203,7 @@ class GapTracker:
     def _step(self, connection: Connection, channel: BackfillChannel, gap: Gap) -> tuple[float, bool]:
         """Apply the reply or send the request. Return the next poll delay, and whether a relay seems to be serving."""
         name = self._consumer.name
-        request = self._requests.setdefault(gap.request, _Request())
+        request = self._requests.setdefault(gap.request, _Request(clock.monotonic()))
         waited = clock.monotonic() - request.seen_at
         delay = min(max(waited * _POLL_FRACTION, _BUSY_SECONDS), _IDLE_SECONDS)
         reply = channel.reply_to(name, gap.stream, gap.request)

@@ -6,7 +6,6 @@ import json
 import re
 import sys
 import threading
-import time
 import uuid
 from datetime import datetime, timedelta
 from unittest.mock import Mock
@@ -23,6 +22,7 @@ from outbox.cli import app as outbox_app
 from outbox.cli import main as outbox_main
 from outbox.errors import AccessDenied
 from outbox.transport import ListTransport
+from tests.support import loop_clock
 from tests.support.job_commands import JobCommands, drain_queue, mailer
 from tests.support.waiting import eventually
 
@@ -80,7 +80,7 @@ def test_a_queue_ownership_conflict_is_logged_once(
     other = jobs.worker(mailer("other", queues=["mail", "letters"]))
     for _ in range(5):
         other.run_once()
-        time.sleep(0.03)  # longer than check_seconds
+        loop_clock.advance(0.03)  # longer than check_seconds
     output = [each.getMessage() for each in caplog.records if getattr(each, "action", "") == "stream_failed"]
     assert len(output) == 1, output
     assert "outbox drop-group mailer" in output[0]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -17,6 +16,7 @@ from consumer.dashboard.charts import bar_chart
 from consumer.ledger.pauses import list_pauses
 from outbox import Event, record
 from tests.consumer.dashboard import example
+from tests.support import loop_clock
 from tests.support.dashboard import UNSAFE_TEXT, client, csrf_field, log_in
 
 
@@ -137,8 +137,8 @@ def test_skipping_a_missing_version_applies_the_later_ones_in_order(database_url
 
 
 @pytest.mark.long
-def test_pause_refreshes_the_cached_status(database_url, dead_letters, monkeypatch):
-    monkeypatch.setattr("outbox.diagnostics.cache.clock", SimpleNamespace(monotonic=lambda: 0.0))  # nothing expires
+def test_pause_refreshes_the_cached_status(database_url, dead_letters):
+    loop_clock.stop("outbox.diagnostics.cache")  # nothing expires
     snapshots = mock.Mock(side_effect=example.snapshot)
     browser = log_in(client(database_url, sources=replace(example.SOURCES, snapshot=snapshots)))
     form = csrf_field(browser.get("/consumers/")) | {"name": "wallet"}

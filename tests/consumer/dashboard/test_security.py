@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-from types import SimpleNamespace
 
 import pytest
 
 from consumer.dashboard.login import LoginRateLimiter
+from tests.support import loop_clock
 from tests.support.dashboard import (
     ACTION_PATHS,
     TOKEN,
@@ -85,14 +85,13 @@ def test_rate_limit_blocks_even_the_correct_token() -> None:
     assert elsewhere.status_code == 303
 
 
-def test_rate_limiter_expires_failures_and_bounds_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 0.0
-    monkeypatch.setattr("consumer.dashboard.login.clock", SimpleNamespace(monotonic=lambda: now))
+def test_rate_limiter_expires_failures_and_bounds_addresses() -> None:
+    loop_clock.stop("consumer.dashboard.login")
     limiter = LoginRateLimiter(max_failures=1, window_seconds=60, max_addresses=2)
     for address in ("a", "b", "c"):
         limiter.record_failure(address)
     assert [limiter.wait_seconds(address) > 0 for address in ("a", "b", "c")] == [False, True, True]
-    now = 61.0
+    loop_clock.advance(61)
     assert limiter.wait_seconds("c") == 0
 
 

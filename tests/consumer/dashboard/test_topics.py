@@ -20,7 +20,7 @@ from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, 
 from tests.consumer.dashboard.example import group
 from tests.consumer.dashboard.test_overview import dashboard
 from tests.outbox.operations.status import command
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.dashboard import UNSAFE_TEXT, client, log_in
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -200,7 +200,7 @@ def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, sto
 
     def has_failures(waiting, dead):
         relay.run_once()
-        advance_clock(worker, 5)
+        loop_clock.advance(5)
         worker.run_once()
         [state] = consumer_states(status(harness.settings()))
         return (state.waiting, state.dead) == (waiting, dead)

@@ -17,7 +17,7 @@ from consumer.worker import Worker
 from consumer.worker.maintenance import INTERVAL_SECONDS
 from outbox.postgres import connections
 from outbox.store import Store
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.ledger_retention import (
     DAY,
     aged_id,
@@ -62,7 +62,7 @@ def test_dead_letters_expire_only_if_configured(harness: RelayHarness) -> None:
         operator.execute("SELECT FROM public.dead_letters WHERE stream_id = 'old' FOR UPDATE")
         worker.run_once()
     assert letters(harness) == ["old", "young", "theirs"]
-    advance_clock(worker, INTERVAL_SECONDS)
+    loop_clock.advance(INTERVAL_SECONDS)
     worker.run_once()
     assert letters(harness) == ["young", "theirs"], "cleanup runs despite a backlog"
     assert harness.effects().total() < 40

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from collections import Counter
 from typing import Any
@@ -142,7 +141,6 @@ def test_rows_are_retained_while_a_stream_cannot_be_inspected(harness: RelayHarn
 
     def oldest() -> int | None:
         for _ in range(4):
-            time.sleep(0.002)
             drain(created)
         return harness.transport().info(TOPIC).oldest
 

@@ -14,6 +14,7 @@ from consumer import Envelope, Order
 from consumer.worker import Worker
 from outbox.errors import SettingsError
 from outbox.transport import Claim, Delivery, MemoryTransport
+from tests.support import loop_clock
 from tests.support.failing_handlers import (
     APPLIED,
     RETRY,
@@ -39,11 +40,11 @@ class CallRecordingTransport(MemoryTransport):
         return found
 
     def claim(self, *arguments: Any) -> Claim:
-        time.sleep(self._scan_seconds)
+        loop_clock.advance(self._scan_seconds)
         found = super().claim(*arguments)
         if arguments[2] == TOPIC:  # not the replay stream
             self.asked.append(f"claim {len(found.deliveries)}")
-            self.scanned_at.append(time.monotonic())
+            self.scanned_at.append(loop_clock.now())
         return found
 
 
@@ -74,6 +75,7 @@ def test_pending_list_is_scanned_at_the_check_interval(database: Database, start
 @pytest.mark.long
 def test_slow_scans_are_repeated_less_often(database: Database, start: Callable[..., Worker]) -> None:
     """A 10 ms scan delays the next one by at least 500 ms instead of 20 ms. Reading continues meanwhile."""
+    loop_clock.stop()
     transport = CallRecordingTransport(scan_seconds=0.01)
     worker = start(wallet(), transport, claim_seconds=60)
     eventually(lambda: not worker.run_once() and len(transport.scanned_at) == 2)

@@ -24,8 +24,7 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from pytest_outbox import missing
-from tests.support import forkserver
-from tests.support.clocks import advance_clock
+from tests.support import forkserver, loop_clock
 from tests.support.cluster import Cluster
 from tests.support.consumer_harness import ConsumerHarness
 from tests.support.paths import ROOT
@@ -214,7 +213,7 @@ def test_inherited_worker_is_refused_and_the_parent_continues(database_url: str,
             assert in_a_child(work).startswith("SettingsError: ")
         before = sessions()
         assert in_a_child(worker.close) == "nothing"
-        advance_clock(worker, 10)  # the next iteration queries PostgreSQL
+        loop_clock.advance(10)  # the next iteration queries PostgreSQL
         worker.run_once()
         assert set() < sessions() <= before, "the parent did not have to reconnect"
 

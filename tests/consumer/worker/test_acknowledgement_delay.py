@@ -3,7 +3,6 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
@@ -18,6 +17,7 @@ from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.deliveries import FINISHED
 from outbox.postgres import schema
 from tests.consumer.processing.application import Application
+from tests.support import loop_clock
 from tests.support.bank import Bank, delivery
 from tests.support.proxy import Proxy
 from tests.support.relay_harness import RelayHarness
@@ -250,21 +250,20 @@ def test_lost_commits_run_again_and_kept_ones_do_not(service, long_delay, caplog
     assert [each.action for each in caplog.records if each.levelname == "WARNING"].count("commit_lost") == 2
 
 
-def test_interruption_lasts_one_minute(monkeypatch):
-    now = 0
-    monkeypatch.setattr("outbox.scheduler.clock", SimpleNamespace(monotonic=lambda: now))
+def test_interruption_lasts_one_minute():
+    loop_clock.stop()
     settings = ConsumerSettings(database_url="postgresql://unused/db", redis_url="redis://unused")
     delay = AcknowledgementDelay(Consumer("bank", topics=["bank"]), settings)
     delay.interrupt()
-    now += 60
+    loop_clock.advance(60)
     assert not delay.is_active, "the end of an interruption must not activate the delay"
 
     delay.activate()
     for _ in range(2):
         delay.interrupt()
-        now += 59
+        loop_clock.advance(59)
         assert not delay.is_active
-        now += 1
+        loop_clock.advance(1)
         assert delay.is_active
 
 

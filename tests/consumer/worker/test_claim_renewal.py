@@ -3,6 +3,7 @@
 import logging
 import os
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -11,7 +12,7 @@ from consumer import Consumer
 from consumer.worker.deliveries import Deliveries
 from outbox.errors import StreamUnusable, TransportUnavailable
 from outbox.transport import Claim, MemoryTransport
-from tests.support.clocks import advance_clock, clock_ahead
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, entry
 
@@ -141,9 +142,9 @@ def test_later_iterations_share_the_renewal_thread(busy, one_per_fetch):
 
 
 def test_claim_outlasts_one_missed_renewal(busy):
-    with clock_ahead(0.45 * 3600, THREAD):  # two such periods are shorter than the claim
-        busy.begin(claim_seconds=3600)
-        eventually(lambda: busy.transport.requests)
+    busy.begin(claim_seconds=3600)
+    interval = busy.worker._renewal._redis._scheduler.due_at - time.monotonic()
+    assert 0 < interval <= 0.45 * 3600  # two such periods are shorter than the claim
 
 
 def test_renewal_resumes_after_an_outage(busy, caplog):
@@ -229,7 +230,7 @@ def test_long_pending_list_is_scanned_in_pages(start, monkeypatch):
     for _ in range(4):
         worker.run_once()
     assert requests == [("a", None), ("b", None), ("a", "5-0")]
-    advance_clock(worker, 60)
+    loop_clock.advance(60)
     worker.run_once()
     assert requests[3:] == [("a", None), ("b", None)]
 

@@ -25,7 +25,7 @@ from consumer.worker import Worker
 from outbox.envelope import uuid7
 from outbox.postgres import connections
 from outbox.transport import MemoryTransport
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.failing_handlers import bad, errors, three
 from tests.support.waiting import eventually
 from tests.support.wallet import TOPIC, Database, deliveries, entry, rename, wallet
@@ -263,8 +263,8 @@ def test_locked_retries_do_not_cause_a_busy_loop(database: Database, start: Call
     with frozen(database.url) as (ledger, connection):
         ledger.versions.lock(connection, [Entity(TOPIC, "renamed at last", "A")])
         database.let_go()
-        advance_clock(worker, 60)
+        loop_clock.advance(60)
         eventually(lambda: worker.run_once() == {LOCKED: 1})
         assert [worker.run_once() for _ in range(10)] == [{}] * 10
-    advance_clock(worker, 60)
+    loop_clock.advance(60)
     eventually(lambda: worker.run_once() == {APPLIED: 1})

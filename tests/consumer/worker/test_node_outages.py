@@ -17,7 +17,7 @@ from outbox.transport import Router, streams_of
 from outbox.transport.redis.servers import Server
 from outbox.transport.reports import REPORTS_KEY
 from outbox.transport.stream.lost import LostEntries, list_key
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, ledger
 from tests.support.restores import actions, back_up_then_apply, check
@@ -191,7 +191,7 @@ def test_failed_node_logs_no_denial_and_stops_no_other_node(database_url, caplog
             stack.callback(cluster.nodes[0].resume)
         else:
             cluster.nodes[0].kill()
-        advance_clock(worker, 3)  # the checkpoints are due
+        loop_clock.advance(3)  # the checkpoints are due
         eventually(lambda: has_acknowledged(elsewhere), ignoring=(TransportError,))
         if fault == "hang":
             cluster.nodes[0].resume()

@@ -20,8 +20,8 @@ from consumer.processing.gateway import Gateway
 from consumer.processing.outcomes import APPLIED, DEAD, PARKED, RETRY
 from consumer.worker.pausing.limits import LIMITS_SECONDS
 from consumer.worker.polling import POLL_SECONDS
-from outbox import clock
 from outbox.scheduler import QUIET_SECONDS
+from tests.support import loop_clock
 from tests.support.key_order import GROUP, TOPIC, KeyScene
 
 pytestmark = pytest.mark.long
@@ -44,9 +44,8 @@ class Site(KeyScene):
 
     def __init__(self, stack, monkeypatch, *addresses):
         super().__init__(stack, *addresses, concurrency=1)
-        self.now = clock.monotonic()
         self.statements = []
-        monkeypatch.setattr(clock, "monotonic", lambda: self.now)
+        loop_clock.stop("consumer", "outbox")
         query = Gateway.query
 
         def record_query(gateway, work, *arguments, **options):
@@ -77,7 +76,7 @@ class Site(KeyScene):
 
     def step(self, worker, seconds=0.0):
         """Let time pass, and return the outcomes of one iteration."""
-        self.now += seconds
+        loop_clock.advance(seconds)
         return worker.run_once()
 
     def run(self, worker, seconds):
@@ -155,8 +154,8 @@ def test_read_ends_when_another_workers_retry_is_due(site):
     site.db.execute("UPDATE message_failures SET next_attempt_at = now() + interval '50 seconds'")
     site.step(worker, 1)
     due_at = worker._fetcher._retries._timer.due_at
-    assert site.now < due_at <= site.now + 50
-    site.now = due_at - 0.5
+    assert loop_clock.now() < due_at <= loop_clock.now() + 50
+    loop_clock.advance(due_at - 0.5 - loop_clock.now())
     assert site.read_seconds(worker) == pytest.approx(0.5)
 
 
@@ -164,7 +163,7 @@ def test_read_ends_when_another_workers_retry_is_due(site):
 def test_resting_read_lasts_as_long_as_the_settings_allow(site, check_seconds, expected):
     worker = site.start(check_seconds=check_seconds)
     site.rest(worker)
-    site.now += 1
+    loop_clock.advance(1)
     assert site.read_seconds(worker) == pytest.approx(expected)
 
 
@@ -209,7 +208,7 @@ def test_poll_precedes_the_read_and_is_repeated_only_if_out_of_date(site, waited
     def wait_for_event(*arguments):
         assert site.statements == [POLL]
         Pauses(GROUP).begin(site.db)
-        site.now += waited
+        loop_clock.advance(waited)
         return read(*arguments)
 
     site.add("a", 0)
@@ -220,9 +219,9 @@ def test_poll_precedes_the_read_and_is_repeated_only_if_out_of_date(site, waited
 
 def test_check_within_a_fetch_reads_only_the_pause(site):
     worker = site.start(Order.KEY)
-    worker._dispatcher._started = site.now
+    worker._dispatcher._started = loop_clock.now()
     Pauses(GROUP).begin(site.db)
-    site.now += 2
+    loop_clock.advance(2)
     site.statements.clear()
     with mock.patch.object(worker._dispatcher, "_sizer", mock.Mock(is_overrun=False)):
         assert worker._dispatcher._should_stop()

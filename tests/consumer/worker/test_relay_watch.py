@@ -13,7 +13,7 @@ from outbox import Event, record
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.store import Store
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 
 shop = Consumer("shop", topics=["orders"])
@@ -45,7 +45,7 @@ class WatchedOutbox:
 
     def warnings_after(self, seconds):
         for _ in range(seconds // 5):
-            advance_clock(self.worker, 5)
+            loop_clock.advance(5)
             self.worker.run_once()
         return [each.getMessage() for each in self._caplog.records if getattr(each, "action", "") == "relay_missing"]
 

@@ -17,10 +17,10 @@ from consumer import Order
 from consumer.processing.outcomes import DUPLICATE
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
-from outbox import clock
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.redis.servers import Server
 from tests.consumer.processing.application import Application
+from tests.support import loop_clock
 from tests.support.bank import Bank, delivery
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces the protocol only on Linux")
@@ -35,12 +35,11 @@ class CountedWorker:
     def __init__(self, bank, server, log_path, monkeypatch):
         self.bank = bank
         self.redis = bank.enter_context(redis.Redis.from_url(server.url))
-        self.now = clock.monotonic()
         self.version = 0
         self._redis_round_trips = 0
         self._log = bank.enter_context(log_path.open("w+"))
         self._traced = []
-        monkeypatch.setattr(clock, "monotonic", lambda: self.now)
+        loop_clock.stop("consumer", "outbox")
         monkeypatch.setattr("consumer.worker.acknowledgement_delay._DELAY_SECONDS", DELAY_SECONDS)
         run = Server.run
 
@@ -124,7 +123,7 @@ def test_lone_event_takes_one_read_and_one_transaction(counted):
 def test_acknowledgement_costs_the_same_for_any_number_of_lone_events(counted, events):
     for _ in range(events):
         counted.cost_of(1)
-    counted.now += DELAY_SECONDS
+    loop_clock.advance(DELAY_SECONDS)
     cost = counted.cost_of(0)
     assert cost["SQL round trips"] == 2  # the barrier and the checkpoint
     assert cost["Redis round trips"] == 3  # the checkpoint, XACK and the next read
@@ -152,7 +151,7 @@ def test_backlog_takes_two_round_trips_per_event(counted):
 
 @pytest.mark.long
 def test_idle_read_is_a_single_command(counted):
-    counted.now += QUIET_SECONDS + 1
+    loop_clock.advance(QUIET_SECONDS + 1)
     for _ in range(3):  # the periodic checks
         counted.cost_of(0)
     assert counted.cost_of(0) == {"Redis round trips": 1, "xreadgroup": 1}

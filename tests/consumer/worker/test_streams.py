@@ -28,6 +28,7 @@ from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import Router, StreamTransport, stream_of
+from tests.support import loop_clock
 from tests.support.catalog import existing_partitions
 from tests.support.probing import refusing_port
 from tests.support.restore import records
@@ -103,6 +104,7 @@ def test_each_group_on_a_stream_receives_every_event(site: StreamHarness) -> Non
     relay.run_once()
     assert drain(site.worker(counting("ledger")), 5) == {APPLIED: 5}
     for _ in range(3):
+        loop_clock.advance(0.002)
         relay.run_once()
         assert site.redis.xlen(site.key()) == 5
     assert drain(site.worker(counting("mailer")), 5) == {APPLIED: 5}

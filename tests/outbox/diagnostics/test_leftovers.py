@@ -20,8 +20,7 @@ from outbox.operations import detailed_overview, failure_counts, status
 from outbox.postgres import schema
 from outbox.transport import Router
 from tests.outbox.operations.status import command
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support import cached_cli, loop_clock
 from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, drain
 from tests.support.restores import TAKEOVER, check, refusal
@@ -79,7 +78,7 @@ def move(harness, start, **options):
 
     def has_dead_letters(worker, count):
         relay.run_once()
-        advance_clock(worker, 30)
+        loop_clock.advance(30)
         worker.run_once()
         return consumer_states(status(harness.settings()))[0].dead == count
 

@@ -38,8 +38,7 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support import cached_cli, loop_clock
 from tests.support.dashboard import client, empty_trace, events_by_key, log_in
 from tests.support.probing import refusing_port
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -208,7 +207,7 @@ def test_worker_reports_between_fetches_of_one_read(
     harness.write(5)
     drain(harness.relay())
     worker = start_worker(consumer)
-    advance_clock(worker, LIMITS_SECONDS)
+    loop_clock.advance(LIMITS_SECONDS)
     assert worker.run_once().total() == 1
     report = harness.redis.hget(harness.prefix + REPORTS_KEY, "wallet").partition(b" ")[2]
     assert [(each["cause"], each["count"]) for each in json.loads(report)["failures"]] == [("TimeoutError", 1)]

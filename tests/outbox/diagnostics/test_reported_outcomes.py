@@ -20,7 +20,7 @@ from outbox.diagnostics.trace import trace, trace_key
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport.outcomes import LISTED_FAILURES
 from outbox.transport.reports import REPORTS_KEY, ConsumerReports
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.restores import Scene, check
 from tests.support.waiting import eventually
@@ -363,7 +363,7 @@ def test_resting_worker_has_reported_every_lane(scene):
         scene.redis.hset(key, "changed", 0)  # the server's clock does not advance with the worker's
     # If the rest begins during a check, the next check is a minute later, and its report can take another 25 s.
     for _ in range(0, int(QUIET_SECONDS) + 100, 2):
-        advance_clock(worker, 2)
+        loop_clock.advance(2)
         worker.run_once()
     newest = dict(scene.outbox.db.execute("SELECT stream, max(seq) FROM outbox_stream GROUP BY stream").fetchall())
     assert {stream: through for stream, (_, through, _) in reported(scene)["batches"].items()} == newest

@@ -25,8 +25,7 @@ from outbox.errors import SettingsError
 from outbox.operations import detailed_overview, drop_group, status
 from outbox.postgres import schema
 from outbox.transport.reports import REPORTS_KEY
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support import cached_cli, loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -141,7 +140,7 @@ def in_slow_handler(site: OutboxAndConsumer, after: int, count: int) -> Iterator
 def test_healthy_consumer_is_running_until_its_workers_stop(site: OutboxAndConsumer) -> None:
     site.publish(3)
     first, second = site.worker(), site.worker()
-    advance_clock(first, 2)  # it is counted from its first check after the second has joined
+    loop_clock.advance(2)  # it is counted from its first check after the second has joined
     running = ConsumerState("wallet", "running", "No backlog.", 2, 0, 0, 0, 0)
     eventually(lambda: (first.run_once(), second.run_once(), site.state())[2] == running)
     assert site.outbox("status", "--check") == "ok    events are flowing\n"

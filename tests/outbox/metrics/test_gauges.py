@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import queue
-from types import SimpleNamespace
 
 import pytest
 
 from outbox import operations
-from outbox.diagnostics import cache
 from outbox.metrics import gauges
 from outbox.metrics.gauges import Gauges
 from outbox.settings import Settings
+from tests.support import loop_clock
 from tests.support.probing import refusing_port
 
 UNREACHABLE = {
@@ -24,7 +23,6 @@ UNREACHABLE = {
 def test_previous_result_is_served_only_if_collection_is_consistently_slow(
     is_slow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now = 0.0
     requests: queue.SimpleQueue[None] = queue.SimpleQueue()
     responses: queue.SimpleQueue[tuple[bool, None]] = queue.SimpleQueue()
 
@@ -32,8 +30,7 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
         requests.put(None)
         return responses.get()
 
-    for module in (gauges, cache):
-        monkeypatch.setattr(module, "clock", SimpleNamespace(monotonic=lambda: now))
+    loop_clock.stop("outbox.metrics.gauges", "outbox.diagnostics.cache")
     monkeypatch.setattr(gauges, "SCRAPE_WAIT_SECONDS", 0.01)
     monkeypatch.setattr(operations, "redis_memory", redis_memory)
     monkeypatch.setattr(operations, "failure_counts", lambda *_: operations.FailureCounts([], None, None))
@@ -54,14 +51,14 @@ def test_previous_result_is_served_only_if_collection_is_consistently_slow(
     start_collection()
     assert not redis_is_up()
     if is_slow:
-        now += 1
+        loop_clock.advance(1)
     finish_collection()
     assert redis_is_up()
 
-    now += gauges.CACHE_SECONDS
+    loop_clock.advance(gauges.CACHE_SECONDS)
     start_collection()
     assert redis_is_up() == is_slow, "Redis has not answered the second collection"
-    now += gauges._MAX_STALE_SECONDS
+    loop_clock.advance(gauges._MAX_STALE_SECONDS)
     assert not redis_is_up(), "the previous result has expired"
     finish_collection()
 

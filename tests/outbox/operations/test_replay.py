@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from itertools import combinations_with_replacement
-from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +18,7 @@ from outbox.operations.replay import EVENTS_PER_SECOND, Selection, replay, surve
 from outbox.store import Store
 from outbox.transport import replay_stream
 from tests.outbox.operations.stops import RecordedWaits
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.replays import run_replay
 
@@ -242,16 +242,16 @@ def test_respects_the_rate_limit(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, stopping = SimpleNamespace(monotonic=lambda: 0.0), RecordedWaits()
-    monkeypatch.setattr("outbox.operations.replay.clock", clock)
+def test_default_rate_does_not_burst_after_a_delay(harness: RelayHarness) -> None:
+    stopping = RecordedWaits()
+    loop_clock.stop("outbox.operations.replay")
     harness.write(1000)
     harness.write(1000)
     drain(harness.relay())
     with opened(harness.settings()) as (store, connection, transport):
         steps = replay(store, connection, transport, harness.settings(), Selection(), stopping=stopping)
         next(steps)
-        clock.monotonic = lambda: 3600.0  # longer than the remaining replay would take
+        loop_clock.advance(3600)  # longer than the remaining replay would take
         events = [step.events for step in steps]
     assert events[-1] == 2000
     assert stopping.delays[-1] == pytest.approx(1000 / EVENTS_PER_SECOND), "two pauses between three steps"

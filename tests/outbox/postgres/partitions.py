@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from tests.support.relay_harness import RelayHarness, drain
 
 
@@ -13,7 +11,6 @@ def relay(harness: RelayHarness, rounds: int = 2, **options: object) -> None:
     for _ in range(rounds):
         made._maintenance.partition_timer.trigger()
         drain(made)
-        time.sleep(0.002)
     made.close()
 
 

@@ -7,7 +7,6 @@ import secrets
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import psycopg
@@ -25,8 +24,9 @@ from outbox.postgres.partitioned_table import Partition, PartitionedTable
 from outbox.postgres.partitions import Partitions
 from outbox.store import Store
 from tests.outbox.postgres.partitions import age, relay
+from tests.support import loop_clock
 from tests.support.catalog import existing_partitions
-from tests.support.clocks import advance_clock
+from tests.support.clocks import age_redis
 from tests.support.relay_harness import TABLES, TOPIC, RelayHarness, drain, ledger
 from tests.support.waiting import eventually
 
@@ -61,7 +61,7 @@ def consume(harness: RelayHarness, rounds: int = 2) -> None:
     given = {"database_url": harness.database_url, "redis_url": harness.redis_url, "key_prefix": harness.prefix}
     worker = Worker(ledger, ConsumerSettings(**given, block_seconds=0.01))  # type: ignore[arg-type]
     for _ in range(rounds):
-        advance_clock(worker, INTERVAL_SECONDS)
+        loop_clock.advance(INTERVAL_SECONDS)
         worker.run_once()
     worker.close()
 
@@ -186,7 +186,7 @@ def test_attach_timeouts_back_off(
         CREATE TRIGGER large BEFORE DELETE ON public.outbox_default FOR EACH STATEMENT EXECUTE FUNCTION public.slowly()
     """)
     monkeypatch.setattr("outbox.postgres.partitioned_table._STATEMENT_TIMEOUT_SECONDS", 0.3)
-    monkeypatch.setattr("outbox.postgres.partitions.clock", SimpleNamespace(monotonic=lambda: 0.0))
+    loop_clock.stop()
     store, attempts, add = Store(), list[object](), PartitionedTable.add
     monkeypatch.setattr(PartitionedTable, "add", lambda *arguments: attempts.append(arguments) or add(*arguments))
     for _ in range(3):
@@ -196,7 +196,7 @@ def test_attach_timeouts_back_off(
     for _ in range(2):
         store.partitions._partitions._due = 0.0
         store.partitions.create(harness.db, 1000, 3)
-        pauses.append(store.partitions._partitions._due)
+        pauses.append(store.partitions._partitions._due - loop_clock.now())
     assert pauses == [10, 20]
     assert logged_actions(caplog) == ["partition_too_slow"]
 
@@ -286,9 +286,8 @@ def test_a_ledger_without_a_default_partition(harness: RelayHarness, caplog: pyt
     harness.db.execute(
         "ALTER TABLE public.processed_messages ATTACH PARTITION public.processed_messages_default DEFAULT"
     )
-    worker = Worker(
-        ledger, settings.model_copy(update={"claim_seconds": 0.1, "check_seconds": 0.01, "block_seconds": 0.01})
-    )
+    age_redis(harness.redis, 3600)
+    worker = Worker(ledger, settings.model_copy(update={"block_seconds": 0.01}))
     eventually(lambda: worker.run_once() and len(harness.effects()) == 4)
     worker.close()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable
 
@@ -34,12 +33,7 @@ def acked(harness: RelayHarness, name: str = GROUP) -> int | None:
 def eager_relay(harness: RelayHarness, **options: object) -> Callable[[], Counts]:
     """Return a function that drains a relay with its marker check and inspection due."""
     relay = harness.relay(trim_seconds=0.001, check_seconds=0.001, **options)
-
-    def run() -> Counts:
-        time.sleep(0.002)  # makes both timers due
-        return drain(relay)
-
-    return run
+    return lambda: drain(relay)
 
 
 def assert_all_applied(harness: RelayHarness) -> None:

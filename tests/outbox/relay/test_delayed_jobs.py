@@ -48,7 +48,6 @@ class DelayedQueue(BackfillHarness):
         """Run a relay, by default a new one, long enough to publish, inspect, restore and clean up."""
         relay = relay or self.new_relay()
         for _ in range(4):
-            time.sleep(0.002)  # makes its timers due
             drain(relay)
         relay._maintenance.retention_timer.trigger()
         relay._maintenance.run_due()

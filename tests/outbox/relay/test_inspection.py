@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 import uuid
 from itertools import pairwise
 from typing import Any
@@ -14,6 +13,7 @@ from outbox.operations import opened
 from outbox.operations.replay import Selection, replay
 from outbox.relay import Counts
 from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -90,7 +90,7 @@ def test_repeated_external_trimming_causes_bounded_republishing(harness: RelayHa
         harness.write(4)
         if number % 3:
             harness.write(topic="another")  # creates gaps in the stream's batch numbers
-        time.sleep(0.002)
+        loop_clock.advance(0.002)
         inspecting.run_once()
         group.take()
         harness.redis.xtrim(harness.key(), maxlen=12, approximate=False)
@@ -120,6 +120,7 @@ def test_new_group_receives_entries_trimmed_after_a_repair(harness: RelayHarness
 
 @pytest.mark.long
 @pytest.mark.parametrize("who", ["one relay", "two alternating", "another each time"])
+@pytest.mark.usefixtures("slow_publishing")
 def test_new_events_do_not_interrupt_a_repair(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, who: str) -> None:
     """Republishing takes many time slices, between which relays seal more events or exit."""
 
@@ -267,6 +268,7 @@ def test_inspection_alternates_with_publishing(harness: RelayHarness, monkeypatc
     relay = harness.relay(trim_seconds=0.001)
     seen = []
     for _ in range(7):
+        loop_clock.advance(0.002)
         relay.run_once()
         (new,) = harness.write(1, topic="new")
         relay.run_once()

@@ -7,8 +7,6 @@ import secrets
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import count
-from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
@@ -20,6 +18,7 @@ from outbox.relay import Counts, Relay
 from outbox.relay.sleep import Pause
 from outbox.telemetry import Measurement, Published, ReplicaWaitTimedOut, RoundFailed, StandBy
 from tests.outbox.relay.groups import assert_all_applied
+from tests.support import loop_clock
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -37,6 +36,7 @@ def test_run_once_returns_counts(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("slow_publishing")
 def test_backlog_does_not_starve_marker_checks(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0)
     relay = harness.relay(batch_rows=1, check_seconds=0.001)
@@ -53,15 +53,18 @@ def test_poll_interval_depends_on_activity(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, counts: Counts, pause: float
 ) -> None:
     relay = harness.relay(check_seconds=7, poll_min_seconds=0.01, poll_max_seconds=0.5)
-    clock = count(step=10)
     pauses: list[float] = []
 
     def sleep(chosen: Pause) -> None:
         pauses.append(chosen.seconds)
         relay.stop()
 
-    monkeypatch.setattr("outbox.relay.loop.clock", SimpleNamespace(monotonic=lambda: next(clock)))
-    monkeypatch.setattr(relay, "run_once", lambda: counts)
+    def iterate() -> Counts:
+        loop_clock.advance(10)
+        return counts
+
+    loop_clock.stop()
+    monkeypatch.setattr(relay, "run_once", iterate)
     monkeypatch.setattr(relay, "_sleep", sleep)
     relay.run()
     assert pauses == [pause]

@@ -8,12 +8,13 @@ from dataclasses import replace
 import psycopg
 import pytest
 
-from outbox import Event, clock, record
+from outbox import Event, record
 from outbox.postgres import schema as schemas
 from outbox.relay.sleep import Pause
 from outbox.store import wakeups
 from outbox.store.windows import WindowQueries
 from tests.outbox.relay.test_sleep import FOREVER, HOLDERS, INSERT, listener, locked, notifications
+from tests.support import loop_clock
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -91,20 +92,10 @@ def test_transaction_notifies_each_outbox_that_it_writes_to(harness):
     assert notifications(harness, heard) == 2
 
 
-class SteppedClock:
-    def __init__(self):
-        self.now = clock.monotonic()
-
-    def __call__(self):
-        return self.now
-
-
 @pytest.fixture
 def stepped(monkeypatch):
-    stepped = SteppedClock()
-    monkeypatch.setattr(clock, "monotonic", stepped)
+    loop_clock.stop("outbox")
     monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
-    return stepped
 
 
 def wake(harness, relay):
@@ -165,19 +156,19 @@ def test_relay_polls_for_a_while_if_commits_queue_in_another_database(
             assert harness.one(HOLDERS), "one commit can wait by chance"
 
         wake(harness, relay)
-        stepped.now += 0.11
+        loop_clock.advance(0.11)
         with queued_commits(other_url, 2):
             assert relay.run_once().published == 1
             assert not harness.one(HOLDERS)
 
         connection = relay._context.connect()
         eventually(lambda: connection.execute("SHOW synchronous_standby_names").fetchone() == ("",))
-        stepped.now += 1.9
+        loop_clock.advance(1.9)
         assert not takes_lock(harness, relay)
         harness.write()
         drain(relay)
         assert harness.ids() == harness.outbox()
-        stepped.now += 0.11
+        loop_clock.advance(0.11)
         assert takes_lock(harness, relay)
 
 
@@ -193,19 +184,19 @@ def test_queue_is_read_only_after_notifications_and_at_a_bounded_rate(
         result = poll(*arguments)
         if result.queued_commits is not None:
             reads.append(result.queued_commits)
-            stepped.now += read_seconds
+            loop_clock.advance(read_seconds)
         return result
 
     monkeypatch.setattr(WindowQueries, "poll", timed_poll)
     relay = locked(harness)
     for _ in range(3):
-        stepped.now += 1
+        loop_clock.advance(1)
         assert takes_lock(harness, relay)
         relay.run_once()
     assert reads == []
 
     for _ in range(60):  # two seconds
-        stepped.now += 0.034
+        loop_clock.advance(0.034)
         wake(harness, relay)
         relay.run_once()
     assert len(reads) in expected

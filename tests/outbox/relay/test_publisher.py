@@ -108,6 +108,7 @@ def test_lanes_keep_each_key_in_order_and_cannot_be_changed(harness: RelayHarnes
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("slow_publishing")
 def test_published_batches_are_measured(harness: RelayHarness) -> None:
     seen: list[Measurement] = []
     relay = harness.relay(observer=seen.append, batch_rows=3)

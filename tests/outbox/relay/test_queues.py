@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -46,7 +45,6 @@ class QueueSetup:
         return [str(job.id) for job in jobs]
 
     def publish(self) -> None:
-        time.sleep(0.002)  # makes its timers due
         drain(self._relay)
 
     def work(self, count: int = 100) -> list[str]:

@@ -10,14 +10,14 @@ import pytest
 from outbox.errors import RelayRefused
 from outbox.postgres import schema as schemas
 from outbox.scheduler import QUIET_SECONDS
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
 
 def _run(relay, seconds):
     for _ in range(round(seconds)):
-        advance_clock(relay, 1)
+        loop_clock.advance(1)
         relay.run_once()
 
 

@@ -64,7 +64,6 @@ def relay(harness: RelayHarness, **options: object) -> None:
     created = harness.relay(**(defaults | {"partition_rows": 1000} | options))
     for _ in range(2):  # the second pass inspects the entries of the first
         drain(created)
-        time.sleep(0.002)
     created.close()
 
 

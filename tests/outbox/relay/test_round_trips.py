@@ -15,10 +15,10 @@ from typing import Any
 import psycopg
 import pytest
 
-from outbox import clock
 from outbox.embedded import ValkeyServer
 from outbox.relay.sleep import Pause
 from outbox.transport.redis.servers import Server
+from tests.support import loop_clock
 from tests.support.relay_harness import RelayHarness
 
 BATCH_ROWS = 100
@@ -76,8 +76,7 @@ def counted(
 ) -> Iterator[CountedRelay]:
     """A running relay that has published an event and holds the wake-up lock."""
     with RelayHarness(database_url, own_valkey().url) as harness, ThreadPoolExecutor(1) as pool:
-        now = clock.monotonic()
-        monkeypatch.setattr(clock, "monotonic", lambda: now)
+        loop_clock.stop("outbox")
         monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", 3600)
         counted = CountedRelay(harness, monkeypatch)
         harness.write()

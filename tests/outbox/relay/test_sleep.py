@@ -23,6 +23,7 @@ from outbox.settings import RelaySettings
 from outbox.store.batches import BatchQueries
 from outbox.store.windows import WindowQueries
 from outbox.telemetry import Measurement, RoundFailed, Sealed
+from tests.support import loop_clock
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import RelayHarness, drain
@@ -194,14 +195,13 @@ def test_tasks_that_are_due_close_together_share_an_iteration() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["", "shop"])
-def test_every_periodic_task_can_end_the_sleep(
-    harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    now = clock.monotonic()
-    monkeypatch.setattr(clock, "monotonic", lambda: now)
+def test_every_periodic_task_can_end_the_sleep(harness: RelayHarness, name: str) -> None:
+    loop_clock.stop()
+    now = loop_clock.now()
     harness.write()
     relay = harness.relay(name=name) if name else harness.relay()
-    drain(relay)
+    relay.run_once()
+    relay.run_once()
     assert coalesce(relay._due_times()) == now + 1, "no task stays due"
 
     timers = [*relay._context.pace._timers, relay._maintenance.retention_timer]
@@ -276,8 +276,7 @@ def test_relay_keeps_the_lock_between_events(harness: RelayHarness) -> None:
 def test_relay_measures_the_read_and_the_seal(
     harness: RelayHarness, monkeypatch: pytest.MonkeyPatch, read_seconds: float, seal_seconds: float, keeps_lock: bool
 ) -> None:
-    now = clock.monotonic()
-    monkeypatch.setattr(clock, "monotonic", lambda: now)
+    loop_clock.stop("outbox")
     monkeypatch.setattr("outbox.relay.sleep._GRACE_SECONDS", FOREVER)
     relay = locked(harness)
     pauses: list[Pause] = []
@@ -286,8 +285,7 @@ def test_relay_measures_the_read_and_the_seal(
         method = getattr(owner, name)
 
         def delayed(*arguments: Any) -> Any:
-            nonlocal now
-            now += seconds
+            loop_clock.advance(seconds)
             return method(*arguments)
 
         monkeypatch.setattr(owner, name, delayed)

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import itertools
 import re
-from types import SimpleNamespace
 
 import psycopg
 import pytest
 
 from outbox.errors import StaleRelay, TransportUnavailable
 from outbox.telemetry.health import HEARTBEAT_BYTES, Health, Heartbeat, outage_reason
+from tests.support import loop_clock
 
 
 @pytest.fixture(autouse=True)
-def _clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Advance the clock by one millisecond per reading."""
-    ticks = itertools.count(1, 0.001)
-    monkeypatch.setattr("outbox.telemetry.health.clock", SimpleNamespace(monotonic=lambda: next(ticks)))
+def _clock() -> None:
+    loop_clock.stop("outbox.telemetry.health")
 
 
 def status(heartbeat: Heartbeat, standstill_seconds: float = 0.0) -> tuple[str, str]:
     """Return the status and reason. With the default timeout, any pause is a stall."""
+    loop_clock.advance(0.001)
     (loop,) = Health({"relay": heartbeat}, standstill_seconds).loops()
     return loop.status, loop.why
 
@@ -47,13 +45,11 @@ def test_missing_heartbeat_is_a_stall_in_every_state() -> None:
 
 
 @pytest.mark.parametrize(("record", "state"), [("record_failure", "waits"), ("record_stall", "stands still")])
-def test_only_a_failure_that_a_restart_cannot_help_is_a_heartbeat(monkeypatch, record, state):
-    now = 1
-    monkeypatch.setattr("outbox.telemetry.health.clock", SimpleNamespace(monotonic=lambda: now))
+def test_only_a_failure_that_a_restart_cannot_help_is_a_heartbeat(record, state):
     heartbeat = Heartbeat()
     heartbeat.start()
     for _ in range(4):
-        now += 10
+        loop_clock.advance(10)
         getattr(heartbeat, record)("rejected")
     assert status(heartbeat, 30) == (state, "rejected")
 

@@ -1,14 +1,12 @@
 """`Throttle` repeats a message about a lasting condition."""
 
-from types import SimpleNamespace
-
 from outbox.telemetry import repeats
+from tests.support import loop_clock
 
 
-def test_condition_is_logged_once_per_period_and_again_when_it_recurs(monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: now)
-    monkeypatch.setattr(repeats, "clock", clock)
-    throttle, once, now = repeats.Throttle(60), repeats.Throttle(), 0.0
+def test_condition_is_logged_once_per_period_and_again_when_it_recurs():
+    loop_clock.stop("outbox.telemetry.repeats")
+    throttle, once = repeats.Throttle(60), repeats.Throttle()
     assert [throttle.allows("a"), throttle.allows("a"), throttle.allows("b"), once.allows()] == [
         True,
         False,
@@ -16,7 +14,7 @@ def test_condition_is_logged_once_per_period_and_again_when_it_recurs(monkeypatc
         True,
     ]
     throttle.retain(["a"])
-    now = 59.0
+    loop_clock.advance(59)
     assert [throttle.allows("a"), throttle.allows("b")] == [False, True]
-    now = 60.0
+    loop_clock.advance(1)
     assert [throttle.allows("a"), throttle.allows("b"), once.allows()] == [True, False, False]

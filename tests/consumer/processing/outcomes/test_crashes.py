@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -58,9 +57,9 @@ def test_crashes_during_retries_are_counted(database: Database, engine: sqlalche
     database.let_go()
     assert len(processor.gateway.lease(0, 10)[0]) == 2  # the process then dies
     for starts in (2, 3):
-        found = [leased for _ in range(2) for leased in processor.gateway.lease(0.05, 10)[0]]
+        found = [leased for _ in range(2) for leased in processor.gateway.lease(60, 10)[0]]
         assert [leased.starts for leased in found] == [starts] * 2
-        time.sleep(0.06)
+        database.connection.execute("UPDATE public.message_failures SET next_attempt_at = now()")  # the leases expire
     (one,), (two,) = processor.gateway.lease(60, 10)[0], processor.gateway.lease(60, 10)[0]  # each in isolation
     assert processor.process([one]) + processor.process([two]) == [DEAD, DEAD]
     assert database.dead == ["process_died"] * 2

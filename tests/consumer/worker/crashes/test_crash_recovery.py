@@ -21,7 +21,7 @@ from outbox.envelope import uuid7
 from outbox.errors import TransportUnavailable
 from outbox.postgres import connections
 from outbox.transport import Delivery, MemoryTransport
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 
 TOPIC = "accounts"
@@ -58,7 +58,7 @@ class CrashScenario:
     def resume(self, worker):
         """Run until nothing is pending. Return each fetch as a dictionary of entry index to delivery count."""
         Pauses("ledger").end(self.connection)
-        advance_clock(worker, POLL_SECONDS)
+        loop_clock.advance(POLL_SECONDS)
         fetches = []
 
         def is_done():
@@ -130,7 +130,7 @@ def test_recovery_is_repeated_while_a_row_is_locked(scenario):
         assert scenario.rows() == []
         assert scenario.owners() == {0: ("dead", 1), 1: ("replacement-1", 1), 2: ("replacement-1", 1)}
         other.rollback()
-    advance_clock(worker, 1)
+    loop_clock.advance(1)
     worker.run_once()
     assert (scenario.rows(), list(scenario.owners())) == ([("failed", 1, 1)], [1, 2])
 

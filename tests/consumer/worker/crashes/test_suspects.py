@@ -14,9 +14,9 @@ from consumer.processing.outcomes import Outcome
 from consumer.processing.runner import UnitRunner
 from consumer.worker import Worker
 from outbox.transport import Delivery, MemoryTransport
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.failing_handlers import bad
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 from tests.support.wallet import TOPIC, Database, credit, entry, wallet
 
 APPLIED, DUPLICATE, STALE, IGNORED, DEAD, RETRY, PARKED, LOCKED = Outcome
@@ -49,8 +49,7 @@ class SimulatedCrash(BaseException):
 def run_until_crash(transport: MemoryTransport, worker: Worker) -> None:
     """Run until the simulated crash, then expire the worker's claims without releasing them."""
     with pytest.raises(SimulatedCrash):
-        for _ in range(50):
-            worker.run_once()
+        run_steps(worker, 50)
     expire_claims(transport)
 
 
@@ -136,7 +135,7 @@ def test_suspects_yield_to_new_deliveries_without_starving(database: Database, s
     for _ in range(3):
         fresh()
     assert ran == ["new"] * 3
-    advance_clock(worker, 3600 / 2)
+    loop_clock.advance(3600 / 2)
     eventually(fresh)
     assert ran[3:] == ["suspect", "new", "new", "suspect"]
 

@@ -6,7 +6,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -17,6 +16,7 @@ from consumer.processing.outcomes import Outcome
 from consumer.worker import Worker
 from outbox.errors import TransportUnavailable
 from outbox.transport import Delivery, MemoryTransport, streams_of
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 from tests.support.wallet import SOON, TOPIC, Database, drain, entry
 
@@ -232,10 +232,14 @@ def test_prefetched_event_is_stale_after_a_newer_version(database: Database, sta
 @pytest.mark.long
 def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypatch):
     consumer, calls = Consumer("ledger", topics=[TOPIC]), []
-    consumer.on("credited", raw=True)(lambda event, connection: calls.append(event.id))
-    # After the first fetch, each call takes 1/16 s, so that eight fit in a fetch.
-    clock = SimpleNamespace(monotonic=lambda: max(0, len(calls) - 16) / 16)
-    monkeypatch.setattr("consumer.processing.runner.clock", clock)
+
+    @consumer.on("credited", raw=True)
+    def credit(event, connection):
+        calls.append(event.id)
+        if len(calls) > 16:  # after the first fetch, eight calls fit in a fetch
+            loop_clock.advance(1 / 16)
+
+    loop_clock.stop("consumer.processing.runner")
     monkeypatch.setattr("consumer.worker.batch_size._BATCH_SECONDS", 0.5)
     transport = filled(MemoryTransport())
     worker = start(consumer, transport, claim_seconds=60)

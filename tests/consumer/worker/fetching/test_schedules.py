@@ -19,8 +19,7 @@ from consumer.ledger.schedules import Schedules, tick_id
 from consumer.worker.fetching.retries import RetryPoller
 from outbox.cli import app as outbox_app
 from outbox.errors import DatabaseUnavailable
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support import cached_cli, loop_clock
 from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import refusal
@@ -53,7 +52,7 @@ def miss(database, number):
 
 def step(worker):
     """Run until the worker has checked its schedules and has nothing more to do."""
-    advance_clock(worker, 61)
+    loop_clock.advance(61)
     while worker.run_once() + worker.run_once():
         pass
 

@@ -4,15 +4,15 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from consumer.worker.fetching.reclaim import Reclaimer
-from outbox import clock
 from outbox.scheduler import Timer
+from tests.support import loop_clock
 
 #: The cursor that follows each page of a stream's pending list.
 PAGES = {("imports", None): "5-0", ("imports", "5-0"): None, ("payments", None): None}
 
 
-def test_skipped_topic_continues_from_its_cursor_before_the_next_scan(monkeypatch):
-    monkeypatch.setattr(clock, "monotonic", lambda: 100.0)
+def test_skipped_topic_continues_from_its_cursor_before_the_next_scan():
+    loop_clock.stop()
     claims = []
 
     def claim(stream, _seconds, _count, cursor):
@@ -31,7 +31,7 @@ def test_skipped_topic_continues_from_its_cursor_before_the_next_scan(monkeypatc
 
     assert scan() == [("imports", None), ("payments", None)]
     assert scan("imports") == []
-    assert reclaimer.due_at == 101
+    assert reclaimer.due_at == loop_clock.now() + 1
     assert scan() == [("imports", "5-0")]
     assert scan() == []
-    assert reclaimer.due_at == 101
+    assert reclaimer.due_at == loop_clock.now() + 1

@@ -9,6 +9,7 @@ from consumer.operations import dead_letters
 from outbox.errors import TransportUnavailable
 from tests.support.concurrency import Gate
 from tests.support.key_order import KeyScene
+from tests.support.waiting import run_steps
 
 
 @pytest.fixture(params=[1, 4], ids=["serial", "concurrent"])
@@ -196,8 +197,7 @@ def test_key_that_delays_no_other_is_not_set_aside(keys, monkeypatch, key_count,
             keys.add(key, number)
     try:
         keys.run_until(lambda: gate.inside == key_count, worker)
-        for _ in range(5):
-            worker.run_once()
+        run_steps(worker, 5)
     finally:
         gate.open()
     keys.expect({key: list(range(per_key)) for key in "abcd"[:key_count]}, worker)

@@ -15,7 +15,7 @@ from outbox.errors import TransportUnavailable
 from tests.support.consumer_harness import KEY, start_counts
 from tests.support.key_order import GROUP, TOPIC
 from tests.support.process_tree import is_stopped
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 
 OWNED = "SELECT count(*) FROM consumer_lanes JOIN consumer_workers ON owner = token GROUP BY owner ORDER BY 1"
 A, B, C = (uuid.UUID(int=n) for n in (1, 2, 3))
@@ -67,7 +67,7 @@ def test_standby_reads_nothing_until_the_lease_expires(keys):
     owner, standby = keys.worker(), keys.worker()
     owner.run_once()
     keys.add("a", 1)
-    assert not any(standby.run_once() for _ in range(5))
+    assert not any(run_steps(standby, 5))
     keys.expire_leases()
     keys.expect({"a": [1]}, standby)
 

@@ -11,8 +11,7 @@ from consumer.cli import app
 from consumer.operations.doctor import examine
 from outbox import Job, record
 from outbox.telemetry import Paused
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock
+from tests.support import cached_cli, loop_clock
 from tests.support.relay_harness import TOPIC, drain, note
 from tests.support.waiting import eventually
 
@@ -40,7 +39,7 @@ def fail(scene, worker, *types):
         record(scene.outbox.db, *(Job(queue=TOPIC, type=type, payload={}) for type in types))
     drain(scene.relay)
     eventually(lambda: (worker.run_once(), scene.production.db.execute(count).fetchone())[1] == (before + len(types),))
-    advance_clock(worker, 6)
+    loop_clock.advance(6)
     worker.run_once()
 
 

@@ -25,7 +25,7 @@ from outbox.operations import overview
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.telemetry import OperatorPause
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 
 
 class Deployment(ExitStack):
@@ -67,7 +67,7 @@ def run_until(worker: Worker, done: Callable[[Counter[Outcome]], object]) -> Non
 
 
 def assert_idle(worker: Worker) -> None:
-    assert not any(worker.run_once() for _ in range(5))
+    assert not any(run_steps(worker, 5))
 
 
 @pytest.mark.long
@@ -145,12 +145,10 @@ def test_key_order_holds_through_a_pause_and_failures(
     worker.run_once()
     shop.publish(*orders(8))
     run_until(worker, lambda total: total[APPLIED] >= 2)
-    for _ in range(5):
-        worker.run_once()
+    run_steps(worker, 5)
     shop.pauses.end(shop.db)
     run_until(worker, lambda total: total[DEAD])
-    for _ in range(10):
-        worker.run_once()
+    run_steps(worker, 10)
     assert seen == [0, 1, 2, 3, 3, 4, 5, "dead"]  # the dead letter holds up its key
 
 

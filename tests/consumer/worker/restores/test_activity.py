@@ -17,6 +17,7 @@ from outbox.embedded import EmbeddedServerError
 from outbox.errors import StaleConsumer
 from outbox.transport.redis.checkpoints import CheckpointStore
 from pytest_outbox import missing
+from tests.support import loop_clock
 from tests.support.bouncer import Bouncer
 from tests.support.proxy import Proxy
 from tests.support.relay_harness import TOPIC
@@ -40,6 +41,7 @@ def count_calls(monkeypatch, owner, name):
 @contextmanager
 def slow_handler(scene, *, is_async=False, database=None, **settings):
     """Yield a worker whose handler runs until the block ends. The worker's own thread does nothing meanwhile."""
+    loop_clock.resume()  # the renewal thread consults the worker's timers
     consumer = Consumer("ledger", topics=[TOPIC], database=database)
     entered, may_finish = threading.Event(), threading.Event()
 

@@ -7,7 +7,6 @@ import logging
 import uuid
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -30,9 +29,8 @@ from outbox.telemetry import OpenGaps
 from outbox.transport import MemoryTransport, streams_of
 from outbox.transport.redis import acl
 from outbox.transport.redis.usage import MemoryUsage, NodeMemory
-from tests.support import cached_cli
+from tests.support import cached_cli, loop_clock
 from tests.support.backfill import BackfillHarness, handlers
-from tests.support.clocks import advance_clock
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC
 from tests.support.restore import records
@@ -460,7 +458,7 @@ def test_slower_of_two_first_consumers_skips_nothing(site: BackfillHarness, capl
     site.running.append(slow)
 
     def is_finished() -> bool:
-        advance_clock(slow, 5)  # makes a poll of the gap due
+        loop_clock.advance(5)  # makes a poll of the gap due
         return len(site.applied()) == 2 * len(ids) and not site.gaps()
 
     site.run_until(is_finished)
@@ -474,11 +472,13 @@ def test_slow_preparation_does_not_shorten_a_page(site, monkeypatch):
     site.deliver(0)
     site.lose(ids)
     pages, resolve = [], BackfillRange.resolve
-    clock = SimpleNamespace(monotonic=lambda: 10.0 * len(pages))  # each preparation takes 10 s, and nothing else does
-    monkeypatch.setattr("outbox.relay.context.clock", clock)
-    for module in ("backfill", "backfill_range"):
-        monkeypatch.setattr(f"outbox.relay.recovery.{module}.clock", clock)
-    monkeypatch.setattr(BackfillRange, "resolve", lambda *arguments: pages.append(1) or resolve(*arguments))
+
+    def resolve_slowly(*arguments):
+        pages.append(1)
+        loop_clock.advance(10)
+        return resolve(*arguments)
+
+    monkeypatch.setattr(BackfillRange, "resolve", resolve_slowly)
     site.open_gap(None, "restored")
     site.start_worker(handlers())
     site.run_until(lambda: not site.gaps())

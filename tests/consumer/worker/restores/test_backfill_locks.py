@@ -12,8 +12,8 @@ from consumer import Consumer, Order
 from consumer.ledger import Ledger
 from consumer.ledger.gaps import ExpiredRange, Gaps
 from consumer.worker.restores import gaps as gap_tracking
+from tests.support import loop_clock
 from tests.support.backfill import BackfillHarness, handlers
-from tests.support.clocks import advance_clock
 from tests.support.proxy import Proxy, port_of, through
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restore import records
@@ -100,9 +100,9 @@ def test_new_events_are_applied_while_the_gap_is_locked(harness):
     harness.open_gap(position, "restored")
     with psycopg.connect(harness.database_url) as holder:
         holder.execute("SELECT FROM consumer_gaps FOR UPDATE")
-        worker = harness.start_worker(handlers())
+        harness.start_worker(handlers())
         harness.run_until(lambda: len(harness.applied()) == 4)
-        advance_clock(worker, 1)  # the next iteration tries to close the gap
+        loop_clock.advance(1)  # the next iteration tries to close the gap
         ids += lost + harness.write(2)
         harness.run_until(lambda: len(harness.applied()) == 6)
         assert harness.gaps()
@@ -135,9 +135,9 @@ def test_new_jobs_run_while_a_failed_host_locks_the_missing_ones(harness):
     harness.open_gap(None, "restored", QUEUE)
     with psycopg.connect(harness.database_url) as holder:
         Ledger("ledger").processed.insert(holder, [uuid.UUID(lost[0])])
-        worker = harness.start_worker(consumer)
+        harness.start_worker(consumer)
         harness.run_until(lambda: harness.gaps()[0].sample and harness.redis.keys(f"{harness.prefix}*:backfill:ledger"))
-        advance_clock(worker, 1)
+        loop_clock.advance(1)
         new = harness.write(1, topic=QUEUE)
         harness.run_until(lambda: harness.applied() == new)
         assert harness.gaps()

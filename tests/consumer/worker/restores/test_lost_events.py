@@ -27,7 +27,7 @@ from outbox.store import Store
 from outbox.store.events import EventQueries
 from outbox.store.windows import BEGINNING
 from outbox.transport.stream.lost import LostEntries
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain, note
 from tests.support.restore import expire_lease, records
 from tests.support.restores import RESTORED, Database, actions
@@ -183,8 +183,8 @@ def test_resting_worker_reports_a_lost_event_within_five_seconds(failover, redis
 
     def run(seconds, *loops):
         for _ in range(round(seconds)):
+            loop_clock.advance(1)
             for loop in loops:
-                advance_clock(loop, 1)
                 loop.run_once()
 
     def rest():
@@ -218,7 +218,7 @@ def test_status_names_the_keys_until_the_dead_letters_are_discarded(failover):
     failover.publish(Order.LATEST, 2)
     failover.fail_over()
     for _ in range(2):  # an idle worker finds them too
-        advance_clock(worker, 10)
+        loop_clock.advance(10)
         failover.run(worker)
     cause = "1 event that the outbox's database lost in a failover or restore"
     assert failover.problems() == [
@@ -255,7 +255,7 @@ def test_lost_event_that_is_recorded_again_is_applied_once(failover, was_applied
     if was_applied:
         failover.run(worker)
     failover.fail_over()
-    advance_clock(worker, 10)
+    loop_clock.advance(10)
     failover.run(worker)
     assert len(failover.letters()) == 1
     if redis_loses_data:
@@ -282,7 +282,7 @@ def test_only_a_lost_event_without_a_version_can_be_requeued(failover):
     chosen = dead_letters.choose(failover.own.db, queries, Selection())
     *_, progress = dead_letters.requeue(failover.own.db, queries, chosen)
     assert (progress.done, progress.kept) == (1, {"done": 2, "lost": 1})
-    eventually(lambda: advance_clock(worker, 10) or worker.run_once())
+    eventually(lambda: loop_clock.advance(10) or worker.run_once())
     assert failover.effects()[len(first) + 1 :] == applied + unversioned
 
 
@@ -360,10 +360,10 @@ def test_version_is_revoked_again_after_the_consumers_database_reverts(failover,
     failover.run(worker)
     backup = failover.own.backup()
     failover.fail_over()
-    advance_clock(worker, 10)
+    loop_clock.advance(10)
     failover.run(worker)
     failover.own.restore(backup)
-    advance_clock(worker, 10)
+    loop_clock.advance(10)
     worker.run_once()
     committed = failover.publish(Order.LATEST, 2)
 
@@ -417,7 +417,7 @@ def test_backfill_from_a_lost_position_begins_at_the_failover(failover):
     Gaps("ledger").open(failover.own.db, TOPIC, lost, "restored")
 
     def is_backfilled():
-        advance_clock(worker, 10)
+        loop_clock.advance(10)
         worker.run_once()
         drain(failover.relay)
         return ("pending",) not in failover.own.db.execute("SELECT state FROM consumer_gaps").fetchall()
@@ -506,7 +506,7 @@ def test_list_spans_pages_and_expires_with_the_ledger(failover, monkeypatch):
     failover.outbox.redis.xadd(key, {"id": "long ago"}, id="1-1")
     failover.fail_over()
     committed = failover.publish(Order.NEXT, 2)
-    advance_clock(worker, 100)
+    loop_clock.advance(100)
     failover.run(worker)
     assert failover.effects() == first + lost + committed
     assert failover.outbox.redis.xlen(key) == len(failover.letters()) == 5

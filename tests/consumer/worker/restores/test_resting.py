@@ -9,7 +9,7 @@ from consumer.ledger.checkpoints import Checkpoints
 from outbox.errors import DatabaseUnavailable
 from outbox.scheduler import QUIET_SECONDS
 from outbox.transport import Router
-from tests.support.clocks import advance_clock
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, ledger, note
 from tests.support.restores import actions, back_up_then_apply, refusal
 
@@ -21,7 +21,7 @@ ordered.on("credited", order=Order.KEY)(note)
 
 def _run(worker, seconds):
     for _ in range(round(seconds)):
-        advance_clock(worker, 1)
+        loop_clock.advance(1)
         worker.run_once()
 
 
@@ -161,4 +161,4 @@ def test_resting_read_ends_before_a_short_lease_expires(scene, monkeypatch):
     worker = scene.worker(consumer=ordered, takeover_seconds=TAKEOVER, claim_seconds=1, block_seconds=1)
     worker.run_once()
     _rest(scene, worker)
-    assert 0 < max(waits) <= 1 / 3
+    assert 0 < max(waits) <= 1 / 3 + 1e-9  # allows for rounding

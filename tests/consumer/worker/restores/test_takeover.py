@@ -19,8 +19,8 @@ from outbox.diagnostics.judge.problems import problems
 from outbox.doctor import Finding, dangerous
 from outbox.errors import DatabaseUnavailable
 from outbox.operations import detailed_overview
-from tests.support import cached_cli
-from tests.support.clocks import advance_clock, age_consumer_tables
+from tests.support import cached_cli, loop_clock
+from tests.support.clocks import age_consumer_tables
 from tests.support.outbox_findings import redis_client, single
 from tests.support.relay_harness import TOPIC, note
 from tests.support.restores import TAKEOVER, actions, back_up_then_apply, check, refusal
@@ -276,7 +276,7 @@ def test_failover_during_a_backfill_does_not_skip_its_page(scene):
     standby = scene.production.backup()
     scene.apply(worker, 0)
     scene.production.restore(standby)
-    advance_clock(worker, TAKEOVER / 10)  # the poll of the gaps is due, but the check is not
+    loop_clock.advance(TAKEOVER / 10)  # the poll of the gaps is due, but the check is not
     worker.run_once()
     check(worker)
     scene.apply(worker, 0)

@@ -1,7 +1,6 @@
 """Fast handlers run a few at a time, and handlers that wait get the whole concurrency."""
 
 import time
-from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import text
@@ -10,6 +9,7 @@ from consumer import Consumer
 from consumer.processing.processor import Processor
 from consumer.worker.running.parallelism import Parallelism
 from consumer.worker.running.pool import HandlerPool
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 
 
@@ -79,15 +79,15 @@ def test_the_limit_holds_while_handlers_make_progress(harness, limited, monkeypa
 
 
 @pytest.mark.long
-def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, limited, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr("consumer.worker.running.pool.clock", clock)
+def test_handlers_that_start_to_wait_get_the_whole_concurrency_at_once(harness, limited):
+    loop_clock.stop("consumer.worker.running.pool")
     gate = harness.gate()
     harness.events(8)
     harness.start(crediting(gate), concurrency=8)
     eventually(lambda: gate.inside == 2)
-    clock.monotonic = lambda: 0.2  # only the first two have waited
+    loop_clock.advance(0.2)  # only the first two have waited
     eventually(lambda: gate.inside == 8)
+    loop_clock.resume()
     gate.open()
     harness.applied(8)
 

@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing
 from itertools import pairwise
-from types import SimpleNamespace
 
 import pytest
 import redis
@@ -20,6 +19,7 @@ from consumer.worker import Worker
 from outbox import Job, jobs
 from outbox.metrics import Metrics
 from tests.outbox.metrics.test_collector import series
+from tests.support import loop_clock
 from tests.support.drivers import dialect
 from tests.support.waiting import eventually
 from tests.support.wallet import entry
@@ -146,15 +146,15 @@ def test_unregistered_types_share_a_label_and_skipped_events_are_not_calls(run, 
     assert _values(metrics, "failures_total") == {"placed": 0, "*": 0}
 
 
-def test_calls_of_an_idle_worker_expire(run, monkeypatch):
-    now = 59
-    monkeypatch.setattr("consumer.processing.calls.statistics.clock", SimpleNamespace(monotonic=lambda: now))
+def test_calls_of_an_idle_worker_expire(run):
+    loop_clock.stop("consumer.processing.calls.statistics")
+    loop_clock.advance((59 - loop_clock.now()) % 60)  # to the last second of a minute
     app = Consumer("shop", topics=["orders"])
     app.on("placed")(lambda event, session: None)
     statistics = run(app, [entry("placed") for _ in range(3)], batch_size=1)._progress._statistics
-    now += 600
+    loop_clock.advance(600)
     assert [(each.type, each.calls) for each in statistics.recent()] == [("placed", 3)]
-    now += 1
+    loop_clock.advance(1)
     assert statistics.recent() == []
 
 

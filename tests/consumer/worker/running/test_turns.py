@@ -16,6 +16,8 @@ from outbox import clock
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
 from outbox.transport import Delivery
+from tests.support import loop_clock
+from tests.support.clocks import age_redis
 from tests.support.stream_harness import drain
 from tests.support.waiting import eventually
 
@@ -36,34 +38,29 @@ def run(turns, delivery, seconds):
     turns.charge([Item(delivery, seconds=seconds)])
 
 
-@pytest.fixture
-def now(monkeypatch):
-    now = SimpleNamespace(seconds=0.0)
-    monkeypatch.setattr("consumer.worker.fetching.turns.clock", SimpleNamespace(monotonic=lambda: now.seconds))
-    return now
-
-
 @pytest.mark.parametrize(
     ("concurrency", "durations"),
     [(1, [0.5]), (1, [0.1] * 3), (1, [3600]), (20, [0.5]), (20, [0.1] * 60)],
     ids=["one call", "several calls", "long job", "beside free handlers", "concurrent calls"],
 )
-def test_source_sits_out_for_a_fixed_time(now, concurrency, durations):
+def test_source_sits_out_for_a_fixed_time(concurrency, durations):
+    loop_clock.stop()
     turns = Turns(concurrency)
     turns.charge([Item(RETRY, seconds=seconds) for seconds in durations])
-    now.seconds = 0.74
+    loop_clock.advance(0.74)
     run(turns, RETRY, 10)  # a call that was still running
     turns.readmit_due()
     assert turns.spent == {RETRIES}
-    now.seconds = 0.76
+    loop_clock.advance(0.02)
     turns.readmit_due()
     assert turns.spent == set()
 
 
-def test_source_with_the_shortest_turn_returns_early_first(now):
+def test_source_with_the_shortest_turn_returns_early_first():
+    loop_clock.stop()
     turns = Turns(1)
     run(turns, IMPORT, 10)
-    now.seconds = 0.6
+    loop_clock.advance(0.6)
     run(turns, PAYMENT, 0.3)
     turns.start_round()
     assert turns.spent == {"imports"}
@@ -179,7 +176,7 @@ def test_events_that_wait_for_their_turn_survive_a_fault(harness, monkeypatch, o
         consumer.on(type, order=order)(lambda event, session: applied.append(event.payload))
     add(harness, "imports", "imported", range(8), key="import")
     add(harness, "payments", "paid", range(8, 16), key="account")
-    worker = harness.worker(consumer, batch_size=8, claim_seconds=1)
+    worker = harness.worker(consumer, batch_size=8, claim_seconds=60)
     eventually(worker.run_once)
     worker._fetcher.wait_for_prefetch()
     assert len(worker._fetcher.in_turn()) < len(worker._deliveries.of(FETCHED))
@@ -192,7 +189,8 @@ def test_events_that_wait_for_their_turn_survive_a_fault(harness, monkeypatch, o
         if fault == "death":  # nothing is handed back
             monkeypatch.setattr(worker, "_leave_groups", lambda: None)
         worker.close()
-        worker = harness.worker(consumer, claim_seconds=1)
+        age_redis(harness.redis, 60)
+        worker = harness.worker(consumer, claim_seconds=60)
 
     def is_finished():
         with suppress(DatabaseUnavailable):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any
@@ -14,6 +13,7 @@ from outbox.relay import Counts
 from outbox.telemetry import Measurement, StreamBehind
 from outbox.transport import Marker, Part, StreamTransport
 from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
+from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -41,6 +41,7 @@ def break_marker(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("slow_publishing")
 def test_catch_up_continues_across_iterations(harness: RelayHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     relay = harness.relay(batch_rows=1, check_seconds=60)
     harness.write(5)
@@ -48,7 +49,7 @@ def test_catch_up_continues_across_iterations(harness: RelayHarness, monkeypatch
     monkeypatch.setattr("outbox.relay.context._TIME_SLICE_SECONDS", 0.0001)  # at most one batch per slice
     harness.redis.delete(harness.key())
     relay._context.marker_check.trigger()
-    repaired = [relay.run_once().repaired for _ in range(100)]
+    repaired = [relay.run_once().repaired for _ in range(10)]
     assert sum(repaired) == 5
     assert max(repaired) == 1, "catch-up yields after each batch"
     assert harness.ids() == harness.outbox()
@@ -165,6 +166,7 @@ def test_data_loss_is_repaired_during_oversized_batch_backoff(
     publish, tried = relay._context.transport.publish, list[int]()
 
     def refuse(parts: Sequence[Part]) -> list[Marker | TransportError | None]:
+        loop_clock.advance(0.001)  # the backoff is a multiple of the attempt's duration
         tried.extend(part.marker.seq for part in parts if part.marker.seq == 2)
         return [TooLarge("too large") if part.marker.seq == 2 else publish([part])[0] for part in parts]
 
@@ -187,8 +189,8 @@ def test_oversized_batch_backoff_scales_with_attempt_duration(
     publish = relay._context.transport.publish
 
     def refuse(parts: Sequence[Part]) -> list[Marker | TransportError | None]:
-        tried.append(time.monotonic())
-        time.sleep(0.02)
+        tried.append(loop_clock.now())
+        loop_clock.advance(0.02)
         return [TooLarge("too large") for _ in parts]
 
     monkeypatch.setattr(relay._context.transport, "publish", refuse)

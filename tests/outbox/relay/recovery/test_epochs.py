@@ -23,7 +23,7 @@ from outbox.transport import Marker, Part, StreamTransport
 from tests.outbox.relay.groups import ManualGroup, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.restore import expire_lease
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 
 
 @pytest.mark.long
@@ -195,8 +195,7 @@ def test_stream_of_another_outbox_is_untouched_until_new_epoch(
         second = other.relay(trim_seconds=0.001, check_seconds=0.001)
         left = harness.redis.hgetall(f"{harness.key()}:relay")
         with caplog.at_level(logging.WARNING):
-            for _ in range(5):
-                second.run_once()
+            run_steps(second, 5)
         assert other.ids("elsewhere") == elsewhere
         assert harness.redis.hgetall(f"{harness.key()}:relay") == left
         (logged,) = [r.getMessage() for r in caplog.records if getattr(r, "action", "") == "stream_failed"]
@@ -207,13 +206,11 @@ def test_stream_of_another_outbox_is_untouched_until_new_epoch(
         assert harness.ids() == harness.outbox()
         # The operator transfers ownership.
         operations.new_epoch(other.settings())
-        for _ in range(3):
-            second.run_once()
+        run_steps(second, 3)
         assert harness.ids() == harness.outbox() + other.outbox()
         harness.write()
         first._context.marker_check.trigger()
-        for _ in range(3):
-            first.run_once()
+        run_steps(first, 3)
         assert harness.length() == 9
         assert first._failures.codes == {"accounts": "OtherOutbox"}
 

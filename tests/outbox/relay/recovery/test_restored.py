@@ -22,7 +22,7 @@ from tests.outbox.relay.recovery.failover import failover as failover
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.restore import drained, every_version, expire_lease, once, records
 from tests.support.standby import base_backup, copied, folder, hold_back, promote
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 
 
 @pytest.mark.long
@@ -149,6 +149,7 @@ def test_base_backup_started_beside_production_is_refused(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("slow_publishing")
 def test_acknowledgements_from_another_timeline_are_ignored(
     database_url: str, empty_database_url: str, own_valkey: Callable[..., ValkeyServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,13 +165,11 @@ def test_acknowledgements_from_another_timeline_are_ignored(
         ids = new.write(6)
         relay = new.relay(batch_rows=1, max_memory_share=0.5, trim_seconds=0.001, check_seconds=0.01)
         old.redis.config_set("maxmemory", 1_000_000)
-        for _ in range(10):
-            relay.run_once()
+        run_steps(relay, 10)
         assert new.one("SELECT count(*) FROM public.outbox_batch") == 6
         assert not new.one("SELECT sum(acked) FROM public.outbox_group")
         old.redis.config_set("maxmemory", 0)
-        for _ in range(20):
-            relay.run_once()
+        run_steps(relay, 20)
         assert set(new.ids()) >= set(ids)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 import uuid
 from collections import Counter
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from outbox.errors import TransportUnavailable
 from outbox.postgres import connections
 from outbox.transport import Marker, Part, Router, Settled, StreamTransport
 from outbox.transport.redis.acl import users
+from tests.support.clocks import age_redis
 from tests.support.cluster import Cluster
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.tls import certificates as certificates
@@ -217,7 +217,7 @@ def test_generated_queue_permissions_suffice(name: str, own_valkey: Callable[...
                 assert status in ("running", "completed") or lists.cancel("mail", state.id) == status
         found = router.read(group, "one", [queue], 2, 0)
         client.zrem(f"{{{queue}}}:claims", found[0].receipt.partition(":")[0])
-        time.sleep(0.06)
+        age_redis(client, 1)
         router.claim(group, "two", queue, 0.05, 1)
         router.left(group, "one", queue, 5)
         assert eventually(lambda: lists.reclaim() or not lists.queues()[0].counts["running"])
