@@ -22,6 +22,7 @@ from tests.support import loop_clock
 from tests.support.bouncer import Bouncer
 from tests.support.cached_postgres import CachedPostgres
 from tests.support.children import reap_zombies
+from tests.support.migrated_databases import BranchTemplates
 from tests.support.shards import Shards
 from tests.support.shared_database import SharedDatabases
 from tests.support.versions import MATRIX_POSTGRES, MATRIX_REDIS
@@ -191,6 +192,25 @@ def empty_databases(postgres_url: str) -> Iterator[Callable[[], str]]:
 @pytest.fixture
 def empty_database_url(empty_databases: Callable[[], str]) -> str:
     return empty_databases()
+
+
+@pytest.fixture(scope="session")
+def _branch_templates(postgres_url: str, _admin_connection: Any) -> Iterator[BranchTemplates]:
+    with BranchTemplates(partial(new_database, postgres_url, connect=_admin_connection)) as templates:
+        yield templates
+
+
+@pytest.fixture
+def migrated_databases(_branch_templates: BranchTemplates) -> Iterator[Callable[..., str]]:
+    """A factory of databases that have the tables of the given branches. Each outbox has its own identity."""
+    with ExitStack() as stack:
+        yield lambda *branches: stack.enter_context(_branch_templates.clone(*branches))
+
+
+@pytest.fixture
+def consumer_database_url(migrated_databases: Callable[..., str]) -> str:
+    """A database that has the consumer's tables and no outbox."""
+    return migrated_databases("consumer")
 
 
 @pytest.fixture

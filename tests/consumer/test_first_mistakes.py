@@ -22,9 +22,9 @@ store.on("shipped")(lambda session, event: session.execute(event))
 
 
 @pytest.fixture
-def site(empty_databases, redis_url, prefix):
+def site(migrated_databases, redis_url, prefix):
     with ExitStack() as stack:
-        yield SharedTopics(empty_databases, redis_url, stack, prefix)
+        yield SharedTopics(migrated_databases, redis_url, stack, prefix)
 
 
 def logged(caplog, action):

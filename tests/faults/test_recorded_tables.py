@@ -32,9 +32,9 @@ POOL_SIZE = 3
 
 
 @pytest.fixture
-def site(empty_databases, own_valkey, tmp_path):
+def site(migrated_databases, own_valkey, tmp_path):
     with ExitStack() as stack:
-        yield Site(stack, empty_databases, own_valkey().url, tmp_path)
+        yield Site(stack, migrated_databases, own_valkey().url, tmp_path)
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ from consumer.cli import app as consumer_app
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, record
-from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support.cached_cli import invoke
@@ -27,11 +26,13 @@ OUTBOXES = (None, "eu", "us")
 class SharedTopics:
     """Relays and workers that the test advances one iteration at a time."""
 
-    def __init__(self, empty_databases: Callable[[], str], redis_url: str, stack: ExitStack, prefix: str = "") -> None:
-        self.urls = {name: empty_databases() for name in OUTBOXES}
-        for url in self.urls.values():  # clones of a template would be copies of one outbox
-            schemas.upgrade(url, "outbox")
-        schemas.upgrade(self.urls[None], "consumer")
+    def __init__(
+        self, migrated_databases: Callable[..., str], redis_url: str, stack: ExitStack, prefix: str = ""
+    ) -> None:
+        self.urls = {
+            name: migrated_databases("outbox") if name else migrated_databases("outbox", "consumer")
+            for name in OUTBOXES
+        }
         self.redis_url, self.prefix, self._stack = redis_url, prefix, stack
         self.environment = {"DATABASE_URL": self.urls[None], "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
         self._running: list[Relay | Worker] = []

@@ -16,7 +16,6 @@ from outbox import Event, Job, record
 from outbox.cli import app
 from outbox.diagnostics.judge.problems import Thresholds, problems
 from outbox.operations import Status, detailed_overview
-from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from tests.support import cached_cli
@@ -24,16 +23,14 @@ from tests.support.relay_harness import drain
 
 
 class Team:
-    """A service whose database has the tables of `branches`. `stack` closes its relay and workers."""
+    """A service with a migrated database. `stack` closes its relay and workers."""
 
-    def __init__(self, url: str, redis_url: str, prefix: str, stack: ExitStack, *branches: schema.Branch) -> None:
+    def __init__(self, url: str, redis_url: str, prefix: str, stack: ExitStack) -> None:
         self.url = url
         self.servers: dict[str, Any] = {"database_url": url, "redis_url": redis_url, "key_prefix": prefix}
         self.environment = {"DATABASE_URL": url, "REDIS_URL": redis_url, "OUTBOX_KEY_PREFIX": prefix}
         self._stack = stack
         self._relay: Relay | None = None
-        for branch in branches:
-            schema.upgrade(url, branch)
 
     def publish(self, *events: Event | Job, **relay_options: Any) -> None:
         """Record and publish events. The first call starts the relay with `relay_options`."""

@@ -22,9 +22,9 @@ from tests.support.shared_topics import OUTBOXES, SharedTopics
 
 
 @pytest.fixture
-def shared(empty_databases: Callable[[], str], redis_url: str, prefix: str) -> Iterator[SharedTopics]:
+def shared(migrated_databases: Callable[..., str], redis_url: str, prefix: str) -> Iterator[SharedTopics]:
     with ExitStack() as stack:
-        yield SharedTopics(empty_databases, redis_url, stack, prefix)
+        yield SharedTopics(migrated_databases, redis_url, stack, prefix)
 
 
 def job(what: str = "done", queue: str = "mail", **fields: Any) -> Job:
@@ -90,7 +90,7 @@ def test_failed_jobs_of_a_named_outbox_are_cancelled_and_requeued(shared: Shared
 
 @pytest.mark.long
 def test_each_job_runs_once_with_generated_users(
-    empty_databases: Callable[[], str], own_valkey: Callable[..., ValkeyServer]
+    migrated_databases: Callable[..., str], own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     server, seen, consumer = own_valkey(), list[tuple[str, str | None]](), Consumer("mailer", queues=["mail"])
     consumer.job("send")(lambda job, session: seen.append((str(job.id), job.outbox)))
@@ -99,7 +99,7 @@ def test_each_job_runs_once_with_generated_users(
         for command in acl.users(["queue/mail"]):
             admin.execute_command(*command.split(), ">pw")
         relay, worker = (server.url.replace("://", f"://outbox_{user}:pw@") for user in ("relay", "consumer"))
-        shared = SharedTopics(empty_databases, worker, stack)
+        shared = SharedTopics(migrated_databases, worker, stack)
         shared.start_relays(redis_url=relay)
         expected = [(each, name) for name in OUTBOXES for each in shared.record(name, job(), job())]
         direct = job()
@@ -113,10 +113,10 @@ def test_each_job_runs_once_with_generated_users(
 
 @pytest.mark.long
 def test_delayed_jobs_of_a_named_outbox_survive_redis_data_loss(
-    empty_databases: Callable[[], str], own_valkey: Callable[..., ValkeyServer]
+    migrated_databases: Callable[..., str], own_valkey: Callable[..., ValkeyServer]
 ) -> None:
     with ExitStack() as stack:
-        shared = SharedTopics(empty_databases, own_valkey().url, stack)
+        shared = SharedTopics(migrated_databases, own_valkey().url, stack)
         shared.start_relays("eu")
         shared.start_worker(mailer())
         (late,) = shared.record("eu", job(run_at=timedelta(days=90)))

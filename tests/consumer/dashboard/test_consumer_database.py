@@ -39,12 +39,12 @@ def consumer(name: str) -> Consumer:
 
 
 @pytest.fixture
-def store(empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: Any) -> Iterator[Team]:
+def store(migrated_databases: Callable[..., str], redis_url: str, prefix: str, monkeypatch: Any) -> Iterator[Team]:
     """A team with one dead letter, two unread events, and a job from each of two outboxes."""
     monkeypatch.setattr("outbox.diagnostics.monitoring.REDIS_TIMEOUT_SECONDS", 30)
     with ExitStack() as stack:
         shop, eu, store, search = (
-            Team(empty_databases(), redis_url, prefix, stack, branch)
+            Team(migrated_databases(branch), redis_url, prefix, stack)
             for branch in ("outbox", "outbox", "consumer", "consumer")
         )
         mailer = Consumer("mailer", queues=["mail"])

@@ -12,7 +12,6 @@ from consumer.dashboard import events
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.operations import dead_letters
 from outbox.diagnostics import trace
-from outbox.postgres import schema as schemas
 from tests.consumer.dashboard.searching import act, consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
 from tests.support.dashboard import UNSAFE_TEXT, csrf_field
@@ -89,12 +88,11 @@ def test_discarded_event_is_found_after_the_outbox_lost_it(harness: RelayHarness
 
 
 @pytest.mark.long
-def test_outcomes_come_from_further_databases(harness: RelayHarness, empty_database_url: str) -> None:
-    schemas.upgrade(empty_database_url, "consumer")
+def test_outcomes_come_from_further_databases(harness: RelayHarness, consumer_database_url: str) -> None:
     (event_id,) = harness.write(1, key="123")
     consume(harness, "wallet")
-    consume(harness, "mailer", Reject("unknown recipient"), url=empty_database_url)
-    page = dashboard(harness, dashboard_consumer_databases=empty_database_url).get("/event?id=123").text
+    consume(harness, "mailer", Reject("unknown recipient"), url=consumer_database_url)
+    page = dashboard(harness, dashboard_consumer_databases=consumer_database_url).get("/event?id=123").text
     assert [state for state, _ in outcomes(page)[event_id]] == ["wrong", "done"]
     assert ("unknown recipient" in page, "incomplete" in page) == (True, False)
     page = dashboard(harness).get("/event?id=123").text

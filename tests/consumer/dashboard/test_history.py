@@ -11,7 +11,6 @@ from consumer import Order, Reject
 from consumer.dashboard import events
 from consumer.ledger.operator.event_records import event_records
 from outbox.diagnostics import trace
-from outbox.postgres import schema as schemas
 from outbox.store.events import EventQueries
 from tests.consumer.dashboard.searching import consume, dashboard, outcomes
 from tests.consumer.dashboard.searching import harness as harness
@@ -102,10 +101,9 @@ def test_late_event_is_told_from_a_reused_version(harness):
     assert last_step(restarted).text.endswith("this version or a later one")
 
 
-def test_versions_come_from_the_database_that_the_consumer_uses(harness, empty_database_url):
-    schemas.upgrade(empty_database_url, "consumer")
+def test_versions_come_from_the_database_that_the_consumer_uses(harness, consumer_database_url):
     (event_id,) = harness.write(1, key="123", version=7)
-    consume(harness, "wallet", order=Order.LATEST, url=empty_database_url)
+    consume(harness, "wallet", order=Order.LATEST, url=consumer_database_url)
     harness.db.execute("""
         INSERT INTO entity_versions (consumer, topic, type, key, version)
         SELECT 'wallet', topic, type, key, 2 FROM outbox;
@@ -113,7 +111,7 @@ def test_versions_come_from_the_database_that_the_consumer_uses(harness, empty_d
     """)
     page = dashboard(harness).get("/event?key=123").text
     assert ([state for state, _ in outcomes(page)[event_id]], "Current version" in page) == (["unknown"], False)
-    page = dashboard(harness, dashboard_consumer_databases=empty_database_url).get("/event?key=123").text
+    page = dashboard(harness, dashboard_consumer_databases=consumer_database_url).get("/event?key=123").text
     assert outcomes(page)[event_id] == [("done", "applied by wallet")]
     assert re.findall(r'"Version"><span>(\d+)', page) == ["7"]
 

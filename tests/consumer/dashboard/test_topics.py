@@ -15,7 +15,6 @@ from outbox.diagnostics.judge.consumers import reported_counts
 from outbox.diagnostics.judge.states import consumer_states
 from outbox.metrics.gauges import GaugeValues, _add_failures
 from outbox.operations import Status, StreamStatus, failure_counts, status
-from outbox.postgres import schema
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
 from tests.consumer.dashboard.example import group
 from tests.consumer.dashboard.test_overview import dashboard
@@ -187,11 +186,10 @@ def page(harness, path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_local", [True, False])
-def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, store, empty_databases, is_local):
+def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, store, migrated_databases, is_local):
     database_url = harness.database_url
     if not is_local:
-        database_url = empty_databases()
-        schema.upgrade(database_url, "consumer")
+        database_url = migrated_databases("consumer")
     relay = harness.relay(check_seconds=0.01, trim_seconds=0.01, lanes={TOPIC: 2})
     harness.write(3)
     harness.write(2, type="debited")
@@ -233,10 +231,9 @@ def test_failures_of_a_backfill_are_counted_with_those_of_the_lanes(harness, sto
 
 
 @pytest.mark.long
-def test_types_follow_the_report_of_a_real_worker(harness, store, empty_database_url):
-    schema.upgrade(empty_database_url, "consumer")
+def test_types_follow_the_report_of_a_real_worker(harness, store, consumer_database_url):
     relay = harness.relay(check_seconds=0.01, trim_seconds=0.01)
-    worker = store(empty_database_url)
+    worker = store(consumer_database_url)
     harness.write(1, type="viewed")
 
     def is_registered():

@@ -17,7 +17,6 @@ import pytest
 
 from consumer.operations.reconcile import Report, reconcile
 from outbox.embedded import ValkeyServer
-from outbox.postgres import schema as schemas
 from outbox.store import Store
 from outbox.transport import replay_stream
 from tests.support import forkserver
@@ -152,16 +151,15 @@ def test_events_purged_from_the_outbox_are_not_extra(harness: RelayHarness) -> N
 
 @pytest.mark.long
 def test_repair_republishes_to_one_consumer_across_two_databases(
-    harness: RelayHarness, empty_database_url: str
+    harness: RelayHarness, consumer_database_url: str
 ) -> None:
     ids = harness.write(30)
     drain(harness.relay())
-    schemas.upgrade(empty_database_url, "consumer")
-    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as theirs:
+    with RelayHarness(consumer_database_url, harness.redis_url, harness.prefix) as theirs:
         theirs.consume()
         theirs.db.execute("DELETE FROM public.processed_messages WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
         theirs.db.execute("DELETE FROM public.effects WHERE event_id = ANY (%s::uuid[])", (ids[:4],))
-        environment = {"OUTBOX_DATABASE_URL": harness.database_url, "DATABASE_URL": empty_database_url}
+        environment = {"OUTBOX_DATABASE_URL": harness.database_url, "DATABASE_URL": consumer_database_url}
         done = command(harness, "--grace", "0", "--repair", **environment)
         assert done.returncode == 3, done.stderr
         assert "30 events compared" in done.stdout
@@ -175,9 +173,8 @@ def test_repair_republishes_to_one_consumer_across_two_databases(
 
 
 @pytest.mark.long
-def test_consumers_database_is_named_before_a_migration_is_suggested(harness, empty_database_url):
-    schemas.upgrade(empty_database_url, "consumer")
-    refused = command(harness, DATABASE_URL=empty_database_url)
+def test_consumers_database_is_named_before_a_migration_is_suggested(harness, consumer_database_url):
+    refused = command(harness, DATABASE_URL=consumer_database_url)
     assert refused.returncode != 0
     assert re.search("OUTBOX_DATABASE_URL.*run: outbox migrate", refused.stderr), refused.stderr
 

@@ -13,7 +13,6 @@ import redis
 from consumer import Consumer, Order
 from consumer.ledger.schedules import Schedules
 from outbox import Event, Job, jobs, record
-from outbox.postgres import schema as schemas
 from outbox.relay import Relay
 from outbox.transport import replay_stream
 from tests.support.shared_topics import SharedTopics
@@ -59,9 +58,9 @@ COMMAND = ("reconcile", "app:app", "--grace=0")
 
 
 @pytest.fixture
-def teams(empty_databases, redis_url, prefix):
+def teams(migrated_databases, redis_url, prefix):
     with ExitStack() as stack:
-        yield Teams(empty_databases, redis_url, stack, prefix)
+        yield Teams(migrated_databases, redis_url, stack, prefix)
 
 
 @pytest.fixture
@@ -272,10 +271,9 @@ def test_periodic_jobs_are_not_extra(teams, define):
     assert (report["compared"], report["older"], report["unchecked"]) == (1, 0, 0)
 
 
-def test_other_outbox_without_an_outbox_is_named(teams, define, empty_databases):
+def test_other_outbox_without_an_outbox_is_named(teams, define, migrated_databases):
     define("orders")
-    url = empty_databases()
-    schemas.upgrade(url, "consumer")
+    url = migrated_databases("consumer")
     refusal = teams.refusal(f"--other-outbox={url}")
     assert refusal.startswith("--other-outbox: ")
     assert "DATABASE_URL" not in refusal

@@ -32,11 +32,11 @@ def apply(event: Envelope, session: Session) -> None:
 
 
 @pytest.fixture
-def shared(empty_databases: Callable[[], str], redis_url: str, prefix: str) -> Iterator[SharedTopics]:
+def shared(migrated_databases: Callable[..., str], redis_url: str, prefix: str) -> Iterator[SharedTopics]:
     seen.clear()
     rejected.clear()
     with ExitStack() as stack:
-        yield SharedTopics(empty_databases, redis_url, stack, prefix)
+        yield SharedTopics(migrated_databases, redis_url, stack, prefix)
 
 
 def event(key: str, version: int = 1) -> Event:

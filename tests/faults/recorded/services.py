@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import contextmanager
 
 from outbox.embedded import postgres_servers
-from outbox.postgres import schema
 from pytest_outbox import missing
 from tests.faults.outages import SHORT_INTERVALS
 from tests.support import forkserver
@@ -63,10 +62,8 @@ class Site:
     """A catalog whose relay is running, and a store whose worker is running."""
 
     def __init__(self, stack, new_database, redis_url, folder):
-        self.catalog = stack.enter_context(Service(new_database(), redis_url, folder / "relay.log"))
-        self.store = stack.enter_context(Service(new_database(), redis_url, folder / "worker.log"))
-        schema.upgrade(self.catalog.database_url, "outbox")
-        schema.upgrade(self.store.database_url, "consumer")
+        self.catalog = stack.enter_context(Service(new_database("outbox"), redis_url, folder / "relay.log"))
+        self.store = stack.enter_context(Service(new_database("consumer"), redis_url, folder / "worker.log"))
         self.store.db.execute("CREATE TABLE prices (id text PRIMARY KEY, cents int)")
         self.replace_relay()
         self.replace_worker()

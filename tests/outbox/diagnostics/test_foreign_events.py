@@ -25,10 +25,10 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture
-def team(empty_databases, redis_url, prefix, monkeypatch):
+def team(migrated_databases, redis_url, prefix, monkeypatch):
     monkeypatch.setattr("outbox.diagnostics.trace._REDIS_SECONDS", 30)
     with ExitStack() as stack:
-        yield lambda *branches: Team(empty_databases(), redis_url, prefix, stack, *branches)
+        yield lambda *branches: Team(migrated_databases(*branches), redis_url, prefix, stack)
 
 
 def prices(*topics):

@@ -36,9 +36,9 @@ def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def team(empty_databases: Callable[[], str], redis_url: str, prefix: str) -> Iterator[NewTeam]:
+def team(migrated_databases: Callable[..., str], redis_url: str, prefix: str) -> Iterator[NewTeam]:
     with ExitStack() as stack:
-        yield lambda *branches, redis_url=redis_url: Team(empty_databases(), redis_url, prefix, stack, *branches)
+        yield lambda *branches, redis_url=redis_url: Team(migrated_databases(*branches), redis_url, prefix, stack)
 
 
 @pytest.fixture

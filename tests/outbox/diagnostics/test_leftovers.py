@@ -67,9 +67,8 @@ def start(harness):
 
 
 @pytest.fixture
-def own_url(empty_database_url):
-    schema.upgrade(empty_database_url, "consumer")
-    return empty_database_url
+def own_url(consumer_database_url):
+    return consumer_database_url
 
 
 def move(harness, start, **options):

@@ -34,7 +34,6 @@ from outbox.doctor.findings import dangerous
 from outbox.embedded import ValkeyServer
 from outbox.errors import TransportUnavailable
 from outbox.operations import detailed_overview, drop_group, queues, status
-from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS
@@ -109,7 +108,7 @@ def test_failing_consumer_comes_first_everywhere(
 ) -> None:
     url = harness.database_url
     if own_database:
-        schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
+        url = request.getfixturevalue("consumer_database_url")
     record_jobs(harness, 12) if jobs else harness.write(12)
     drain(harness.relay())
     source = {"queues": ["mail"]} if jobs else {}
@@ -220,7 +219,7 @@ def test_misspelt_topic_is_shown_with_a_suggestion(
 ) -> None:
     url = harness.database_url
     if own_database:
-        schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
+        url = request.getfixturevalue("consumer_database_url")
     harness.write(1, topic="orders")
     relay = harness.relay()
     drain(relay)
@@ -239,13 +238,12 @@ def test_misspelt_topic_is_shown_with_a_suggestion(
 
 @pytest.mark.long
 def test_consumers_of_another_outbox_are_omitted(
-    harness: RelayHarness, start_worker: StartWorker, empty_database_url: str
+    harness: RelayHarness, start_worker: StartWorker, migrated_databases: Callable[..., str]
 ) -> None:
     harness.write(1)
     drain(harness.relay())
     start_worker(wallet())
-    schema.upgrade(empty_database_url, "outbox")
-    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+    with RelayHarness(migrated_databases("outbox"), harness.redis_url, harness.prefix) as other:
         other.write(1, topic="other")
         drain(other.relay())
         assert (status(other.settings()).consumers, levels(current(other))) == ([], {"topic-unread": "warning"})

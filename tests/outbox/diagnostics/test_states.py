@@ -23,7 +23,6 @@ from outbox.diagnostics.judge.states import ConsumerState, consumer_states
 from outbox.diagnostics.models import Thresholds
 from outbox.errors import SettingsError
 from outbox.operations import detailed_overview, drop_group, status
-from outbox.postgres import schema
 from outbox.transport.reports import REPORTS_KEY
 from tests.support import cached_cli, loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -96,7 +95,7 @@ class OutboxAndConsumer:
 def site(harness: RelayHarness, request: pytest.FixtureRequest) -> Iterator[OutboxAndConsumer]:
     variant, url = getattr(request, "param", "topic"), harness.database_url
     if "own database" in variant:
-        schema.upgrade(url := request.getfixturevalue("empty_database_url"), "consumer")
+        url = request.getfixturevalue("consumer_database_url")
     with ExitStack() as stack:
         yield OutboxAndConsumer(harness, stack, url, "queue" in variant)
 

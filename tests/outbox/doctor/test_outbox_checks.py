@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from outbox.cli.status_text import problem_lines
@@ -9,7 +11,6 @@ from outbox.diagnostics.judge.problems import problems
 from outbox.doctor import examine
 from outbox.errors import StaleRelay
 from outbox.operations import overview
-from outbox.postgres import schema
 from tests.support.outbox_findings import GROUP, finding_for, single
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.waiting import eventually
@@ -118,13 +119,14 @@ def test_reports_a_topic_without_consumers(harness: RelayHarness) -> None:
 
 
 @pytest.mark.long
-def test_doctor_status_and_top_report_why_publishing_stopped(harness: RelayHarness, empty_database_url: str) -> None:
+def test_doctor_status_and_top_report_why_publishing_stopped(
+    harness: RelayHarness, migrated_databases: Callable[..., str]
+) -> None:
     """Covers a stream owned by another outbox, then a later epoch."""
     harness.write(2)
     relay = harness.relay()
     drain(relay)
-    schema.upgrade(empty_database_url, "outbox")
-    with RelayHarness(empty_database_url, harness.redis_url, harness.prefix) as other:
+    with RelayHarness(migrated_databases("outbox"), harness.redis_url, harness.prefix) as other:
         other.write(3)
         assert "outbox new-epoch" in finding_for(other, "stream-unusable").do, "before its relay has begun"
         other.relay().run_once()

@@ -318,12 +318,12 @@ def test_each_team_sees_the_losses_of_its_topics(
 
 @pytest.mark.parametrize("branches", [["consumer"], ["consumer", "outbox"]], ids=["consumer only", "own outbox"])
 def test_consuming_team_sees_the_loss_without_the_producers_database(
-    harness: RelayHarness, empty_database_url: str, branches: list[Branch]
+    harness: RelayHarness, migrated_databases: Callable[..., str], branches: list[Branch]
 ) -> None:
     relay = harness.relay()
     publish(harness, relay, 2)
     with ExitStack() as stack:
-        team = Team(empty_database_url, harness.redis_url, harness.prefix, stack, *branches)
+        team = Team(migrated_databases(*branches), harness.redis_url, harness.prefix, stack)
         consumer = Consumer("billing", topics=[TOPIC])
         consumer.ignore("credited")
         team.start(consumer)
