@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shlex
-import subprocess
 import sys
 from collections import Counter
 from collections.abc import Callable
@@ -32,7 +31,7 @@ from outbox.postgres import schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import StreamInfo
-from tests.support import cached_cli
+from tests.support import cached_cli, forkserver
 from tests.support.paths import ROOT
 from tests.support.snippets import shown
 from tests.support.waiting import eventually
@@ -51,7 +50,6 @@ def run(guide: str, name: str, **variables: Any) -> dict[str, Any]:
     return namespace
 
 
-#: The Alembic commands share a process because startup dominates their run time.
 ALEMBIC = """
 import sys
 from pathlib import Path
@@ -72,7 +70,7 @@ command.check(config)
 @pytest.mark.long
 def test_alembic_migrates_and_autogenerate_skips_library_tables(empty_database_url: str, tmp_path: Path) -> None:
     """Apply the snippets to a project created by `alembic init`."""
-    run_here = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True)
+    run_here = partial(forkserver.run, cwd=tmp_path, capture_output=True, text=True)
     run_here([sys.executable, "-m", "alembic", "init", "migrations"], check=True)
     models = (
         "import sqlalchemy as sa\nall = sa.MetaData()\n"
@@ -90,8 +88,9 @@ def test_alembic_migrates_and_autogenerate_skips_library_tables(empty_database_u
     file.write_text(re.sub("(?m)^sqlalchemy.url = .*", f"sqlalchemy.url = {url}", file.read_text()))
 
     extra_statement = "    op.execute('CREATE TABLE audit (event uuid)')\n"  # the connection must remain usable
+    (tmp_path / "migrate.py").write_text(ALEMBIC)
     result = run_here(
-        [sys.executable, "-c", ALEMBIC, shown("docs/how-to/integrations.md", "revision") + extra_statement],
+        [sys.executable, "migrate.py", shown("docs/how-to/integrations.md", "revision") + extra_statement],
         env=os.environ | {"PYTHONPATH": f"{ROOT}:{tmp_path}"},
     )
     assert result.returncode == 0, result.stderr

@@ -7,9 +7,10 @@ import textwrap
 import psycopg
 import pytest
 
+from tests.support import forkserver
 from tests.support.django_project import DjangoProject
 from tests.support.snippets import ROOT, shown
-from tests.support.terminal import run
+from tests.support.terminal import environment
 
 pytestmark = pytest.mark.long
 
@@ -34,8 +35,16 @@ def upgrade():
 """
 
 
+def alembic(folder, *commands):
+    """Run commands that must succeed, each in its own process."""
+    for command in commands:
+        arguments = [sys.executable, "-P", "-m", "alembic", *command.split()]
+        done = forkserver.run(arguments, cwd=folder, env=environment(), capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
 def create_alembic_project(folder, url, revision):
-    run(f"{sys.executable} -m alembic init migrations", folder)
+    alembic(folder, "init migrations")
     imported, configured = shown("docs/how-to/integrations.md", "configure").split("\n\n")
     file = folder / "migrations/env.py"
     text = file.read_text().replace("target_metadata = None", ALEMBIC_MODELS + imported)
@@ -50,9 +59,9 @@ def test_alembic_revision_starts_and_stops_recording_on_a_new_database(empty_dat
     url = empty_database_url.replace("postgresql://", "postgresql+psycopg://")
     create_alembic_project(tmp_path, url, shown(PAGE, "alembic"))
     with psycopg.connect(empty_database_url, autocommit=True) as connection:
-        run("alembic upgrade head; alembic check", tmp_path)
+        alembic(tmp_path, "upgrade head", "check")
         connection.execute("INSERT INTO products VALUES (1, 'tea', 300)")
-        run("alembic downgrade 1", tmp_path)
+        alembic(tmp_path, "downgrade 1")
         connection.execute("INSERT INTO products VALUES (2, 'coffee', 400)")
         assert connection.execute(EVENTS).fetchall() == [TEA]
 
@@ -61,7 +70,7 @@ def test_alembic_guard_skips_sqlite(tmp_path):
     (guard,) = re.findall(r"`(if op\..*?)`", (ROOT / PAGE).read_text())
     revision = re.sub("(?m)^    (?=op.execute)", f"    {guard} ", shown(PAGE, "alembic"))
     create_alembic_project(tmp_path, "sqlite:///test.db", revision)
-    run("alembic upgrade head; alembic downgrade 1", tmp_path)
+    alembic(tmp_path, "upgrade head", "downgrade 1")
 
 
 DJANGO_MODELS = f"""
