@@ -21,7 +21,7 @@ from outbox import clock
 from outbox.scheduler import Scheduler, Task, Timer
 
 #: The directories in which the clock stops by default. Elsewhere, it runs until the test calls `stop`.
-STOPPED_IN = ("tests/consumer/worker/", "tests/outbox/relay/", "tests/support/")
+STOPPED_IN = ("tests/consumer/", "tests/outbox/", "tests/support/")
 #: The modules that decide when a loop's work is due, or when its time slice ends. None of them may wait in a loop until
 #: a deadline, which a stopped clock would never reach.
 TIMER_MODULES = (
