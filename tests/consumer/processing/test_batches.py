@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -27,7 +26,7 @@ from tests.consumer.processing.outcomes.retries import (
     fails,
 )
 from tests.consumer.processing.outcomes.retries import start as start
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_steps
 from tests.support.wallet import (
     SOON,
     TOPIC,
@@ -175,17 +174,14 @@ def test_dead_letter_limit_pauses_the_consumer(
         transport.add(TOPIC, entry("bad"))
     transport.add(TOPIC, entry())
     worker = start(fails(FailingHandler(Reject("no"))), transport, dead_letter_limit=5, batch_size=2)
-    for _ in range(20):
-        worker.run_once()
+    run_steps(worker, 20)
     assert 5 <= len(database.dead) <= 6
     assert (database.effects, transport.pending("ledger", TOPIC)) == (0, 0)
     assert pause_reasons(caplog) == ["dead_letters"]
     assert "CONSUMER_DEAD_LETTER_LIMIT" in caplog.text
     while database.dead:  # an operator handles them
         database.connection.execute("DELETE FROM public.dead_letters")
-        for _ in range(8):
-            worker.run_once()
-            time.sleep(0.02)
+        run_steps(worker, 8)
     eventually(lambda: worker.run_once() is not None and database.effects == 1)
     assert None in pause_reasons(caplog)
 

@@ -104,8 +104,7 @@ def test_relays_share_persisted_pauses(harness: RelayHarness) -> None:
             each.run_once()
         assert (published(harness), paused(harness)) == (before, "length"), "no relay resumes at 95%"
     acknowledge(harness, 95)
-    while paused(harness):
-        stand_by.run_once()
+    eventually(lambda: stand_by.run_once() is not None and not paused(harness))
     relay.run_once()
     assert relay._streams[TOPIC].paused is None, "it noticed that the other relay resumed"
 

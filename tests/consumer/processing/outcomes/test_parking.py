@@ -31,6 +31,7 @@ from tests.consumer.processing.outcomes.retries import (
     fails,
 )
 from tests.consumer.processing.outcomes.retries import start as start
+from tests.support import loop_clock
 from tests.support.waiting import eventually
 from tests.support.wallet import (
     SOON,
@@ -262,6 +263,7 @@ def test_concurrent_processes_leave_no_version_parked(
             transport.add(TOPIC, step(n, key=key))
     # A delivery whose lock wait times out runs again only when its claim expires.
     workers = [start(sequence(SequenceHandler()), transport, batch_size=2, claim_seconds=5) for _ in range(3)]
+    loop_clock.resume()  # the threads step the workers freely
     stop = threading.Event()
 
     def run(worker: Worker) -> None:
