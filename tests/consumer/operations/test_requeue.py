@@ -25,7 +25,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from tests.consumer.operations.shop import NAME, Shop
 from tests.consumer.operations.shop import shop as shop
-from tests.support import forkserver
+from tests.support import forkserver, loop_clock
 from tests.support.cached_cli import invoke
 from tests.support.relay_harness import ROOT, TOPIC, drain, note
 from tests.support.waiting import eventually
@@ -180,6 +180,7 @@ def failing_on(shop: Shop, broken: str) -> Consumer:
 @pytest.mark.extended
 def test_concurrent_workers_and_operators_apply_or_discard_each_event_once(shop: Shop) -> None:
     """Two workers fail repeatedly, two operators requeue, and a third discards the events that always fail."""
+    loop_clock.resume()  # the threads step the workers freely
     tries = Counter[str]()
 
     def fail_repeatedly(event: Envelope, session: Session) -> None:
