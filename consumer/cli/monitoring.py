@@ -22,7 +22,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.pausing.limits import limit_effect
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
 from outbox.cli.status_text import problem_lines, schedule_lines, state_line
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.states import ConsumerState
 from outbox.diagnostics.monitoring import stored_consumer_states
 from outbox.diagnostics.read.ledger import stored_consumers

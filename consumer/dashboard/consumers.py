@@ -24,7 +24,7 @@ from consumer.ledger.operator.selection import BlockedKey, ErrorGroup, FailedMes
 from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
-from outbox.diagnostics.judge.problems import reuse_problems
+from outbox.diagnostics.judge.consumer_problems import reuse_problems
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding
 from outbox.envelope import is_queue

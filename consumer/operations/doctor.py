@@ -22,7 +22,8 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect
 from consumer.worker.subscription import published_lanes, retention_days_needed
-from outbox.diagnostics.judge.problems import consumer_problems, gap_problem, operator_pause, unknown_topic
+from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
+from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.diagnostics.judge.verdicts import group_missing
 from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
 from outbox.doctor.postgres_checks import (

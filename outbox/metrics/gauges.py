@@ -15,8 +15,9 @@ import psycopg
 
 from outbox import clock, operations
 from outbox.diagnostics.cache import BackgroundCache
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.failures import describe_pause
-from outbox.diagnostics.judge.problems import consumer_problems, problems
+from outbox.diagnostics.judge.problems import problems
 from outbox.diagnostics.judge.states import backlogs
 from outbox.doctor import Finding
 from outbox.envelope import is_queue

@@ -12,7 +12,8 @@ import pytest
 from outbox import doctor
 from outbox.cli.commands import report
 from outbox.cli.monitoring import DOCTOR_NOTE
-from outbox.diagnostics.judge.problems import gap_problem, operator_pause, unknown_topic
+from outbox.diagnostics.judge.consumer_problems import gap_problem, operator_pause
+from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.doctor import redis_checks
 from outbox.doctor.postgres_checks import _oldest_snapshot
 from outbox.embedded import ValkeyServer

@@ -18,7 +18,7 @@ from consumer.worker import Worker
 from outbox.cli import app
 from outbox.cli import top_screen as top
 from outbox.cli.status_text import check_lines
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.models import QueueBacklog
 from outbox.diagnostics.rates import Rates, StatusSnapshot
 from outbox.operations import FailureCounts, GroupStatus, Overview, Status, StreamStatus

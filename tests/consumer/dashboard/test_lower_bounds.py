@@ -12,7 +12,7 @@ from consumer.dashboard.sources import Sources
 from consumer.ledger import Operations
 from consumer.ledger.operator.inspection import count_waiting_events
 from outbox import Event, record
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.settings import DashboardSettings
 from outbox.text.counts import LowerBound
 from outbox.transport.reports import SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds

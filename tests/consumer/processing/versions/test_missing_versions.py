@@ -5,7 +5,7 @@ import pytest
 from consumer import Consumer, Order
 from consumer.testing import Rehearsal
 from outbox import Event
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.errors import SettingsError
 from outbox.transport import MemoryTransport

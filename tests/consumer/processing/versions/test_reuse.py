@@ -9,7 +9,7 @@ import pytest
 
 from consumer.ledger import Ledger
 from consumer.ledger.operator.inspection import reuse_summaries
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.metrics import Metrics
 from outbox.transport import MemoryTransport

@@ -17,7 +17,7 @@ from consumer.operations.doctor import examine
 from consumer.settings import ConsumerSettings
 from consumer.worker.restores import gaps as gap_tracking
 from outbox import Job, record
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.read.ledger import stored_consumers
 from outbox.diagnostics.trace import trace
 from outbox.embedded import ValkeyServer

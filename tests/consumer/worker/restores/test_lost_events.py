@@ -20,7 +20,7 @@ from consumer.operations.reconcile import reconcile
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import operations
-from outbox.diagnostics.judge.problems import consumer_problems
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.errors import AccessDenied, DatabaseUnavailable, SettingsError, TransportUnavailable
 from outbox.scheduler import QUIET_SECONDS
 from outbox.store import Store

@@ -1,0 +1,161 @@
+"""The problems in one consumer's status, which its own commands and doctor also report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.diagnostics.judge import failures
+from outbox.diagnostics.judge.failures import causes, describe, in_state, total
+from outbox.diagnostics.models import DEFAULT_THRESHOLDS, Thresholds
+from outbox.text.counts import LowerBound, format_count
+from outbox.transport import topic_of
+from outbox.transport.reports import (
+    LOST,
+    LOST_APPLIED,
+    MISSING_VERSION_CAUSES,
+    SUMMARY_KEYS,
+    SUMMARY_ROWS,
+    VERSION_REUSED,
+    ConsumerStatus,
+    FailureSummary,
+    GapSummary,
+)
+
+
+def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
+    """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
+    name = consumer.name
+    if consumer.is_refused:
+        yield error(
+            "database-copy",
+            f"consumer {name} runs with two databases, and one of them is refused as a copy",
+            "Run consumer doctor with either database to see which. If two services share this name, rename the "
+            "consumer of the refused one. Otherwise stop the consumers of the copy, and give it "
+            "its own REDIS_URL or OUTBOX_KEY_PREFIX.",
+        ).about(name)
+    if consumer.is_name_shared:
+        yield warning(
+            "name-shared",
+            f"two services with different databases use the consumer name {name}, so each hides the other's failures",
+            "Rename one of them. It then counts as a new consumer, so let it finish its events first.",
+        ).about(name)
+    if consumer.paused_at:
+        yield operator_pause(consumer)
+    for problem in _processing_problems(consumer, thresholds):
+        yield replace(problem, what=problem.what + failures.report_age(consumer))
+
+
+def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> Iterator[Finding]:
+    name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
+    retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
+    show_waiting = f"To see the errors, run `consumer waiting {name}`."
+    show_dead = f"To see the errors, run `consumer dead list {name}`."
+    failing = "was failing" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
+    # If retries and dead-lettered jobs are one incident, only the problem that ranks first names its tasks and causes.
+    is_one_incident = failures.task_causes(retrying) == failures.task_causes(dead) != set()
+    if are_retries_failing := failures.are_retries_failing(consumer, thresholds):
+        what = f"consumer {name} {failing} with {failures.describe_retries(consumer)}"
+        yield error("consumer-failing", what, show_waiting).about(name, _topics(retrying))
+    elif retrying:
+        waiting = describe(retrying, failures.failure_noun(consumer), " awaiting retry")
+        what = f"consumer {name} has {waiting}: {causes(retrying)}"
+        if is_one_incident:
+            what = f"consumer {name} also has {waiting}"
+        yield warning("consumer-retrying", what, show_waiting).about(name, _topics(retrying))
+    if dead:
+        report = warning
+        what = f"consumer {name} has {describe(dead, dead_noun)}: {causes(dead)}"
+        if failures.are_dead_letters_failing(consumer, thresholds):
+            report = error
+            what = f"consumer {name} {failing} with {causes(dead)}: {describe(dead, dead_noun)}"
+        if is_one_incident and are_retries_failing:
+            what = f"consumer {name} also has {describe(dead, dead_noun)}"
+        yield report("dead-letters", what, _reason_advice(dead) + show_dead).about(name, _topics(dead))
+    if limit := failures.describe_limit(consumer):
+        do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
+        yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
+    if failures.oldest(parked) > thresholds.max_age_seconds:
+        yield warning(
+            "events-parked",
+            f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
+            "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
+            f"of their key, which may be slow, retrying or dead-lettered. {_reason_advice(parked)}"
+            f"Run `consumer waiting {name}`.",
+        ).about(name, _topics(parked))
+    yield from _lost_events(consumer)
+    yield from reuse_problems(consumer)
+    yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
+    if consumer.is_current:
+        for absent in consumer.absent_outboxes or ():
+            yield warning("outbox-absent", absent.problem(name), absent.remedy).about(name, [absent.topic])
+
+
+def _topics(summaries: Iterable[FailureSummary]) -> list[str]:
+    return [topic_of(each.stream) for each in summaries]
+
+
+def _reason_advice(summaries: Iterable[FailureSummary]) -> str:
+    reasons = {each.cause for each in summaries}
+    advice = ""
+    if "gap" in reasons:
+        advice += f"{MISSING_VERSION_CAUSES}. "
+    if VERSION_REUSED in reasons:
+        advice += "If a key was deleted and created again, requeue its events with --restart-sequence. "
+    if "payload" in reasons:
+        advice += "If a rejected payload is valid, it needs a worker whose handler accepts it. "
+    return advice
+
+
+def reuse_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
+    """Report the keys whose versions were reused without leaving a dead letter."""
+    for reuse in consumer.reused_versions:
+        count = LowerBound(reuse.count) if reuse.count >= SUMMARY_ROWS else reuse.count
+        keys = ", ".join(map(repr, reuse.keys))
+        if count > len(reuse.keys):
+            keys += ", …"
+        yield warning(
+            "version-reused",
+            f"consumer {consumer.name} may have outdated state for {format_count(count, 'key')} of topic "
+            f"{reuse.topic}, whose versions were reused: {keys}",
+            "Make the producer keep increasing a key's version, even after a deletion. Then record each key's state "
+            "with a version above all its earlier ones, which ends this warning.",
+        ).about(consumer.name, [reuse.topic])
+
+
+def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
+    name, cause = consumer.name, "that the outbox's database lost in a failover or restore"
+    if applied := [each for each in consumer.failures if each.cause == LOST_APPLIED]:
+        keys = sorted({key for each in applied for key in each.keys})
+        named = ", ".join(map(repr, keys[:SUMMARY_KEYS])) + (", …" if len(keys) >= SUMMARY_KEYS else "")
+        yield error(
+            "events-lost",
+            f"consumer {name} has applied {format_count(total(applied), 'event')} {cause}"
+            + (f"; keys: {named}" if keys else ""),
+            f"Run `consumer reconcile --repair`, and list them with `consumer dead list {name} --reason "
+            f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them.",
+        ).about(name)
+    if unapplied := [each for each in consumer.failures if each.cause == LOST]:
+        yield warning(
+            "events-lost",
+            f"consumer {name} has dead-lettered {format_count(total(unapplied), 'event')} {cause}",
+            f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
+            "are needed, then discard them.",
+        ).about(name)
+
+
+def operator_pause(consumer: ConsumerStatus) -> Finding:
+    """Report an operator's pause. It is only a warning, because it is deliberate."""
+    return warning(
+        "operator-pause",
+        f"consumer {consumer.name} is {failures.describe_operator_pause(consumer)}",
+        f"Its events wait until you run `consumer resume {consumer.name}`.",
+    ).about(consumer.name)
+
+
+def gap_problem(gap: GapSummary) -> Finding:
+    """Report a range of events that a consumer's database may lack."""
+    if gap.condition in ("stalled", "expired"):
+        return error("consumer-gap", gap.problem, gap.remedy)
+    return warning("consumer-gap", gap.problem, gap.remedy)
