@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Any
 
@@ -22,9 +22,10 @@ from outbox.diagnostics.judge.problems import Thresholds, problems
 from outbox.diagnostics.trace import trace
 from outbox.doctor import examine
 from outbox.metrics import Metrics
-from outbox.operations import detailed_overview, opened, overview, status
+from outbox.operations import detailed_overview, opened, overview, queues, status
 from outbox.relay import Relay
 from outbox.settings import DashboardSettings
+from outbox.transport import Router
 from outbox.transport.reports import REPORTS_KEY, AbsentOutbox, GapSummary
 from tests.support import cached_cli
 from tests.support.dashboard import client, log_in
@@ -99,8 +100,8 @@ def doctor_codes(harness: RelayHarness, **options: Any) -> set[str]:
     return {code for code in found if not code.startswith(("redis-", "database-", "partitions-", "oldest-", "idle-"))}
 
 
-def add_job(harness: RelayHarness) -> str:
-    job = Job(queue="mail", type="credited", payload={})
+def add_job(harness: RelayHarness, job_type: str = "credited") -> str:
+    job = Job(queue="mail", type=job_type, payload={})
     with harness.db.transaction():
         record(harness.db, job)
     return str(job.id)
@@ -142,6 +143,18 @@ def test_an_outbox_shows_its_own_failures_and_the_consumers_database_shows_all(s
     assert counts(site.eu) == {TOPIC: (1, 0), f"{TOPIC}:outbox=us": (2, 1), f"{TOPIC}:outbox=": (0, 0)}
     assert overview(site.eu.settings()).failures.dead == {(TOPIC, "wallet"): 1}, "the relay's metrics"
     assert trace(site.eu.settings(), uuid.UUID(foreign)).steps[0].text == "recorded in outbox us"
+
+
+@pytest.mark.long
+def test_queues_of_a_named_outbox_omit_the_dead_letters_of_the_unnamed_one(site: NamedOutboxes) -> None:
+    add_job(site.unnamed, "rejected")
+    site.start_relays()
+    worker = site.worker("mailer", queues=["mail"])
+    eventually(lambda: worker.run_once() is not None and site.eu.dead())
+    with closing(Router.from_url(site.eu.redis_url, prefix=site.eu.prefix)) as router:
+        router.open("mailer", ["queue/mail:outbox=eu"])  # only Redis knows this queue
+
+    assert [(each.queue, each.dead) for each in queues(site.eu.settings())] == [("mail", 0)]
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ from consumer.settings import ConsumerSettings
 from outbox import doctor
 from outbox.cli import app
 from outbox.postgres.partitions import Partitions
+from outbox.postgres.schema import is_readable
 from outbox.settings import RelaySettings
 from tests.support import cached_cli
 
@@ -136,3 +137,14 @@ def test_grants_that_outlive_their_default_privileges_are_found(site: DatabaseWi
     assert (site.accessible(anon), site.accessible(analyst)) == (set(), {"outbox_events"})
     functions = site.db.execute("SELECT proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace")
     assert site.accessible("public") == {name for (name,) in functions}
+
+
+def test_is_readable_requires_all_of_its_tables(site: DatabaseWithRoles) -> None:
+    reader = site.role("reader")
+    site.db.execute("CREATE TABLE first (); CREATE TABLE second (); CREATE TABLE denied ()")
+    site.db.execute(f"GRANT SELECT ON first, second TO {reader}")
+    with site.db.transaction():
+        site.db.execute(f"SET LOCAL ROLE {reader}")
+        assert is_readable(site.db, "public", "first", "second")
+        assert not is_readable(site.db, "public", "first", "denied")
+        assert not is_readable(site.db, "public", "first", "absent")
