@@ -42,6 +42,8 @@ CURRENT_SCHEMA: Final = "SELECT pg_catalog.current_schema()::text"
 #: How long a migration is retried by default.
 WAIT_SECONDS: Final = 60.0
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
+#: Matches the start of a signature or a call. The application's own functions may also start with ``outbox_``.
+_MANAGED_FUNCTIONS = re.compile(r"(_outbox_\w+|outbox_(json|record|record_changes|rules|stop_recording|wake))\(")
 
 #: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
 _alembic_lock = threading.RLock()
@@ -368,13 +370,27 @@ def _migrate_command(branch: Branch, schema: str) -> str:
 
 
 def include_object(item: Any, name: str | None, kind: str, _reflected: bool = True, _compared: Any = None) -> bool:
-    """Exclude the outbox and consumer tables from Alembic autogenerate.
+    """Exclude the library's database objects from Alembic autogenerate.
 
-    Pass this as ``context.configure(include_object=…)``. It also excludes partitions, version tables and indexes, all
-    of which `outbox migrate` and `consumer migrate` manage.
+    Pass this as ``context.configure(include_object=…)``. It excludes the outbox and consumer tables with their
+    partitions and indexes. For extensions that compare them, such as alembic_utils, it also excludes the library's
+    functions, views and triggers, and the grants on its tables and views that the application does not declare.
     """
+    if kind in ("function", "view", "trigger", "grant_table"):
+        return not (_reflected and _is_managed_entity(item, kind))
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
     return table is None or not MANAGED_TABLES.fullmatch(table)
+
+
+def _is_managed_entity(entity: Any, kind: str) -> bool:
+    """Return whether a function, view, trigger or grant is the library's. Another extension's may lack an attribute."""
+    if kind == "trigger":  # identified by its function, because the application's tables have triggers of both owners
+        call = re.search(r' EXECUTE FUNCTION (?:(?:"[^"]+"|[^.(]+)\.)?(\w+\()', getattr(entity, "definition", ""))
+        return bool(call and _MANAGED_FUNCTIONS.match(call[1]))
+    if kind == "function":
+        return bool(_MANAGED_FUNCTIONS.match(getattr(entity, "signature", "")))
+    relation = getattr(entity, "signature" if kind == "view" else "table", "")
+    return relation == "outbox_events" or bool(MANAGED_TABLES.fullmatch(relation))
 
 
 def is_readable(connection: psycopg.Connection[Any], schema: str, *tables: str) -> bool:
