@@ -101,8 +101,12 @@ def calls(line: str) -> Iterator[list[str]]:
             call.append(word)
 
 
+def join_continued_lines(text: str) -> str:
+    return text.replace("\\\n", "")
+
+
 def check_commands(text: str) -> None:
-    lines = re.findall(r"^ *\$ (.*)", text, re.MULTILINE)
+    lines = re.findall(r"^ *\$ (.*)", join_continued_lines(text), re.MULTILINE)
     assert lines, "commands must begin with $"
     for line in lines:
         for words in calls(line):
@@ -111,7 +115,7 @@ def check_commands(text: str) -> None:
 
 def commands_exposing_passwords(text: str) -> list[list[str]]:
     """Return the fenced and inline commands that expose a password in the process list."""
-    lines = re.findall(r"^[ #]*(?:\$ |(?=docker run))(.*)", text, re.MULTILINE)
+    lines = re.findall(r"^[ #]*(?:\$ |(?=docker run))(.*)", join_continued_lines(text), re.MULTILINE)
     known = "|".join(map(re.escape, sorted((EXTERNAL_PROGRAMS | PROJECT_COMMANDS.keys()) - BUILT_IN)))
     lines += re.findall(rf"(?<!`)`((?:\w+=\S* )*(?:{known}) [^`\n]+)`(?!`)", text)
     found = []
@@ -135,6 +139,7 @@ def test_no_documented_command_has_a_password_among_its_arguments(page: Path) ->
         '$ outbox roles | psql --set ON_ERROR_STOP=1 "$ADMIN_URL"',
         '$ redis-cli -u "$ADMIN_URL" ACL SAVE',
         "$ A=1 psql postgresql://shop:pw@db/shop",
+        '$ psql --quiet \\\n    "$ADMIN_URL"',
         "Run `redis-cli -a pw ping`, and",
         "#   docker run --rm -e DATABASE_URL=… outbox-consumer outbox relay",
         '$ echo "$(openssl passwd "$PASSWORD")"',

@@ -15,7 +15,8 @@ from tests.support.snippets import ROOT
 #: Third-party programs and shell builtins that the manual uses.
 EXTERNAL_PROGRAMS = {
     ".", "cat", "curl", "cut", "docker", "echo", "export", "grep", "jobs", "journalctl", "kill", "kubectl", "openssl",
-    "printf", "psql", "python", "python3", "redis-cli", "sha256sum", "ssh", "systemctl", "true", "uvicorn", "wait",
+    "pg_dump", "printf", "psql", "python", "python3", "redis-cli", "sha256sum", "ssh", "systemctl", "true", "uvicorn",
+    "wait",
 }  # fmt: skip
 PROJECT_COMMANDS: dict[str, Any] = {
     "outbox": typer.main.get_command(outbox.cli.app),
