@@ -10,7 +10,6 @@ from typing import Any
 import django
 from django.apps import AppConfig
 from django.core import checks
-from django.core.management import CommandError
 from django.db import connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
@@ -92,23 +91,15 @@ def _report_search_path(using: str, branch: schemas.Branch) -> None:
 
 
 def _report_unrecorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:
-    """Fail ``migrate`` if it leaves a table unrecorded, as a ``RemoveField`` does by dropping its column with CASCADE.
-
-    The migration has committed by now, but a project's tests meet the error first. A run that applies nothing only
-    warns, so that a service which migrates as it starts can start again. ``flush`` sends the signal without a plan.
-    """
+    """Warn of a migration that the copies of a recorded table cannot follow. ``flush`` sends no plan."""
     if plan is None or using != configuration.database() or connections[using].vendor != "postgresql":
         return
-    from outbox.diagnostics.judge.verdicts import table_unrecorded
+    from outbox.diagnostics.judge.tables import table_problems
     from outbox.store.recorded_tables import recorded_tables
 
     tables = recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA"))
-    findings = [table_unrecorded(table.name, table.fault) for table in tables if table.fault]
-    report = "\n".join(f"{finding.what}\n  -> {finding.do}" for finding in findings)
-    if findings and plan:
-        raise CommandError(f"the migrations were applied, but {report}")
-    if findings:
-        print(f"warning: {report}", file=sys.stderr)
+    for finding in table_problems(tables, read_topics=()):
+        print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 
 
 def _create_result_tables(app_config: AppConfig, using: str, **_: Any) -> None:

@@ -291,28 +291,97 @@ FROM outbox;
 COMMENT ON VIEW outbox_events IS 'Outbox events with payloads as JSON, or NULL if not JSON.';
 
 
+-- Recorded tables: definitions ----------------------------------------------------------------------------------------
+
+-- A recording is identified by its topic. It is defined in the catalog, so that every kind of dump keeps it, and
+-- nothing in it prevents a change of the table. It has these objects:
+--
+-- * The recorder, a trigger function that runs as the role that started the recording. Its body begins with the
+--   definition, a JSON object:
+--     topic, type   as in the call
+--     columns       the name and field of each column; the key's columns come first, and have no field
+--     names         the names that the table has had, oldest first
+--     marker        the prefix of the markers' names
+-- * Markers, which are empty statistics objects. Number 0 marks the table, and number N its Nth entry in columns. A
+--   marker follows a rename, is rebuilt by a change of type, is dropped with what it marks, and is not cloned.
+-- * The triggers; see _outbox_add_triggers.
+--
+-- An entry in columns stands for the column with that name, or else for the marked column.
+
+CREATE FUNCTION _outbox_recorder_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
+$$;
+
+-- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped.
+CREATE FUNCTION _outbox_definitions(p_topic text DEFAULT NULL)
+RETURNS TABLE (recorder regproc, owner regrole, definition jsonb, relation regclass, marker oid)
+LANGUAGE sql STABLE AS $$
+    SELECT p.oid, proowner, definition, stxrelid, s.oid
+    FROM pg_proc p
+    CROSS JOIN CAST(split_part(prosrc, '$definition$', 2) AS jsonb) AS definition
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
+    WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_recording_'
+        AND (p_topic IS NULL OR proname = "public"._outbox_recorder_name(p_topic)::name)
+$$;
+
+-- Returns today's column for each entry of the definition, or NULLs if it was dropped. Takes no lock.
+CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb)
+RETURNS TABLE (place bigint, field text, listed text, name text, attnum smallint, type text, marker oid)
+LANGUAGE sql STABLE AS $$
+    SELECT place, entry ->> 'field', entry ->> 'name', attname, a.attnum,
+           replace(format_type(atttypid, NULL), 'character varying', 'text'),
+           -- A column that has taken the marked one's name has no marker. A change of type updates its catalog row.
+           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END
+    FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = '"public"'::regnamespace
+        AND stxname = (p_definition ->> 'marker' || '_' || place)::name
+    LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
+    LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
+        (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
+$$;
+
+-- Returns the table and its partitions. Unlike pg_partition_tree, it takes no lock.
+CREATE FUNCTION _outbox_members(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
+    WITH RECURSIVE members (member) AS (
+        SELECT p_table::oid
+        UNION ALL
+        SELECT inhrelid FROM members JOIN pg_inherits ON inhparent = member JOIN pg_class c ON c.oid = inhrelid
+        WHERE relispartition
+    )
+    TABLE members
+$$;
+
+-- Returns whether a subscription fills the table. A replica of the whole database receives the events as well.
+CREATE FUNCTION _outbox_is_subscribed(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid IN (SELECT "public"._outbox_members(p_table)))
+        AND NOT EXISTS (
+            SELECT FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid
+            WHERE relnamespace = '"public"'::regnamespace AND relname IN ('outbox', 'outbox_default'))
+$$;
+
+
 -- Recorded tables: starting and stopping ------------------------------------------------------------------------------
 
--- The catalog is the only registry, so every kind of dump keeps it. A recorded table has these objects:
---
--- * Three functions that are overloaded by its row type: a row's key, its payload, and the payload of the current row
---   with that key. Their SQL-standard bodies follow renamed columns, and make PostgreSQL refuse the changes that would
---   break them. That error can show only a function's name, so the names contain the remedy.
--- * A trigger function, _outbox_changes_N, which runs as the role that started the recording. It survives a CASCADE, so
---   the missing trigger can be reported. Its comment names the table.
--- * The row trigger outbox_changes, which a CASCADE drops together with the three functions.
--- * The trigger outbox_truncate, and outbox_truncate_partition on each partition that existed at the time.
 CREATE FUNCTION outbox_record_changes(p_table regclass, p_topic text, p_type text, p_columns text[])
-RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    earlier record;
 BEGIN
     IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
         RAISE null_value_not_allowed USING MESSAGE = 'the table, topic, type and columns must not be NULL';
     END IF;
     PERFORM "public".outbox_stop_recording(p_table);
+    -- The topic passes to this table if its own was dropped, or if this one has taken its name.
+    SELECT * INTO earlier FROM "public"._outbox_definitions(p_topic);
+    IF FOUND AND (earlier.relation IS NULL OR earlier.definition -> 'names' ? p_table::text) THEN
+        PERFORM "public"._outbox_stop(p_topic);
+    END IF;
     PERFORM "public"._outbox_check_table(p_table, p_topic, p_type);
-    PERFORM "public"._outbox_create_payload(p_table, p_columns);
-    PERFORM "public"._outbox_create_key_and_lookup(p_table);
-    PERFORM "public"._outbox_create_triggers(p_table, p_topic, p_type);
+    PERFORM "public"._outbox_start(p_table, jsonb_build_object(
+        'topic', p_topic,
+        'type', p_type,
+        'columns', "public"._outbox_list_key(p_table) || "public"._outbox_list_fields(p_table, p_columns),
+        'names', ARRAY[p_table::text]));
 END
 $$;
 
@@ -320,29 +389,22 @@ COMMENT ON FUNCTION outbox_record_changes IS
     'Record each change of a table as a versioned event, TYPE.saved or TYPE.deleted: table, topic, type, and the '
     'columns of the payload. Another call replaces them. Record the existing rows with `outbox record-rows`.';
 
--- With this search path, a regclass is printed with its schema, as in the trigger function's comment.
+-- With this search path, a regclass is printed with its schema, as in the definition.
 CREATE FUNCTION outbox_stop_recording(p_table regclass) RETURNS void LANGUAGE plpgsql
 SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
 DECLARE
-    recorder regprocedure;
-    owner regrole;
+    copied name;
 BEGIN
-    FOR recorder, owner IN
-        SELECT oid, proowner FROM pg_proc p
-        WHERE pronamespace = '"public"'::regnamespace AND starts_with(proname, '_outbox_changes_') AND coalesce(
-            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
-             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
-            obj_description(oid, 'pg_proc') = p_table::text)
+    PERFORM "public"._outbox_stop(definition ->> 'topic') FROM "public"._outbox_definitions()
+    WHERE coalesce(relation = p_table, definition -> 'names' ->> -1 = p_table::text);
+    PERFORM "public"._outbox_stop_unconverted(p_table);
+    -- A clone has the triggers of its original.
+    FOR copied IN
+        SELECT tgname FROM pg_trigger JOIN "public"._outbox_definitions() ON recorder = tgfoid
+        WHERE tgrelid = p_table AND tgparentid = 0 AND tgname <> 'outbox_truncate_partition'
     LOOP
-        IF NOT pg_has_role(owner, 'USAGE') THEN
-            RAISE insufficient_privilege USING MESSAGE = format(
-                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
-        END IF;
-        -- Writers lock a table before its partitions. The DROP would take the opposite order.
-        EXECUTE format('LOCK TABLE %s', p_table);
-        EXECUTE format('DROP FUNCTION %s CASCADE', recorder);  -- with its triggers
+        EXECUTE format('DROP TRIGGER %I ON %s', copied, p_table);
     END LOOP;
-    EXECUTE format('DROP FUNCTION IF EXISTS "public"._outbox_current__call_outbox_stop_recording_first(%1$s), "public"._outbox_key__call_outbox_stop_recording_first(%1$s), "public"._outbox_payload__call_outbox_stop_recording_first(%1$s)', p_table);
 END
 $$;
 
@@ -354,9 +416,12 @@ RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     relation pg_class := (SELECT c FROM pg_class c WHERE oid = p_table);
     same_topic regclass := (
-        SELECT min(tgrelid) FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
-        WHERE pronamespace = '"public"'::regnamespace AND tgname = 'outbox_changes' AND tgparentid = 0
-            AND (SELECT topic FROM "public"._outbox_definition(tgrelid)) = p_topic);
+        SELECT d.relation FROM "public"._outbox_definitions(p_topic) d
+        UNION ALL  -- an unconverted recording has its topic in the first argument of its trigger
+        SELECT tgrelid FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
+        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND tgparentid = 0
+            AND split_part(encode(tgargs, 'escape'), '\000', 1) = p_topic AND tgname = 'outbox_changes'
+        LIMIT 1);
     reason text := CASE
         WHEN relation.relkind NOT IN ('r', 'p') THEN 'it is not a table'
         WHEN relation.relispartition THEN
@@ -398,154 +463,197 @@ BEGIN
 END
 $$;
 
--- Returns an expression for the JSON text of a column of the row r. Decimals become strings, because a JSON parser
--- would round them to floats.
-CREATE FUNCTION _outbox_column_json(p_table regclass, p_column text)
-RETURNS text LANGUAGE plpgsql AS $$
+-- Returns the definition's entries for the primary key.
+CREATE FUNCTION _outbox_list_key(p_table regclass) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
-    attribute pg_attribute;
-    base pg_type;
-    brackets text := '';
-    casts text := '';
+    entries jsonb;
+    width integer;  -- in characters, with the punctuation of a composite key
 BEGIN
-    SELECT * INTO attribute FROM pg_attribute
-    WHERE attrelid = p_table AND attname = p_column AND attnum > 0 AND NOT attisdropped;
-    IF NOT FOUND THEN
-        RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, p_column);
+    SELECT jsonb_agg(jsonb_build_object('name', attname) ORDER BY place),
+           sum(atttypmod - 4) FILTER (WHERE atttypid IN ('varchar'::regtype, 'bpchar'::regtype) AND atttypmod > 0)
+               + CASE WHEN count(*) > 1 THEN 3 * count(*) + 1 ELSE 0 END
+    INTO entries, width
+    FROM pg_constraint, unnest(conkey) WITH ORDINALITY AS key (attnum, place) JOIN pg_attribute USING (attnum)
+    WHERE conrelid = p_table AND contype = 'p' AND attrelid = p_table;
+    IF width > 200 THEN
+        RAISE WARNING 'the primary key of table % can have % characters, but an event''s key has at most 200',
+            p_table, width USING HINT = 'A write of a row with a longer key will fail.';
     END IF;
-    IF attribute.attgenerated = 'v' THEN
-        RAISE feature_not_supported USING MESSAGE = format(
-            'cannot record the virtual column %L, which triggers cannot read; make it STORED', p_column);
-    END IF;
-    SELECT * INTO base FROM pg_type WHERE oid = attribute.atttypid;
-    WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
-        IF base.typtype = 'd' THEN
-            SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
-        ELSE
-            brackets := '[]';
-            SELECT * INTO base FROM pg_type WHERE oid = base.typelem;
-        END IF;
-    END LOOP;
-    IF base.oid IN ('numeric'::regtype, 'money'::regtype) THEN
-        casts := format('::numeric%1$s::text%1$s', brackets);
-    END IF;
-    RETURN format('coalesce(to_json(r.%I%s)::text, %L)', p_column, casts, 'null');
+    RETURN entries;
 END
 $$;
 
--- The functions that the next two create have no settings, so that the planner inlines them into cached plans.
-CREATE FUNCTION _outbox_create_payload(p_table regclass, p_columns text[])
-RETURNS void LANGUAGE plpgsql AS $$
+-- Returns the definition's entries for the call's columns.
+CREATE FUNCTION _outbox_list_fields(p_table regclass, p_columns text[]) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     listed text;
     parts text[];
-    names text[] := '{}';
-    fields text[] := '{}';
+    generated "char";
+    entries jsonb := '[]';
 BEGIN
     FOREACH listed IN ARRAY p_columns LOOP
         parts := regexp_match(listed, '^(.+) [Aa][Ss] (.+)$');
         IF parts IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = p_table AND attname = listed) THEN
             parts := ARRAY[listed, listed];
         END IF;
-        IF parts[2] = ANY (names) THEN
+        SELECT attgenerated INTO generated FROM pg_attribute
+        WHERE attrelid = p_table AND attname = parts[1] AND attnum > 0 AND NOT attisdropped;
+        IF NOT FOUND THEN
+            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]);
+        END IF;
+        IF generated = 'v' THEN
+            RAISE feature_not_supported USING MESSAGE = format(
+                'cannot record the virtual column %L, which triggers cannot read; make it STORED', parts[1]);
+        END IF;
+        IF entries @> jsonb_build_array(jsonb_build_object('field', parts[2])) THEN
             RAISE duplicate_column USING MESSAGE = format('the field %L is listed twice', parts[2]);
         END IF;
-        names := names || parts[2];
-        fields := fields || format(
-            '%L || %s', to_json(parts[2])::text || ':', "public"._outbox_column_json(p_table, parts[1]));
+        entries := entries || jsonb_build_object('name', parts[1], 'field', parts[2]);
     END LOOP;
-    EXECUTE format($payload$
-        CREATE FUNCTION "public"._outbox_payload__call_outbox_stop_recording_first(r %1$s) RETURNS text STABLE
-        RETURN '{' || array_to_string(ARRAY[%2$s]::text[], ',') || '}';
-        GRANT EXECUTE ON FUNCTION "public"._outbox_payload__call_outbox_stop_recording_first(%1$s) TO PUBLIC
-    $payload$, p_table, array_to_string(fields, ', '));
+    RETURN entries;
 END
 $$;
 
-CREATE FUNCTION _outbox_create_key_and_lookup(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
+-- Creates a recording's objects. The definition has no marker yet.
+CREATE FUNCTION _outbox_start(p_table regclass, p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    key_values text[];
-    same_key text;
-    key text := $composite$ '[' || array_to_string(ARRAY[%s], ',') || ']' $composite$;
+    name text := "public"._outbox_recorder_name(p_definition ->> 'topic');
+    recorder text := '"public".' || name;
+    -- _outbox_stop can leave markers behind.
+    attempt integer := (
+        SELECT coalesce(max(substring(stxname FROM '_([0-9]+)_[0-9]+$')::integer), 0) + 1 FROM pg_statistic_ext
+        WHERE stxnamespace = '"public"'::regnamespace AND stxname ~ ('^' || name || '_[0-9]+_[0-9]+$'));
+    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || attempt);
+    marked record;
+    grantee text;
 BEGIN
-    -- Each column is compared with its index's operator, which an extension may keep outside the search path.
-    SELECT array_agg("public"._outbox_column_json(p_table, attname) ORDER BY place),
-           string_agg(
-               format('r.%1$I OPERATOR(%2$s.%3$s) changed.%1$I', attname, oprnamespace::regnamespace, oprname),
-               ' AND ' ORDER BY place)
-    INTO key_values, same_key
-    FROM pg_index, unnest(indkey::smallint[], indclass::oid[]) WITH ORDINALITY AS part (attnum, opclass, place)
-    JOIN pg_attribute a ON a.attrelid = p_table AND a.attnum = part.attnum
-    JOIN pg_opclass c ON c.oid = opclass
-    JOIN pg_amop ON (amopfamily, amoplefttype, amoprighttype, amopstrategy) = (opcfamily, opcintype, opcintype, 3)
-    JOIN pg_operator o ON o.oid = amopopr
-    WHERE indrelid = p_table AND indisprimary;
-    IF cardinality(key_values) = 1 THEN
-        key := $unquoted$ %s::json #>> '{}' $unquoted$;
-    END IF;
-    EXECUTE format($key$
-        CREATE FUNCTION "public"._outbox_key__call_outbox_stop_recording_first(r %1$s) RETURNS text STABLE RETURN %2$s;
-        GRANT EXECUTE ON FUNCTION "public"._outbox_key__call_outbox_stop_recording_first(%1$s) TO PUBLIC
-    $key$, p_table, format(key, array_to_string(key_values, ', ')));
-    -- Values that are equal can still be different keys, as with citext.
-    EXECUTE format($current$
-        CREATE FUNCTION "public"._outbox_current__call_outbox_stop_recording_first(changed %1$s) RETURNS SETOF text STABLE BEGIN ATOMIC
-            SELECT "public"._outbox_payload__call_outbox_stop_recording_first(r.*) FROM %1$s r WHERE %2$s AND "public"._outbox_key__call_outbox_stop_recording_first(r.*) = "public"._outbox_key__call_outbox_stop_recording_first($1);
-        END
-    $current$, p_table, same_key);
-END
-$$;
-
-CREATE FUNCTION _outbox_create_triggers(p_table regclass, p_topic text, p_type text)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    recorder text := '"public"._outbox_changes_' || (
-        SELECT coalesce(max(substring(proname FROM '^_outbox_changes_([0-9]+)$')::integer), 0) + 1
-        FROM pg_proc WHERE pronamespace = '"public"'::regnamespace);
-    owner regrole := (SELECT relowner FROM pg_class WHERE oid = p_table);
-    kind text := 'TRIGGER';
-    timing text := '';
-    part regclass;
-BEGIN
-    EXECUTE format($function$
-        CREATE FUNCTION %s() RETURNS trigger
-        LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-        BEGIN
-            PERFORM "public"._outbox_dispatch(TG_OP, TG_RELID, TG_ARGV[0], TG_ARGV[1], OLD, NEW, NEW.ctid);
-            RETURN NULL;
-        END
-        $body$
-    $function$, recorder);
-    EXECUTE format('COMMENT ON FUNCTION %s IS %L', recorder, p_table);
-    -- Writers need no EXECUTE, but a new partition does.
-    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM PUBLIC', recorder);
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', recorder, owner);
-    -- A deferrable key orders two transactions with the same key only when it is checked.
-    IF (SELECT condeferrable FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
-        kind := 'CONSTRAINT TRIGGER';
-        timing := 'INITIALLY DEFERRED';
-    END IF;
-    -- The condition is always true. It makes the trigger depend on the functions that it needs.
-    EXECUTE format(
-        'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s FOR EACH ROW '
-        'WHEN (%L::regprocedure IS NOT NULL) EXECUTE FUNCTION %s(%L, %L)',
-        kind, p_table, timing, format('"public"._outbox_current__call_outbox_stop_recording_first(%s)', p_table), recorder, p_topic, p_type);
-    EXECUTE format('CREATE TRIGGER outbox_truncate BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', p_table, recorder);
-    FOR part IN SELECT relid FROM pg_partition_tree(p_table) WHERE level > 0 LOOP
+    -- The triggers need this lock, and taking it in two steps could deadlock.
+    EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', p_table);
+    FOR marked IN
+        SELECT 0 AS place, 'true' AS expression
+        UNION ALL
+        SELECT place, quote_ident(listed) FROM "public"._outbox_columns(p_table, definition)
+    LOOP
         EXECUTE format(
-            'CREATE OR REPLACE TRIGGER outbox_truncate_partition BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()',
-            part, recorder);
+            'CREATE STATISTICS "public".%1$I ON (%2$s IS NULL) FROM %3$s; '
+            'ALTER STATISTICS "public".%1$I SET STATISTICS 0',
+            definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
+    END LOOP;
+    EXECUTE format('SELECT "public"._outbox_write_recorder(NULL::%s, $1, $2)', p_table) USING p_table, definition;
+    -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
+    FOR grantee IN
+        SELECT 'PUBLIC'
+        UNION
+        SELECT a.grantee::regrole::text FROM pg_proc p, aclexplode(proacl) a
+        WHERE p.oid = recorder::regproc AND a.grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', recorder, grantee);
+    END LOOP;
+    EXECUTE format(
+        'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
+    PERFORM "public"._outbox_add_triggers(p_table, recorder);
+    PERFORM "public"._outbox_note_start(p_table, definition ->> 'topic');
+END
+$$;
+
+-- The statement triggers record all of a statement's rows at once. The row trigger takes their place in these cases:
+--
+-- * A statement that names a partition or a parent does not fire the table's statement triggers.
+-- * A deferrable key orders two transactions with the same key only when it is checked.
+-- * Above READ COMMITTED, a row must be found by its location; see _outbox_steps.
+-- * A subscription fires only row triggers.
+CREATE FUNCTION _outbox_add_triggers(p_table regclass, p_recorder text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    row_trigger text := 'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s EXECUTE FUNCTION %s()';
+    part regclass;
+    name name;
+BEGIN
+    IF (SELECT condeferrable FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
+        EXECUTE format(row_trigger, 'CONSTRAINT TRIGGER', p_table, 'INITIALLY DEFERRED FOR EACH ROW', p_recorder);
+    ELSIF (SELECT relkind = 'p' FROM pg_class WHERE oid = p_table) OR p_table IN (SELECT inhrelid FROM pg_inherits) THEN
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, 'FOR EACH ROW', p_recorder);
+    ELSE
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, $when$
+            FOR EACH ROW WHEN (current_setting('transaction_isolation') = ANY ('{repeatable read,serializable}')
+                OR current_setting('session_replication_role') = 'replica')
+        $when$, p_recorder);
+        EXECUTE format($triggers$
+            CREATE TRIGGER outbox_inserts AFTER INSERT ON %1$s
+                REFERENCING NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_updates AFTER UPDATE ON %1$s
+                REFERENCING OLD TABLE old_rows NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_deletes AFTER DELETE ON %1$s
+                REFERENCING OLD TABLE old_rows EXECUTE FUNCTION %2$s()
+        $triggers$, p_table, p_recorder);
+    END IF;
+    FOR part IN SELECT "public"._outbox_members(p_table) LOOP
+        name := CASE part WHEN p_table THEN 'outbox_truncate' ELSE 'outbox_truncate_partition' END;
+        EXECUTE format(
+            'CREATE OR REPLACE TRIGGER %s BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', name, part, p_recorder);
+        IF "public"._outbox_is_subscribed(p_table) THEN
+            EXECUTE format(
+                'ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes, ENABLE ALWAYS TRIGGER %s', part, name);
+        END IF;
     END LOOP;
 END
 $$;
 
--- Returns the arguments of a table's or partition's row trigger, each of which ends with a zero byte.
-CREATE FUNCTION _outbox_definition(p_relation regclass) RETURNS TABLE (topic text, type text)
-LANGUAGE sql STABLE AS $$
-    SELECT convert_from(substring(tgargs FOR topic_end - 1), getdatabaseencoding()),
-           convert_from(btrim(substring(tgargs FROM topic_end), zero), getdatabaseencoding())
-    FROM pg_catalog.pg_trigger, decode('00', 'hex') AS zero, position(zero IN tgargs) AS topic_end
-    WHERE tgrelid = p_relation AND tgname = 'outbox_changes'
+-- Drops the objects of a topic's recording.
+CREATE FUNCTION _outbox_stop(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+    marker name;
+BEGIN
+    SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
+    IF NOT pg_has_role(recording.owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %s started recording table %s, so only that role can stop or change it',
+            recording.owner, coalesce(recording.relation::text, recording.definition -> 'names' ->> -1));
+    END IF;
+    IF recording.relation IS NOT NULL THEN
+        -- Writers lock a table before its partitions. The DROP would take the opposite order.
+        EXECUTE format('LOCK TABLE %s', recording.relation);
+        PERFORM "public"._outbox_note_stop(recording.relation, p_topic);
+    END IF;
+    -- A marker belongs to the role that last changed its column's type.
+    FOR marker IN
+        SELECT stxname FROM pg_statistic_ext
+        WHERE stxrelid = recording.relation AND starts_with(stxname, "public"._outbox_recorder_name(p_topic))
+            AND pg_has_role(stxowner, 'USAGE') AND stxnamespace = '"public"'::regnamespace
+    LOOP
+        EXECUTE format('DROP STATISTICS "public".%I', marker);
+    END LOOP;
+    EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
+END
+$$;
+
+-- Drops the objects of a recording that outbox_0016 made and that outbox_0018 could not convert. Its trigger function
+-- survives a CASCADE, and its comment names the table.
+CREATE FUNCTION _outbox_stop_unconverted(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recorder regprocedure;
+    owner regrole;
+BEGIN
+    FOR recorder, owner IN
+        SELECT oid, proowner FROM pg_proc p
+        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND coalesce(
+            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
+             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
+            obj_description(oid, 'pg_proc') = p_table::text)
+    LOOP
+        IF NOT pg_has_role(owner, 'USAGE') THEN
+            RAISE insufficient_privilege USING MESSAGE = format(
+                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
+        END IF;
+        EXECUTE format('LOCK TABLE %s', p_table);
+        EXECUTE format($drop$
+            DROP FUNCTION %1$s CASCADE;
+            DROP FUNCTION IF EXISTS "public"._outbox_current__call_outbox_stop_recording_first(%2$s),
+                "public"._outbox_key__call_outbox_stop_recording_first(%2$s),
+                "public"._outbox_payload__call_outbox_stop_recording_first(%2$s)
+        $drop$, recorder, p_table);
+    END LOOP;
+END
 $$;
 
 
@@ -554,103 +662,381 @@ $$;
 -- Invariant: a row's state is read, and its version is taken, while the row is locked. The highest version of a key
 -- therefore has its newest state.
 --
+-- A transaction's snapshot can be older than the table's last migration. These functions therefore take names and types
+-- from PostgreSQL's catalog cache, which is current, and not from queries of the catalog. p_row is a value of the
+-- table's row type, which can be NULL.
+
+-- Returns SQL for today's columns of a row r. The key is NULL if one of its columns was dropped.
+--
+-- Decimals become strings, because a JSON parser would round them to floats. A dropped field is left out.
+CREATE FUNCTION _outbox_expressions(
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    OUT key text, OUT payload text, OUT same_key text, OUT key_columns text[], OUT columns text[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    entry record;
+    name text;
+    form record;
+    value text;
+    key_values text[] := '{}';
+    fields text[] := '{}';
+BEGIN
+    FOR entry IN
+        SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
+        FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (listed, place)
+    LOOP
+        name := "public"._outbox_column_name(p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place);
+        IF name IS NULL AND entry.field IS NULL THEN
+            RETURN;
+        END IF;
+        CONTINUE WHEN name IS NULL;
+        EXECUTE format('SELECT * FROM "public"._outbox_type_form(pg_typeof(($1).%I))', name) INTO form USING p_row;
+        value := format('to_json(r.%I%s)', name, form.json_casts);
+        columns := columns || name;
+        IF entry.field IS NULL THEN
+            key_columns := key_columns || name;
+            key_values := key_values || value;
+            same_key := concat_ws(' AND ', same_key, format(
+                'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
+        ELSE
+            fields := fields || format(
+                '%L || coalesce(%s::text, %L)', to_json(entry.field)::text || ':', value, 'null');
+        END IF;
+    END LOOP;
+    key := CASE cardinality(key_values)
+        WHEN 1 THEN format($single$(%s #>> '{}')$single$, key_values[1])
+        ELSE format($composite$('[' || %s || ']')$composite$, array_to_string(key_values, $comma$ || ',' || $comma$))
+    END;
+    payload := format($object$('{' || array_to_string(ARRAY[%s]::text[], ',') || '}')$object$,
+        array_to_string(fields, ', '));
+END
+$$;
+
+-- Returns the name of an entry's column, or NULL if it was dropped.
+CREATE FUNCTION _outbox_column_name(p_table regclass, p_listed text, p_marker text)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    expression text;
+BEGIN
+    PERFORM has_column_privilege(p_table, p_listed, 'SELECT');  -- fails if there is no such column
+    RETURN p_listed;
+EXCEPTION WHEN undefined_column THEN
+    expression := (pg_get_statisticsobjdef_expressions("public"._outbox_find_marker(p_marker)))[1];
+    RETURN (parse_ident(ltrim(expression, '('), strict => false))[1];
+END
+$$;
+
+CREATE FUNCTION _outbox_find_marker(p_marker text) RETURNS oid LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (pg_get_object_address('statistics object', parse_ident('"public"') || p_marker, '{}')).objid;
+EXCEPTION WHEN undefined_object THEN
+    RETURN NULL;
+END
+$$;
+
+-- Returns the SQL that encodes and compares a type's values. An extension may keep its operator in its own schema, and
+-- a domain over an enum has none.
+CREATE FUNCTION _outbox_type_form(p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text)
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    base pg_type;
+    brackets text := '';
+BEGIN
+    SELECT * INTO base FROM pg_type WHERE oid = p_type;
+    WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
+        IF base.typtype = 'd' THEN
+            SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
+        ELSE
+            brackets := '[]';
+            SELECT * INTO base FROM pg_type WHERE oid = base.typelem;
+        END IF;
+    END LOOP;
+    json_casts := CASE WHEN base.oid IN ('numeric'::regtype, 'money'::regtype)
+        THEN format('::numeric%1$s::text%1$s', brackets) END;
+    key_cast := CASE WHEN base.typtype = 'e' AND base.oid <> p_type THEN '::' || base.oid::regtype || brackets END;
+    SELECT format('OPERATOR(%s.=)', coalesce(min(opcnamespace::regnamespace::text), 'pg_catalog')) INTO equals
+    FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod
+    WHERE amname = 'btree' AND opcdefault AND opcintype = base.oid AND brackets = '';
+END
+$$;
+
+-- Returns whether the current role can read all of the table's rows.
+CREATE FUNCTION _outbox_can_read(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_table, 'SELECT') AND NOT row_security_active(p_table)
+        AND has_schema_privilege((parse_ident(p_table::text))[1], 'USAGE')
+$$;
+
+-- Returns whether the current role can insert events. It may have only an outbox_record that is SECURITY DEFINER.
+CREATE FUNCTION _outbox_can_insert() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_column_privilege('"public".outbox', 'data', 'INSERT')
+$$;
+
+-- Returns an event's data, unless the row exceeds a limit.
+CREATE FUNCTION _outbox_encode(p_table text, p_key text, p_payload text) RETURNS bytea LANGUAGE plpgsql AS $$
+DECLARE
+    encoded bytea := convert_to(p_payload, 'UTF8');
+    max_bytes bigint := coalesce(
+        pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576);
+BEGIN
+    IF length(p_key) NOT BETWEEN 1 AND 200 THEN
+        RAISE check_violation USING
+            MESSAGE = format(
+                'cannot record row %L of table %s: its key has %s characters, but the rule outbox_key_length allows '
+                '1 to 200', left(p_key, 200), p_table, length(p_key)),
+            CONSTRAINT = 'outbox_key_length', TABLE = 'outbox';
+    END IF;
+    IF octet_length(encoded) > max_bytes THEN
+        RAISE check_violation USING
+            MESSAGE = format(
+                'cannot record row %L of table %s: the payload has %s bytes, more than the limit of %s',
+                p_key, p_table, octet_length(encoded), max_bytes),
+            HINT = 'List fewer columns, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
+            CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
+    END IF;
+    RETURN encoded;
+END
+$$;
+
+-- Returns a statement that records an event for each row of a query, all with one version. The query yields distinct
+-- keys and their payloads, which are NULL for a deletion. No copy can have an invalid key, so its deletion is omitted.
+CREATE FUNCTION _outbox_insert_events(p_table regclass, p_definition jsonb, p_query text)
+RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT format($statement$ %s FROM (
+        SELECT %L AS topic, %L || CASE WHEN payload IS NULL THEN '.deleted' ELSE '.saved' END AS type, key,
+               (SELECT "public"._outbox_next_version()) AS version,
+               "public"._outbox_encode(%L, key, coalesce(payload, '{}')) AS data
+        FROM (%s OFFSET 0) states
+        WHERE key IS NOT NULL AND (payload IS NOT NULL OR length(key) BETWEEN 1 AND 200)) events$statement$,
+        CASE WHEN "public"._outbox_can_insert()
+            THEN 'INSERT INTO "public".outbox (event_id, topic, type, key, version, data) '
+                'SELECT "public"._outbox_new_id(), *'
+            ELSE 'SELECT "public".outbox_record(topic, type, convert_from(data, ''UTF8'')::json, key, version)' END,
+        p_definition ->> 'topic', p_definition ->> 'type', p_table, p_query)
+$$;
+
+-- Returns the statements that record changes of the table as it is now, and when each applies. They read old_rows and
+-- new_rows. A statement can be cached if it names the table, because each change of the table then discards its plan.
+--
+-- A changed row is read again, because other triggers may have changed it since. The trigger's own row serves if the
+-- role cannot read the table, or if the key has lost its index.
+CREATE FUNCTION _outbox_steps(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS TABLE (level text, operations text[], condition text, statement text, can_cache boolean)
+LANGUAGE plpgsql AS $$
+DECLARE
+    sql record := "public"._outbox_expressions(p_row, p_table, p_definition);
+    can_look_up boolean := "public"._outbox_can_read(p_table) AND EXISTS (
+        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
+            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
+            FROM unnest(conkey) AS attnum));
+    -- Values that are equal can still be different keys, as with citext.
+    lookup text := format(
+        'SELECT %s FROM %s r WHERE %s AND %s = changed.key', sql.payload, p_table, sql.same_key, sql.key);
+    state text := format('(%s LIMIT 1)', lookup);
+    -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
+    -- SERIALIZABLE, a scan of the index would also make concurrent inserts of nearby keys fail.
+    new_row_state text := format('coalesce((%s AND r.ctid = changed.location), %s)', lookup, state);
+    own_payload text := 'NULL::text';
+    numbered text;
+    numbered_key text;
+    differs text;
+    numbered_differs text;
+    key_differs text;
+    old_rows text;
+    new_rows text;
+BEGIN
+    IF sql.key IS NULL THEN
+        RETURN;
+    END IF;
+    IF NOT can_look_up THEN
+        own_payload := sql.payload;
+        state := 'payload';
+        new_row_state := 'payload';
+    END IF;
+    SELECT string_agg(format('r.%I AS c%s', name, place), ', '),
+           string_agg(format('coalesce(n.c%1$s, o.c%1$s) AS c%1$s', place), ', ') FILTER (WHERE is_key),
+           string_agg(format('record_image_ne(ROW(old.%1$I), ROW(new.%1$I))', name), ' OR ') FILTER (WHERE is_key),
+           format('record_image_ne(ROW(%s), ROW(%s))',
+               string_agg(format('old.%I', name), ', '), string_agg(format('new.%I', name), ', ')),
+           format('record_image_ne(ROW(%s), ROW(%s))',
+               string_agg('o.c' || place, ', '), string_agg('n.c' || place, ', '))
+    INTO numbered, numbered_key, key_differs, differs, numbered_differs
+    FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place),
+         LATERAL (SELECT place <= cardinality(sql.key_columns) AS is_key) kind;
+    old_rows := format('SELECT %s COLLATE "C" AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, numbered);
+    new_rows := format('%s COLLATE "C" AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, numbered);
+    RETURN QUERY
+    SELECT step.level, step.operations::text[], step.condition,
+           "public"._outbox_insert_events(
+               p_table, p_definition, format('SELECT key, %s AS payload FROM (%s) changed', step.state, step.changed)),
+           can_look_up AND "public"._outbox_can_insert()
+    FROM (VALUES
+        ('STATEMENT', '{INSERT}', 'EXISTS (TABLE new_rows)', state, 'SELECT ' || new_rows),
+        ('STATEMENT', '{DELETE}', 'EXISTS (TABLE old_rows)', state, old_rows),
+        -- Two rows differ in their keys, so the condition is known at once. Cascades can change a row several times.
+        ('STATEMENT', '{UPDATE}', format('EXISTS (SELECT FROM old_rows old, new_rows new WHERE %s)', differs), state,
+            format($changed$
+                SELECT DISTINCT ON (n.key IS NOT NULL, key) key, n.payload, %s
+                FROM (%s) o FULL JOIN (SELECT %s) n USING (key) WHERE %s ORDER BY n.key IS NOT NULL, key
+            $changed$, numbered_key, old_rows, new_rows, numbered_differs)),
+        ('ROW', '{UPDATE,DELETE}', key_differs, state, old_rows),
+        ('ROW', '{INSERT,UPDATE}', differs, new_row_state, 'SELECT r.ctid AS location, ' || new_rows)
+    ) AS step (level, operations, condition, state, changed);
+END
+$$;
+
+-- Creates or replaces a recorder, with a copy of the steps for the table as it is now.
+--
+-- PostgreSQL caches the plans of that copy. If the table has changed, the recorder replaces itself, and meanwhile
+-- executes new steps, which is slower but right.
+--
 -- The settings make keys and payloads independent of the writer's session; `outbox record-rows` copies them. A plan
--- that was cached while the table was empty must not scan it for each row of a bulk load.
-CREATE FUNCTION _outbox_dispatch(
-    p_operation text, p_relation regclass, p_topic text, p_type text,
-    p_old anyelement, p_new anyelement, p_location tid
-) RETURNS void LANGUAGE plpgsql
-SET search_path = pg_catalog, pg_temp
-SET TimeZone = 'UTC'
-SET DateStyle = 'ISO'
-SET IntervalStyle = 'iso_8601'
-SET extra_float_digits = 1
-SET bytea_output = 'hex'
-SET enable_seqscan = off
-SET jit = off
-AS $$
-BEGIN
-    IF p_operation = 'TRUNCATE' THEN
-        PERFORM "public"._outbox_record_truncate(p_relation);
-    ELSIF p_operation = 'INSERT' THEN
-        PERFORM "public"._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
-    ELSIF p_operation = 'DELETE' THEN
-        PERFORM "public"._outbox_record_state(p_relation, p_topic, p_type, p_old, NULL);
-    ELSIF "public"._outbox_key__call_outbox_stop_recording_first(p_old) <> "public"._outbox_key__call_outbox_stop_recording_first(p_new) THEN
-        PERFORM "public"._outbox_record_state(p_relation, p_topic, p_type, p_old, NULL);
-        PERFORM "public"._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
-    ELSIF "public"._outbox_payload__call_outbox_stop_recording_first(p_old) <> "public"._outbox_payload__call_outbox_stop_recording_first(p_new) THEN
-        PERFORM "public"._outbox_record_state(p_relation, p_topic, p_type, p_new, p_location);
-    END IF;
-END
-$$;
-
--- Records the current state of p_row's key. The trigger's own row may be out of date, because other triggers may have
--- changed it since. p_location is the ctid of a new row, and NULL for an old one.
-CREATE FUNCTION _outbox_record_state(
-    p_relation regclass, p_topic text, p_type text, p_row anyelement, p_location tid
-) RETURNS void LANGUAGE plpgsql AS $$
+-- that was cached for one row of an empty table must also suit a bulk load, as index scans and sorts do.
+CREATE FUNCTION _outbox_write_recorder(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    root regclass := coalesce(pg_partition_root(p_relation), p_relation);
-    key text := "public"._outbox_key__call_outbox_stop_recording_first(p_row);
-    needs_lookup boolean := has_table_privilege(root, 'SELECT') AND NOT row_security_active(root);
-    payloads text[];
+    -- A row of NULLs gives the names and types of all columns.
+    probe text := format($probe$
+            SELECT hashtextextended(concat(to_json(r.*), record_send(r.*),
+                (SELECT conkey FROM pg_constraint WHERE conrelid = %1$L::regclass AND contype = 'p')), 0)
+            FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %1$s t ON false) r$probe$, p_table);
+    row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
+        'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid)';
+    signature bigint;
+    cached text;
 BEGIN
-    -- The lookup takes a predicate lock on an index page, which would fail concurrent inserts of nearby keys.
-    IF needs_lookup AND p_location IS NOT NULL AND current_setting('transaction_isolation') = 'serializable'
-        AND has_table_privilege(p_relation, 'SELECT')
+    SELECT string_agg(format($step$
+        IF TG_LEVEL = %L AND TG_OP = ANY (%L) THEN
+            IF %s THEN
+                %s %s;
+                has_recorded := has_recorded OR FOUND;
+            END IF;
+        END IF;$step$,
+        level, operations, condition, CASE level WHEN 'ROW' THEN format(row_source, 'OLD', 'NEW', 'NEW.ctid') END,
+        statement), '')
+    INTO cached FROM "public"._outbox_steps(p_row, p_table, p_definition) WHERE can_cache;
+    IF cached IS NOT NULL THEN
+        EXECUTE probe INTO signature;
+    END IF;
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION "public".%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex'
+        SET enable_seqscan = off SET enable_hashjoin = off SET jit = off
+        AS %L
+    $function$, "public"._outbox_recorder_name(p_definition ->> 'topic'), format($body$
+#variable_conflict use_column
+DECLARE
+    definition CONSTANT jsonb := $definition$%1$s$definition$;
+    root CONSTANT regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
+    is_cached boolean := false;
+    has_recorded boolean := false;
+    step record;
+    is_needed boolean;
+    events bigint;
+BEGIN
+    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE'
+        AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
     THEN
-        EXECUTE format('SELECT NOT EXISTS (SELECT FROM ONLY %s WHERE ctid = $1)', p_relation)
-        INTO needs_lookup USING p_location;
+        RETURN NULL;
     END IF;
-    IF needs_lookup THEN
-        payloads := ARRAY(SELECT * FROM "public"._outbox_current__call_outbox_stop_recording_first(p_row));
+    IF root::text = %2$L AND "public"._outbox_can_read(root) AND "public"._outbox_can_insert() THEN
+        is_cached := (%3$s) = %4$L;
     END IF;
-    -- Above READ COMMITTED, a key has two visible rows if another transaction has deleted the earlier one.
-    IF NOT needs_lookup OR cardinality(payloads) > 1 THEN
-        payloads := CASE WHEN p_location IS NOT NULL THEN ARRAY["public"._outbox_payload__call_outbox_stop_recording_first(p_row)] END;
+    IF is_cached AND TG_OP <> 'TRUNCATE' THEN%5$s
+    ELSIF NOT "public"._outbox_is_marked(root, definition) THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        PERFORM "public"._outbox_truncate(NEW, root, definition, TG_RELID);
+    ELSE
+        FOR step IN
+            SELECT * FROM "public"._outbox_steps(NEW, root, definition)
+            WHERE level = TG_LEVEL AND TG_OP = ANY (operations)
+        LOOP
+            EXECUTE 'SELECT ' || step.condition || ' FROM (SELECT ($1).*) old, (SELECT ($2).*) new'
+            INTO is_needed USING OLD, NEW;
+            IF is_needed THEN
+                EXECUTE concat(CASE TG_LEVEL WHEN 'ROW' THEN %6$L END, step.statement) USING OLD, NEW, NEW.ctid;
+                GET DIAGNOSTICS events = ROW_COUNT;
+                has_recorded := has_recorded OR events > 0;
+            END IF;
+            IF step.can_cache THEN
+                PERFORM "public"._outbox_renew(NEW, root, definition);
+            END IF;
+        END LOOP;
     END IF;
-    IF payloads[1] IS NOT NULL THEN
-        PERFORM "public".outbox_record(p_topic, p_type || '.saved', payloads[1]::json, key, "public"._outbox_next_version());
-    ELSIF length(key) BETWEEN 1 AND 200 THEN  -- no copy can have any other key
-        PERFORM "public".outbox_record(p_topic, p_type || '.deleted', '{}', key, "public"._outbox_next_version());
+    IF has_recorded THEN
+        PERFORM "public"._outbox_note_write(
+            root, definition ->> 'topic', TG_RELID, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
     END IF;
+    RETURN NULL;
+END
+$body$,
+        replace(p_definition::text, '$', '\u0024'), p_table, probe, signature, cached,
+        format(row_source, '($1)', '($2)', '$3')));
 END
 $$;
 
--- Records the deletion of the rows of p_relation, and of its partitions that have no TRUNCATE trigger of their own.
-CREATE FUNCTION _outbox_record_truncate(p_relation regclass) RETURNS void LANGUAGE plpgsql AS $$
+-- Returns whether this is the recorded table, and not a clone or another table to which a role has attached the
+-- recorder.
+CREATE FUNCTION _outbox_is_marked(p_table regclass, p_definition jsonb) RETURNS boolean LANGUAGE sql AS $$
+    SELECT (right(marker, length(ending)) = ending) IS TRUE
+    FROM pg_get_statisticsobjdef("public"._outbox_find_marker(p_definition ->> 'marker' || '_0')) AS marker,
+         concat(' FROM ', p_table) AS ending
+$$;
+
+-- Returns whether this transaction may update the recorder and its state. Writers never wait for each other here.
+CREATE FUNCTION _outbox_try_lock(p_topic text) RETURNS boolean LANGUAGE sql AS $$
+    SELECT pg_try_advisory_xact_lock(hashtextextended('"public".outbox_recordings ' || p_topic, 0))
+$$;
+
+-- Replaces an outdated recorder. That only saves time, so it must not fail the write.
+CREATE FUNCTION _outbox_renew(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    root regclass := coalesce(pg_partition_root(p_relation), p_relation);
-    definition record;
-    part regclass;
+    names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
 BEGIN
-    SELECT * INTO definition FROM "public"._outbox_definition(p_relation);
-    IF NOT FOUND THEN
-        RETURN;  -- a CASCADE has dropped the functions, or this partition was detached
+    IF "public"._outbox_try_lock(p_definition ->> 'topic') THEN
+        PERFORM "public"._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names));
+    END IF;
+EXCEPTION WHEN OTHERS THEN
+    RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
+END
+$$;
+
+-- Records the deletion of the rows of p_truncated, and of its partitions that have no TRUNCATE trigger of their own.
+CREATE FUNCTION _outbox_truncate(p_row anyelement, p_table regclass, p_definition jsonb, p_truncated regclass)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    key text := ("public"._outbox_expressions(p_row, p_table, p_definition)).key;
+    recorder regproc := '"public".' || "public"._outbox_recorder_name(p_definition ->> 'topic');
+    part regclass;
+    parts oid[] := ARRAY(
+        SELECT member FROM "public"._outbox_members(p_truncated) AS member
+        WHERE member = p_truncated OR NOT EXISTS (
+            SELECT FROM pg_trigger
+            WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
+BEGIN
+    IF key IS NULL THEN
+        RETURN;
     END IF;
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
         RAISE feature_not_supported USING MESSAGE = format(
             'cannot record a TRUNCATE of table %s above READ COMMITTED, because it also removes rows that the '
             'transaction cannot see; use DELETE, or begin with SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
-            root);
+            p_table);
     END IF;
-    IF row_security_active(root) THEN
+    IF row_security_active(p_table) THEN
         RAISE insufficient_privilege USING MESSAGE = format(
             'cannot record a TRUNCATE of table %s, because row-level security hides rows from role %I; use DELETE',
-            root, current_user);
+            p_table, current_user);
     END IF;
-    FOR part IN
-        SELECT p_relation
-        UNION
-        SELECT relid FROM pg_partition_tree(p_relation) WHERE isleaf AND NOT EXISTS (
-            SELECT FROM pg_trigger WHERE tgrelid = relid AND tgname = 'outbox_truncate_partition')
-    LOOP
-        EXECUTE format(
-            'SELECT count("public".outbox_record($1, $2, $3, key, "public"._outbox_next_version())) '
-            'FROM (SELECT "public"._outbox_key__call_outbox_stop_recording_first(r.*) AS key FROM ONLY %s r) deleted WHERE length(key) BETWEEN 1 AND 200', part)
-        USING definition.topic, definition.type || '.deleted', '{}'::json;
+    FOREACH part IN ARRAY parts LOOP
+        EXECUTE "public"._outbox_insert_events(
+            p_table, p_definition, format('SELECT %s AS key, NULL::text AS payload FROM ONLY %s r', key, part));
     END LOOP;
+    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
+        PERFORM "public"._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => parts);
+    END IF;
 END
 $$;
 
@@ -679,8 +1065,6 @@ BEGIN
 END
 $$;
 
--- For `outbox record-rows`, which inserts whole pages.
---
 -- As in outbox_record, the ID is a UUIDv7: the milliseconds, the version and the fraction of the millisecond (RFC 9562,
 -- method 3), and then the second half of a UUIDv4. Consumers take the order of a key's events from their IDs, so a
 -- random fraction would make two quick changes look like a reused version.
@@ -694,11 +1078,276 @@ BEGIN
 END
 $$;
 
+
+-- Recorded tables: what a copy cannot follow --------------------------------------------------------------------------
+
+-- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
+-- a change is found by comparison. No event depends on it: a missing row is added at the next write.
+CREATE TABLE outbox_recordings (
+    topic        text    NOT NULL,
+    name         text    NOT NULL,                -- the table's
+    shape        jsonb   NOT NULL,                -- see _outbox_shape; only the parts that may have rows
+    seen         oid[]   NOT NULL,                -- the files of those parts, and the table's statistics objects
+    stale        text,                            -- why the copies need `outbox record-rows`
+    is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
+    is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
+    stopped      text,                            -- _outbox_activity when a whole recording was stopped
+    CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
+);
+
+CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
+$$;
+
+-- Describes a recorded table, or returns NULL if there is none. Takes no lock.
+--
+-- catalog   changes in a restore or pg_upgrade, after which only names can be compared
+-- columns   see _outbox_columns
+-- parts     the table itself, with an empty name, or its partitions. A link changes when a partition is attached again.
+CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (
+        SELECT jsonb_build_object(
+            'table', relation::oid,
+            'type', definition -> 'type',
+            'catalog', ARRAY[recorder::oid, marker],
+            'columns', (SELECT jsonb_agg(c ORDER BY place) FROM "public"._outbox_columns(relation, definition) c),
+            'parts', (
+                SELECT coalesce(jsonb_agg(jsonb_build_object(
+                    'relation', member,
+                    'file', relfilenode,
+                    'name', CASE WHEN member = relation THEN '' ELSE relname END,
+                    'link', CASE WHEN member = relation THEN 0 ELSE t.oid END,
+                    -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
+                    'is_attached', member <> relation AND NOT EXISTS (
+                        SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
+                        WHERE attrelid = member AND own.attinhcount > 0 AND system.attname = 'ctid'
+                            AND own.xmin = system.xmin AND own.cmin = system.cmin))), '[]')
+                FROM "public"._outbox_members(relation) AS member
+                JOIN pg_class c ON c.oid = member AND relkind = 'r'
+                LEFT JOIN pg_trigger t ON tgrelid = member AND tgname = 'outbox_changes'))
+        FROM "public"._outbox_definitions(p_topic) WHERE relation IS NOT NULL);
+END
+$$;
+
+-- Pairs the parts of two shapes.
+CREATE FUNCTION _outbox_pair_parts(p_known jsonb, p_shape jsonb)
+RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
+    WITH identity (attribute) AS (
+        SELECT CASE WHEN p_known -> 'catalog' = p_shape -> 'catalog' THEN 'link' ELSE 'name' END
+    )
+    SELECT earlier, part
+    FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
+    FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
+    USING (id)
+$$;
+
+-- Returns why copies may differ from a table whose shape has changed, or NULL. p_with_rows are the parts that have rows
+-- which no trigger has recorded, if they were attached since.
+--
+-- A conversion both rebuilds the marker and rewrites the table. A longer varchar does only the first, and VACUUM FULL
+-- only the second. _outbox_note_write keeps two such changes from adding up.
+CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_with_rows oid[])
+RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    WITH parts AS (
+        SELECT * FROM "public"._outbox_pair_parts(p_known, p_shape)
+    )
+    SELECT format('its partition %I was detached or dropped', earlier ->> 'name') FROM parts WHERE part IS NULL
+    UNION ALL
+    SELECT format('its partition %I was attached with rows', part ->> 'name') FROM parts
+    WHERE earlier IS NULL AND (part -> 'is_attached')::boolean AND (part ->> 'relation')::oid = ANY (p_with_rows)
+    UNION ALL
+    SELECT format('its column %I was converted or replaced', now.name)
+    FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
+    JOIN jsonb_to_recordset(p_shape -> 'columns')
+        AS now (place integer, attnum integer, type text, marker oid, name text) USING (place)
+    WHERE now.name IS NOT NULL AND p_known -> 'parts' <> '[]' AND CASE
+        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN now.type IS DISTINCT FROM was.type
+        WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
+        ELSE now.marker <> was.marker
+            AND (now.type <> was.type OR EXISTS (SELECT FROM parts WHERE part -> 'file' <> earlier -> 'file'))
+    END
+    LIMIT 1
+$$;
+
+-- Stores the table's shape, and what has made its copies stale since the stored one.
+--
+-- p_filled are parts that have rows now; by default, all that have pages. p_had_rows is false if a recorded write has
+-- put the first rows into them.
+CREATE FUNCTION _outbox_observe(
+    p_topic text, p_filled oid[] DEFAULT NULL, p_had_rows boolean DEFAULT true, p_emptied oid[] DEFAULT '{}'
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
+    present jsonb := "public"._outbox_shape(p_topic);
+    relation regclass := (present ->> 'table')::oid;
+    filled oid[] := p_filled;
+    reason text;
+    parts jsonb;
+    files oid[];
+BEGIN
+    IF present IS NULL THEN
+        RETURN;
+    END IF;
+    IF filled IS NULL OR known IS NULL THEN
+        filled := ARRAY(SELECT m FROM "public"._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
+    END IF;
+    IF known IS NOT NULL THEN
+        reason := "public"._outbox_staleness(known, present, CASE WHEN p_had_rows THEN filled END);
+    END IF;
+    SELECT coalesce(jsonb_agg(part), '[]'), array_agg((part ->> 'file')::oid) INTO parts, files
+    FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
+    WHERE part IS NOT NULL AND (earlier IS NOT NULL OR member = ANY (filled)) AND member <> ALL (p_emptied);
+    INSERT INTO "public".outbox_recordings AS r (topic, name, shape, seen)
+    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts),
+            files || ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = relation))
+    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape, seen = excluded.seen,
+        stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
+END
+$$;
+
+-- Observes the table at the first write to a part, and at the first after a rewrite, a change of type or a restore. That
+-- only informs a report, so it must not fail the write. p_location is the ctid of an inserted row.
+CREATE FUNCTION _outbox_note_write(p_table regclass, p_topic text, p_part regclass, p_location tid)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
+BEGIN
+    IF NOT "public"._outbox_can_note() THEN
+        RETURN;
+    END IF;
+    PERFORM FROM "public".outbox_recordings WHERE topic = p_topic
+        AND seen @> (ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table) || pg_relation_filenode(p_part));
+    IF FOUND OR NOT "public"._outbox_try_lock(p_topic) THEN
+        RETURN;
+    END IF;
+    BEGIN
+        -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would
+        -- conflict with other inserts, so the location alone decides.
+        IF p_part <> p_table AND p_location IS NOT NULL AND "public"._outbox_can_read(p_part)
+            AND current_setting('transaction_isolation') <> 'serializable'
+        THEN
+            EXECUTE format('SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 '
+                'OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))', p_part)
+            INTO had_rows USING p_location;
+        END IF;
+        PERFORM "public"._outbox_observe(p_topic, ARRAY[p_part], had_rows);
+    EXCEPTION WHEN OTHERS THEN
+        RAISE LOG 'cannot store the shape of table %: %', p_table, SQLERRM;
+    END;
+END
+$$;
+
+-- Returns a text that stays the same until the transaction ends, or changes or rewrites the table's rows.
+CREATE FUNCTION _outbox_activity(p_table regclass) RETURNS text LANGUAGE sql AS $$
+    SELECT pg_current_xact_id() || string_agg(concat_ws(' ', '', member, pg_relation_filenode(member),
+        pg_stat_get_xact_tuples_inserted(member), pg_stat_get_xact_tuples_updated(member),
+        pg_stat_get_xact_tuples_deleted(member)), '' ORDER BY member)
+    FROM "public"._outbox_members(p_table) AS member WHERE current_setting('track_counts')::boolean
+$$;
+
+CREATE FUNCTION _outbox_note_stop(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF "public"._outbox_can_note() THEN
+        PERFORM "public"._outbox_observe(p_topic);
+        UPDATE "public".outbox_recordings
+        SET stopped = CASE WHEN "public"._outbox_fault(p_topic) IS NULL THEN "public"._outbox_activity(p_table) END
+        WHERE topic = p_topic;
+    END IF;
+END
+$$;
+
+-- Compares a new recording with the topic's earlier one. The copies stay right if that one was whole, this transaction
+-- has stopped it, and no row has changed since.
+CREATE FUNCTION _outbox_note_start(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    earlier record;
+    present jsonb := "public"._outbox_shape(p_topic);
+    has_rows boolean;
+    has_same_columns boolean;
+    has_new_field boolean;
+    reason text;
+BEGIN
+    IF NOT "public"._outbox_can_note() THEN
+        RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
+            current_user, p_table USING HINT = 'Grant it the role outbox_writer; see `outbox roles`.';
+        RETURN;
+    END IF;
+    DELETE FROM "public".outbox_recordings WHERE topic = p_topic RETURNING * INTO earlier;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s)', p_table) INTO has_rows;
+    WITH was AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(earlier.shape -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    ), now AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(present -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    )
+    SELECT bool_and(coalesce((was.attnum, was.type) = (now.attnum, now.type), starts_with(id, 'field'))),
+           bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
+    INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
+    reason := CASE
+        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape -> 'parts' <> '[]') THEN NULL
+        WHEN (earlier.stopped = "public"._outbox_activity(p_table)) IS NOT TRUE THEN
+            'it can have changed while it was not recorded'
+        WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
+    END;
+    PERFORM "public"._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
+    UPDATE "public".outbox_recordings
+    SET stale = coalesce(reason, earlier.stale),
+        is_filled = NOT has_rows
+            OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
+    WHERE topic = p_topic;
+END
+$$;
+
+-- Returns why changes of a recorded table can be missed, or NULL. Takes no lock.
+CREATE FUNCTION _outbox_fault(p_topic text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    recording record := "public"._outbox_definitions(p_topic);
+    root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
+    key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
+    row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
+    has_statement_triggers boolean := row_trigger.tgqual IS NOT NULL;
+    triggers record;
+BEGIN
+    SELECT count(*) FILTER (WHERE tgrelid = root.oid AND tgname <> 'outbox_truncate_partition') AS on_root,
+           bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
+           bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
+    INTO triggers FROM pg_trigger
+    WHERE tgfoid = recording.recorder AND tgrelid IN (SELECT "public"._outbox_members(root.oid));
+    RETURN CASE
+        WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
+            'one of its triggers was dropped'
+        WHEN triggers.is_disabled THEN 'its trigger is disabled'
+        WHEN key.condeferrable > row_trigger.tgdeferrable OR key.conkey IS DISTINCT FROM ARRAY(
+            SELECT attnum FROM "public"._outbox_columns(root.oid, recording.definition)
+            WHERE field IS NULL ORDER BY place)
+        THEN 'its primary key has changed'
+        WHEN NOT has_table_privilege(recording.owner, root.oid, 'SELECT')
+            OR NOT has_schema_privilege(recording.owner, root.relnamespace, 'USAGE')
+            OR root.relrowsecurity
+                AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
+                AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
+        THEN 'the role that records it cannot read all its rows'
+        WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
+            'it has become a partition or child of another table'
+        WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
+        WHEN NOT triggers.is_always AND "public"._outbox_is_subscribed(root.oid) THEN 'a subscription writes to it'
+    END;
+END
+$$;
+
+
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
-    _outbox_check_table, _outbox_column_json, _outbox_create_payload, _outbox_create_key_and_lookup,
-    _outbox_create_triggers, _outbox_definition, _outbox_dispatch, _outbox_record_state, _outbox_record_truncate,
-    _outbox_next_version, _outbox_new_id
+    _outbox_recorder_name, _outbox_definitions, _outbox_columns, _outbox_members, _outbox_is_subscribed,
+    _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop,
+    _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form,
+    _outbox_can_read, _outbox_can_insert, _outbox_encode, _outbox_insert_events, _outbox_steps, _outbox_write_recorder,
+    _outbox_is_marked, _outbox_try_lock, _outbox_renew, _outbox_truncate, _outbox_next_version, _outbox_new_id,
+    _outbox_can_note, _outbox_shape, _outbox_pair_parts, _outbox_staleness, _outbox_observe, _outbox_note_write,
+    _outbox_activity, _outbox_note_stop, _outbox_note_start, _outbox_fault
 TO PUBLIC;
 
 
@@ -709,4 +1358,4 @@ CREATE TABLE outbox_schema_version (
     CONSTRAINT outbox_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO outbox_schema_version VALUES ('outbox_0017');
+INSERT INTO outbox_schema_version VALUES ('outbox_0018');

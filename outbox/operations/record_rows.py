@@ -57,7 +57,7 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
         SettingsError: The table does not exist, its changes are not being recorded, or the role lacks a privilege.
         SchemaError: The outbox's tables are missing or have an incompatible revision.
     """
-    tables = {table.oid: table for table in recorded_tables(connection, schema)}
+    tables = {table.oid: table for table in recorded_tables(connection, schema) if table.is_recorded}
     oid = table_oid(connection, name)
     if oid in tables:  # before the revision, which a role without privileges cannot read
         check_access(connection, schema, tables[oid])
@@ -93,7 +93,12 @@ class RowRecorder:
             Stopped: A stop was requested.
         """
         if after is None:
+            self._repeat_while_locked(self.rows.begin_repair, "a table lock")
             self._wait_for_writers()
+        yield from self._record_pages(after)
+        self._repeat_while_locked(self.rows.end_repair, "a table lock")
+
+    def _record_pages(self, after: PrimaryKey | None) -> Iterator[Progress]:
         # Rows that are added later have their own events, and could keep the run from finishing.
         up_to = self.rows.last_key()
         progress = Progress(after=after)
@@ -130,6 +135,7 @@ class RowRecorder:
             recorded = self._repeat_while_locked(lambda: self.rows.record_one(key), f"the lock on row {shown}")
         except psycopg.errors.CheckViolation as error:
             _log.error("cannot record row %s: %s", shown, error.diag.message_primary, extra={"action": "row_refused"})
+            self._repeat_while_locked(self.rows.abandon_repair, "a table lock")
             return replace(progress, refused=progress.refused + 1)
         return replace(progress, recorded=progress.recorded + recorded)
 

@@ -55,7 +55,7 @@ _GRANTS: Final = """
     ), implicit AS (
         SELECT grantee, role, count(*) AS objects, grantee <> 0 AND EXISTS (
             SELECT FROM others o WHERE pg_has_role(o.oid, grantee, 'USAGE') AND (rolcanlogin OR o.oid IN (
-                SELECT proowner FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_changes_'))) AS has_login
+                SELECT proowner FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_(recording|changes)_'))) AS has_login
         FROM grants
         WHERE (grantee = 0 OR grantee IN (SELECT oid FROM others))
             AND 2 > (SELECT count(*) FROM pg_catalog.pg_roles,

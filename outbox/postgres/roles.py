@@ -43,6 +43,8 @@ MAINTENANCE: Final[Privileges] = {
     "outbox_stream": "DELETE",
     "outbox_group": "DELETE",
 }
+#: For the report of stale copies, which the relay's metrics include.
+_REPORTING: Final[Privileges] = {"outbox_recordings": "SELECT"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +72,7 @@ def merge_privileges(first: Privileges, second: Privileges) -> Privileges:
 
 
 _READING: Final[Privileges] = dict.fromkeys(
-    (*PUBLISHING, *LEASING, *DELAYING, "outbox_default", "outbox_events"), "SELECT"
+    (*PUBLISHING, *LEASING, *DELAYING, *_REPORTING, "outbox_default", "outbox_events"), "SELECT"
 )
 #: INSERT is limited to these columns, because a forged transaction ID or position would mislead the relay. SELECT is
 #: needed because `outbox_record` returns the ID.
@@ -78,10 +80,10 @@ _RECORDING: Final = f"INSERT ({', '.join(COLUMNS)}), SELECT (event_id)"
 
 #: Producer-side roles, by name without the prefix.
 ROLES: Final[Mapping[str, Role]] = {
-    "writer": Role("records events", {"outbox": _RECORDING}),
+    "writer": Role("records events", {"outbox": _RECORDING, "outbox_recordings": "SELECT, INSERT, UPDATE, DELETE"}),
     "relay": Role(
         "runs `outbox relay`",
-        merge_privileges({**PUBLISHING, **LEASING}, merge_privileges(MAINTENANCE, DELAYING)),
+        merge_privileges({**PUBLISHING, **LEASING, **_REPORTING}, merge_privileges(MAINTENANCE, DELAYING)),
         owns="outbox",
         triggers="outbox_rules",
         sees_sessions=True,

@@ -18,7 +18,7 @@ from psycopg import sql
 
 from outbox.errors import SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
-from outbox.store.recorded_tables import KEY_FUNCTION, PAYLOAD_FUNCTION, RecordedTable
+from outbox.store.recorded_tables import RecordedTable
 from outbox.store.statements import Connection
 
 #: The values of a row's primary key, as text.
@@ -30,7 +30,7 @@ _PAGE_PAYLOAD_BYTES: Final = 16_384
 #: These give the same keys and payloads as the trigger.
 _COPY_TRIGGER_SETTINGS: Final = """
     SELECT set_config(split_part(setting, '=', 1), split_part(setting, '=', 2), true)
-    FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {dispatch}::regproc;
+    FROM pg_catalog.pg_proc, unnest(proconfig) AS setting WHERE oid = {recorder}::regproc;
 """
 #: An extension may keep the operators of the key's index in its own schema.
 _FIND_OPERATORS: Final = "SELECT set_config('search_path', {search_path}, true);"
@@ -40,11 +40,12 @@ _GIVE_WAY: Final = "SET LOCAL lock_timeout = '500ms';"
 #: Reads the primary key's index.
 _RECORD_PAGE: Final = """
     WITH page AS MATERIALIZED (
-        SELECT row_number() OVER (ORDER BY {columns}) AS place, {values} AS primary_key, locked.key, locked.payload
-        FROM (SELECT {columns} FROM {table} r WHERE {range} ORDER BY {columns} LIMIT {limit}) r
+        SELECT row_number() OVER (ORDER BY {listed_columns}) AS place, {listed_values} AS primary_key,
+               locked.key, locked.payload
+        FROM (SELECT {columns} FROM {table} r WHERE {range} ORDER BY {columns} LIMIT {limit}) listed
         LEFT JOIN LATERAL (
-            SELECT {key}(same.*) AS key, {payload}(same.*) AS payload
-            FROM {table} same WHERE ({same_columns}) = ({columns}) FOR SHARE SKIP LOCKED
+            SELECT {key} AS key, {payload} AS payload
+            FROM {table} r WHERE ({columns}) = ({listed_columns}) FOR SHARE SKIP LOCKED
         ) locked ON length(locked.key) BETWEEN 1 AND 200 AND octet_length(locked.payload) <= {payload_bytes}
     ), recorded AS (
         INSERT INTO {outbox} (event_id, topic, type, key, version, data)
@@ -59,9 +60,29 @@ _RECORD_PAGE: Final = """
 
 _RECORD_ONE: Final = """
     WITH locked AS MATERIALIZED (
-        SELECT {key}(r.*) AS key, {payload}(r.*) AS payload FROM {table} r WHERE ({columns}) = ({wanted}) FOR SHARE
+        SELECT {key} AS key, {payload} AS payload FROM {table} r WHERE ({columns}) = ({wanted}) FOR SHARE
     )
     SELECT count({record}({topic}, {type}, payload::json, key, {next_version}())) FROM locked
+"""
+
+#: Returns the trigger's SQL for the key and payload of a row r, and the type of a saved row's event.
+_EXPRESSIONS: Final = """
+    SELECT key, payload, definition ->> 'type' || '.saved'
+    FROM {schema}._outbox_definitions({topic}), {schema}._outbox_expressions(NULL::{table}, relation, definition)
+"""
+#: The same for a recording that outbox_0018 could not convert.
+_UNCONVERTED_EXPRESSIONS: Final = """
+    SELECT {quoted_schema} || '._outbox_key__call_outbox_stop_recording_first(r.*)',
+           {quoted_schema} || '._outbox_payload__call_outbox_stop_recording_first(r.*)', type || '.saved'
+    FROM {schema}._outbox_definition({name}::regclass)
+"""
+
+#: Observing the table ends a repair if a migration has made the copies stale since it began.
+_NOTE_REPAIR: Final = "SELECT {schema}._outbox_observe({topic}); UPDATE {schema}.outbox_recordings SET "
+_BEGIN_REPAIR: Final = "is_repairing = true WHERE topic = {topic} RETURNING true"
+_ABANDON_REPAIR: Final = "is_repairing = false WHERE topic = {topic} RETURNING true"
+_END_REPAIR: Final = """
+    stale = NULL, is_filled = true, is_repairing = false WHERE topic = {topic} AND is_repairing RETURNING true
 """
 
 #: The key's columns, and a search path with the schemas of their operator classes.
@@ -133,32 +154,35 @@ class ExistingRows:
     """Records the rows of one table. The connection is in autocommit mode."""
 
     def __init__(self, connection: Connection, schema: str, table: RecordedTable) -> None:
-        definition = sql.SQL("SELECT * FROM {}(%s::oid)").format(sql.Identifier(schema, "_outbox_definition"))
-        [(topic, event_type)] = connection.execute(definition, (table.oid,))
         [(columns, search_path)] = connection.execute(_PRIMARY_KEY, (table.oid,))
         self.table = table
-        self.topic: str = topic
+        self.topic = table.topic
         self.key_columns: list[str] = columns
         self._connection = connection
         own_columns = [sql.Identifier("r", column) for column in columns]
+        listed_columns = [sql.Identifier("listed", column) for column in columns]
+        quoted_schema = sql.Identifier(schema).as_string(None)
+        is_converted = table.columns is not None
         self._columns = sql.SQL(", ").join(own_columns)
         self._names: dict[str, sql.Composable] = {
+            "schema": sql.Identifier(schema),
+            "quoted_schema": sql.Literal(quoted_schema),
             "table": sql.SQL(table.name),  # quoted by PostgreSQL
-            "topic": sql.Literal(topic),
-            "type": sql.Literal(f"{event_type}.saved"),
+            "name": sql.Literal(table.name),
+            "topic": sql.Literal(table.topic),
             "columns": self._columns,
             "descending": sql.SQL(", ").join(column + sql.SQL(" DESC") for column in own_columns),
-            "same_columns": sql.SQL(", ").join(sql.Identifier("same", column) for column in columns),
-            "values": sql.SQL("ARRAY[{}::text]").format(sql.SQL("::text, ").join(own_columns)),
+            "listed_columns": sql.SQL(", ").join(listed_columns),
+            "values": _as_texts(own_columns),
+            "listed_values": _as_texts(listed_columns),
             "search_path": sql.Literal(search_path),
-            "dispatch": sql.Literal(sql.Identifier(schema, "_outbox_dispatch").as_string(None)),
+            "recorder": sql.Literal(table.recorder if is_converted else f"{quoted_schema}._outbox_dispatch"),
             "outbox": sql.Identifier(schema, "outbox"),
             "record": sql.Identifier(schema, "outbox_record"),
             "new_id": sql.Identifier(schema, "_outbox_new_id"),
             "next_version": sql.Identifier(schema, "_outbox_next_version"),
-            "key": sql.Identifier(schema, KEY_FUNCTION),
-            "payload": sql.Identifier(schema, PAYLOAD_FUNCTION),
         }
+        self._expressions: LiteralString = _EXPRESSIONS if is_converted else _UNCONVERTED_EXPRESSIONS
 
     def count(self, after: PrimaryKey | None) -> int:
         """Count the rows after a key. Scans them.
@@ -185,8 +209,8 @@ class ExistingRows:
 
     def record_page(self, after: PrimaryKey | None, up_to: PrimaryKey, limit: int) -> Page:
         """Record up to `limit` rows in key order. Waits for no row."""
-        [(recorded, last, skipped)] = self._execute(
-            _GIVE_WAY + _RECORD_PAGE, range=self._range(after, up_to), limit=limit, payload_bytes=_PAGE_PAYLOAD_BYTES
+        [(recorded, last, skipped)] = self._record(
+            _RECORD_PAGE, range=self._range(after, up_to), limit=limit, payload_bytes=_PAGE_PAYLOAD_BYTES
         )
         return Page(recorded, last, skipped or [])
 
@@ -197,8 +221,34 @@ class ExistingRows:
             psycopg.errors.LockNotAvailable: The row stayed locked.
             psycopg.errors.CheckViolation: The outbox refuses its key or payload.
         """
-        [(recorded,)] = self._execute(_GIVE_WAY + _RECORD_ONE, wanted=_literals(key))
+        [(recorded,)] = self._record(_RECORD_ONE, wanted=_literals(key))
         return int(recorded)
+
+    def begin_repair(self) -> None:
+        """Note that every row is about to be recorded."""
+        self._note_repair(_BEGIN_REPAIR)
+
+    def abandon_repair(self) -> None:
+        """Note that a row could not be recorded, so the copies stay stale."""
+        self._note_repair(_ABANDON_REPAIR)
+
+    def end_repair(self) -> None:
+        """Note that the copies are no longer stale, unless a migration has made them so since the repair began."""
+        self._note_repair(_END_REPAIR)
+
+    def _note_repair(self, assignments: LiteralString) -> None:
+        if self._execute("SELECT WHERE {schema}._outbox_can_note()"):
+            self._execute(_GIVE_WAY + _NOTE_REPAIR + assignments)
+
+    def _record(self, statement: LiteralString, **values: Any) -> list[Any]:
+        """Execute a statement with the key and payload of today's columns, which a migration may have changed."""
+        found = self._execute(_GIVE_WAY + self._expressions)
+        if not found or found[0][0] is None:
+            raise SettingsError(f"table {self.table.name} is no longer recorded; see `outbox doctor`")
+        [(key, payload, event_type)] = found
+        return self._execute(
+            _GIVE_WAY + statement, key=sql.SQL(key), payload=sql.SQL(payload), type=event_type, **values
+        )
 
     def _range(self, after: PrimaryKey | None, up_to: PrimaryKey | None) -> sql.Composable:
         conditions: list[sql.Composable] = [sql.SQL("TRUE")]
@@ -216,6 +266,10 @@ class ExistingRows:
             while cursor.nextset():
                 pass
             return cursor.fetchall()
+
+
+def _as_texts(columns: Sequence[sql.Identifier]) -> sql.Composable:
+    return sql.SQL("ARRAY[{}::text]").format(sql.SQL("::text, ").join(columns))
 
 
 def _literals(key: PrimaryKey) -> sql.Composable:

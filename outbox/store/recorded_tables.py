@@ -1,85 +1,80 @@
-"""The tables that `outbox_record_changes` records, as the catalog describes them (see the migration ``outbox_0016``).
+"""The tables that `outbox_record_changes` records or has recorded; see ``migrations/outbox/schema.sql``.
 
-These queries need no privileges, and take no locks on those tables.
+These queries need no privileges on those tables, and do not wait for their locks.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
-KEY_FUNCTION: Final = "_outbox_key__call_outbox_stop_recording_first"
-PAYLOAD_FUNCTION: Final = "_outbox_payload__call_outbox_stop_recording_first"
+from psycopg import sql
 
-#: Planning `_RECORDED` takes far longer than this index scan, and most databases record no table.
-_ANY_RECORDED: Final = "SELECT 1 FROM pg_catalog.pg_proc WHERE proname ~ '^_outbox_changes_' LIMIT 1"
+#: Planning the other queries takes far longer than these index scans, and most databases record no table.
+_KINDS: Final = """
+    SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_'),
+           EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_changes_'),
+           (SELECT has_table_privilege(oid, 'SELECT') AND pg_relation_size(oid) > 0 FROM pg_catalog.pg_class
+            WHERE relnamespace = n.oid AND relname = 'outbox_recordings')
+    FROM pg_catalog.pg_namespace n WHERE nspname = {schema_name} AND has_schema_privilege(n.oid, 'USAGE')
+"""
 
-#: A trigger function belongs to the table that has its triggers, or else to the table that its comment names. That
-#: table may have been dropped and created again. A member is the table or one of its partitions.
-_RECORDED: Final = """
-    WITH RECURSIVE functions AS (
-        SELECT proowner, pronamespace,
-            (SELECT min(tgrelid) FROM pg_catalog.pg_trigger
-             WHERE tgfoid = p.oid AND tgparentid = 0 AND tgname IN ('outbox_changes', 'outbox_truncate')) AS triggered,
-            (SELECT c.oid FROM pg_catalog.pg_class c
-             WHERE relkind IN ('r', 'p') AND format('%%s.%%I', relnamespace::regnamespace, relname) = description
-            ) AS named
-        FROM pg_catalog.pg_proc p LEFT JOIN pg_catalog.pg_description ON (objoid, classoid) = (p.oid, p.tableoid)
-        WHERE pronamespace = (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = %(schema)s)
-            AND proname ~ '^_outbox_changes_'
-    ), recorders AS (
-        SELECT *, coalesce(triggered, named) AS root FROM functions
-    ), members (root, member) AS (
-        SELECT root, root FROM recorders
-        UNION
-        SELECT root, inhrelid FROM members JOIN pg_catalog.pg_inherits ON inhparent = member
-    ), triggers AS (
-        SELECT root, member, row_trigger.tgenabled AS on_rows, truncate_trigger.tgenabled AS on_truncate
-        FROM members
-        LEFT JOIN pg_catalog.pg_trigger row_trigger
-            ON row_trigger.tgrelid = member AND row_trigger.tgname = 'outbox_changes'
-        LEFT JOIN pg_catalog.pg_trigger truncate_trigger
-            ON truncate_trigger.tgrelid = member
-            AND truncate_trigger.tgname = CASE member
-                WHEN root THEN 'outbox_truncate' ELSE 'outbox_truncate_partition' END
-    ), missing AS (
-        SELECT root FROM triggers WHERE on_rows IS NULL OR (member = root AND on_truncate IS NULL)
-    ), disabled AS (
-        SELECT root FROM triggers WHERE on_rows IN ('D', 'R') OR on_truncate IN ('D', 'R')
-    ), replaced AS (
-        SELECT root FROM recorders r WHERE named <> root AND NOT EXISTS (SELECT FROM recorders WHERE root = r.named)
-    ), recorded_keys AS (
-        SELECT root, array_agg(refobjsubid::smallint) AS columns
-        FROM recorders r
-        JOIN pg_catalog.pg_proc k ON k.proname = %(key_function)s AND k.pronamespace = r.pronamespace
-        JOIN pg_catalog.pg_depend ON (classid, objid, refobjid) = (k.tableoid, k.oid, root) AND refobjsubid > 0
-        GROUP BY root
-    ), same_key AS (
-        SELECT root FROM recorded_keys JOIN pg_catalog.pg_constraint ON conrelid = root AND contype = 'p'
-        WHERE conkey @> columns AND conkey <@ columns
-    ), hidden AS (
-        SELECT root FROM recorders
-        JOIN pg_catalog.pg_class c ON c.oid = root
-        JOIN pg_catalog.pg_roles o ON o.oid = proowner
-        WHERE NOT has_table_privilege(proowner, root, 'SELECT') OR (
-            relrowsecurity AND NOT rolsuper AND NOT rolbypassrls
-            AND (relforcerowsecurity OR NOT pg_has_role(proowner, relowner, 'USAGE')))
+#: A successor is an unrecorded table that has one of the recorded table's names.
+_DEFINED: Final = """
+    WITH recordings AS MATERIALIZED (
+        SELECT *, definition ->> 'topic' AS topic FROM {schema}._outbox_definitions()
     )
-    SELECT
-        c.oid,
-        format('%%s.%%I', relnamespace::regnamespace, relname) AS name,
-        ARRAY(SELECT member FROM members WHERE root = c.oid) AS members,
-        CASE
-            WHEN c.oid IN (TABLE missing) THEN 'its trigger was dropped, as by DROP COLUMN with CASCADE'
-            WHEN c.oid IN (TABLE disabled) THEN 'its trigger is disabled'
-            WHEN c.oid IN (TABLE replaced) THEN 'it was renamed, and a table that is not recorded has taken its name'
-            WHEN c.oid NOT IN (TABLE same_key) THEN 'its primary key has changed'
-            WHEN c.oid IN (TABLE hidden) THEN 'the role that records it cannot read all its rows'
-        END AS fault,
-        ARRAY(SELECT member::regclass::text FROM triggers WHERE root = c.oid AND on_truncate IS NULL ORDER BY 1)
-            AS new_partitions
-    FROM pg_catalog.pg_class c WHERE c.oid IN (SELECT root FROM recorders)
-    ORDER BY name
+    SELECT topic, definition ->> 'type', relation::oid,
+        format('%I.%s', {schema_name}, {schema}._outbox_recorder_name(topic)),
+        coalesce((SELECT format('%s.%I', relnamespace::regnamespace, relname) FROM pg_catalog.pg_class
+                  WHERE oid = relation), definition -> 'names' ->> -1),
+        (SELECT min(name) FROM jsonb_array_elements_text(definition -> 'names') AS name, parse_ident(name) AS parts
+         JOIN pg_catalog.pg_namespace n ON nspname = parts[1]::name
+         JOIN pg_catalog.pg_class c ON relnamespace = n.oid AND relname = parts[2]::name AND relkind IN ('r', 'p')
+         WHERE NOT EXISTS (SELECT FROM recordings WHERE relation = c.oid)) AS successor,
+        CASE WHEN relation IS NOT NULL THEN {schema}._outbox_fault(topic) END,
+        ARRAY(SELECT ARRAY[field, listed, name] FROM {schema}._outbox_columns(relation, definition)
+              WHERE field IS NOT NULL ORDER BY place),
+        ARRAY(SELECT {schema}._outbox_members(relation) WHERE relation IS NOT NULL),
+        ARRAY(SELECT member::regclass::text FROM {schema}._outbox_members(relation) AS member
+              WHERE member <> relation AND NOT EXISTS (
+                  SELECT FROM pg_catalog.pg_trigger
+                  WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder)
+              ORDER BY 1)
+    FROM recordings
+"""
+
+#: A partition that is being written or altered is left to its trigger or to the next reading.
+_REMEMBERED: Final = """
+    SELECT topic, name, shape -> 'parts' <> '[]', is_filled, coalesce(stale, (
+        SELECT {schema}._outbox_staleness(shape, present, ARRAY(
+            SELECT relation FROM jsonb_to_recordset(present -> 'parts') AS (relation oid, is_attached boolean)
+            WHERE CASE WHEN is_attached AND relation NOT IN (
+                SELECT relation FROM pg_catalog.pg_locks
+                WHERE locktype = 'relation' AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+            ) THEN pg_relation_size(relation) > 0 END))
+        FROM {schema}._outbox_shape(topic) AS present WHERE present IS NOT NULL))
+    FROM {schema}.outbox_recordings
+"""
+
+#: The recordings of outbox_0016 that outbox_0018 could not convert. A trigger function belongs to the table that has
+#: its triggers, or else to the table that its comment names. The row trigger's arguments end with zero bytes.
+_UNCONVERTED: Final = r"""
+    SELECT name, coalesce(split_part(encode(tgargs, 'escape'), '\000', 1), ''),
+        format('%I.%s', {schema_name}, proname), c.oid,
+        ARRAY(SELECT DISTINCT tgrelid FROM pg_catalog.pg_trigger WHERE tgfoid = p.oid),
+        (SELECT count(*) FILTER (WHERE tgrelid = c.oid) = 2 AND bool_and(tgenabled IN ('O', 'A'))
+         FROM pg_catalog.pg_trigger WHERE tgfoid = p.oid)
+    FROM pg_catalog.pg_proc p
+    CROSS JOIN pg_catalog.pg_class c
+    CROSS JOIN format('%s.%I', relnamespace::regnamespace, relname) AS name
+    LEFT JOIN pg_catalog.pg_trigger ON (tgfoid, tgrelid, tgname) = (p.oid, c.oid, 'outbox_changes')
+    WHERE pronamespace = (SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = {schema_name})
+        AND proname ~ '^_outbox_changes_' AND relkind IN ('r', 'p') AND coalesce(
+            c.oid = (SELECT min(tgrelid) FROM pg_catalog.pg_trigger
+                     WHERE tgfoid = p.oid AND tgparentid = 0 AND tgname IN ('outbox_changes', 'outbox_truncate')),
+            name = obj_description(p.oid, 'pg_proc'))
 """
 
 
@@ -88,24 +83,96 @@ class RecordedTable:
     """A table for which `outbox_record_changes` was called.
 
     Attributes:
-        name: Qualified, and quoted as in SQL.
+        name: Qualified, and quoted as in SQL. If another table has replaced the recorded one, that table's name.
+        type: The name for the event types. Empty if it is unknown.
+        columns: The listed columns that exist, as the call takes them today. None if they are unknown.
+        recorder: The trigger function's qualified name. None if the recording was stopped.
+        oid: None if the recording was stopped or the table was dropped.
         members: The OIDs of the table and its partitions.
         fault: Why its changes are not reliably recorded, or None.
+        stale: Why its copies can differ from it until `outbox record-rows` has finished, or None.
+        is_filled: False while some rows were never recorded with all of today's fields.
+        had_rows: Whether it may have had rows when it was last observed.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
     """
 
-    oid: int
     name: str
-    members: list[int]
-    fault: str | None
-    new_partitions: list[str]
+    topic: str
+    type: str = ""
+    columns: Sequence[str] | None = None
+    recorder: str | None = None
+    oid: int | None = None
+    members: Sequence[int] = ()
+    fault: str | None = None
+    stale: str | None = None
+    is_filled: bool = True
+    had_rows: bool = False
+    new_partitions: Sequence[str] = ()
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the table and its recording still exist."""
+        return self.oid is not None
 
 
 def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
-    """Return the tables that record into the outbox in `schema`, by name. Accepts Django's connection too."""
-    with connection.cursor() as cursor:
-        cursor.execute(_ANY_RECORDED)
-        if cursor.fetchone() is None:
-            return []
-        cursor.execute(_RECORDED, {"schema": schema, "key_function": KEY_FUNCTION})
-        return [RecordedTable(*row) for row in cursor.fetchall()]
+    """Return the tables that record or have recorded into the outbox in `schema`, by name.
+
+    Accepts Django's connection too.
+    """
+
+    def rows(query: Any) -> list[Any]:
+        statement = sql.SQL(query).format(schema=sql.Identifier(schema), schema_name=schema)
+        with connection.cursor() as cursor:
+            cursor.execute(statement.as_string(None))
+            return list(cursor.fetchall())
+
+    [(has_defined, has_unconverted, has_remembered)] = rows(_KINDS) or [(False, False, False)]
+    tables = [*_defined(rows(_DEFINED))] if has_defined else []
+    if has_unconverted:
+        tables += _unconverted(rows(_UNCONVERTED))
+    if has_remembered:
+        tables = [*_remembered(rows(_REMEMBERED), tables)]
+    return sorted(tables, key=lambda table: (table.name, table.is_recorded))
+
+
+def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
+    for topic, event_type, oid, recorder, name, successor, fault, fields, members, new_partitions in rows:
+        dropped = [listed for _, listed, column in fields if column is None]
+        if successor and oid is None:
+            fault = "it was dropped and created again"
+        elif successor:
+            fault = f"it has taken an earlier name of the recorded table {name}"
+        elif oid and dropped and not fault:
+            fault = f"its listed column {dropped[0]} was dropped"
+        yield RecordedTable(
+            name=successor or name,
+            topic=topic,
+            type=event_type,
+            columns=[_as_listed(column or listed, field) for field, listed, column in fields if column or oid is None],
+            recorder=recorder,
+            oid=oid,
+            members=members,
+            fault=fault,
+            new_partitions=new_partitions,
+        )
+
+
+def _as_listed(column: str, field: str) -> str:
+    return column if column == field else f"{column} AS {field}"
+
+
+def _unconverted(rows: list[Any]) -> Iterator[RecordedTable]:
+    for name, topic, recorder, oid, members, is_whole in rows:
+        fault = None if is_whole else "one of its triggers was dropped or disabled"
+        yield RecordedTable(name, topic, recorder=recorder, oid=oid, members=members, fault=fault)
+
+
+def _remembered(rows: list[Any], tables: list[RecordedTable]) -> Iterator[RecordedTable]:
+    """Add their state to the tables. A topic that has only a state was stopped."""
+    topics = {row[0] for row in rows}
+    yield from (table for table in tables if table.topic not in topics)
+    by_topic = {table.topic: table for table in tables}
+    for topic, name, had_rows, is_filled, stale in rows:
+        table = by_topic.get(topic) or RecordedTable(name, topic)
+        yield replace(table, had_rows=had_rows, is_filled=is_filled, stale=stale)

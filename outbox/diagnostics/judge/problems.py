@@ -20,11 +20,11 @@ from outbox.diagnostics.judge.losses import loss_problems
 from outbox.diagnostics.judge.schedules import schedule_problems
 from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.diagnostics.judge.stream_problems import stream_problems
+from outbox.diagnostics.judge.tables import table_problems
 from outbox.diagnostics.judge.verdicts import (
     group_missing,
     relay_problem,
     suggest_topic,
-    table_unrecorded,
     unread_topics,
 )
 from outbox.diagnostics.models import DEFAULT_THRESHOLDS as DEFAULT_THRESHOLDS
@@ -325,8 +325,7 @@ def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    for name, fault in found.status.unrecorded_tables.items():
-        yield table_unrecorded(name, fault)
+    return table_problems(found.facts.outbox.tables, _subscribed_topics(found))
 
 
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:

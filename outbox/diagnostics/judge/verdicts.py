@@ -46,16 +46,6 @@ def unread_topics(published: set[str], subscribed: set[str]) -> Iterator[Finding
         yield warning("topic-unread", f"topic {topic} has events but no consumer", do).about(topics=[topic])
 
 
-def table_unrecorded(name: str, fault: str) -> Finding:
-    """Report a recorded table whose changes may not reach its copies."""
-    return error(
-        "table-unrecorded",
-        f"changes of table {name} can go unrecorded, because {fault}",
-        "Call outbox_record_changes for it again, run `outbox record-rows`, and remove the missed deletions from its "
-        "copies (docs/how-to/rebuild.md). If it has no copies, call outbox_stop_recording.",
-    )
-
-
 def suggest_topic(topic: str, candidates: Iterable[str]) -> str:
     """Return a sentence that names the most similar topic or queue, or an empty string."""
     names = (queue_of(each) for each in candidates if is_queue(each) == is_queue(topic) and each != topic)

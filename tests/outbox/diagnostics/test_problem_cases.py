@@ -67,7 +67,7 @@ def lost(seconds=1, *, behind=(), incomplete=()):
 
 
 def recorded_table(fault):
-    return producer(outbox={"tables": [RecordedTable(1, "prices", [1], fault, [])]})
+    return producer(outbox={"tables": [RecordedTable("prices", "prices", "price", [], "f", 1, fault=fault)]})
 
 
 def scheduled(state, seconds=0.0, workers=1, **fields):

@@ -30,7 +30,8 @@ class Database(psycopg.Connection):
     def take_events(self):
         """Return and delete the events, as (action, key, payload) in the order of their versions."""
         rows = self.execute(
-            "WITH taken AS (DELETE FROM outbox RETURNING *) SELECT type, key, data FROM taken ORDER BY version"
+            "WITH taken AS (DELETE FROM outbox RETURNING *) SELECT type, key, data FROM taken "
+            "ORDER BY version, position"
         )
         return [(type.rpartition(".")[2], key, json.loads(data)) for type, key, data in rows]
 
@@ -40,7 +41,7 @@ class Database(psycopg.Connection):
         return {key: json.loads(data)[field] for key, type, data in rows if type.endswith(".saved")}
 
     def faults(self):
-        return {table.name: table.fault for table in recorded_tables(self, "public")}
+        return {table.name: table.fault for table in recorded_tables(self, "public") if table.recorder}
 
     def is_blocking(self):
         return self.value(

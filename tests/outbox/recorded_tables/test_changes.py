@@ -41,7 +41,7 @@ def test_ids_increase_with_the_versions(db):
     """Otherwise a consumer that retries the earlier event reports a reused version."""
     db.execute(PRODUCTS)
     db.record()
-    db.execute("INSERT INTO products SELECT generate_series(1, 100)")
+    db.execute("DO $$ BEGIN FOR n IN 1..100 LOOP INSERT INTO products VALUES (n); END LOOP; END $$")
     ids = db.value("SELECT array_agg(event_id ORDER BY version) FROM outbox")
     assert ids == sorted(ids)
     assert {each.version for each in ids} == {7}
@@ -212,6 +212,7 @@ def test_plan_from_an_empty_table_does_not_scan_a_bulk_load(db):
 def test_versions_never_go_back(own_db, shift):
     own_db.execute(PRODUCTS)
     own_db.record()
+    own_db.execute("INSERT INTO products VALUES (0, 0); DELETE FROM outbox")  # the first write takes another lock
     now = own_db.value("SELECT (extract(epoch FROM now()) * 1000000)::bigint")
     own_db.execute("SELECT setval('outbox_version', %s)", (now + shift,))
     with own_db.transaction():

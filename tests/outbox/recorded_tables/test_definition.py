@@ -100,30 +100,14 @@ def test_schema_change_alters_no_payload(db, change, name):
 
 
 @pytest.mark.parametrize(
-    "change",
-    [
-        "ALTER TABLE products ALTER cents TYPE bigint",
-        "ALTER TABLE products ALTER id TYPE bigint",
-        "ALTER TABLE products DROP cents",
-        "DROP TABLE products",
-    ],
-)
-def test_breaking_change_fails_with_its_remedy(db, change):
-    db.execute(PRODUCTS)
-    db.record()
-    with pytest.raises(psycopg.Error, match="call_outbox_stop_recording_first"), db.transaction():
-        db.execute(change)
-    db.execute(f"SELECT outbox_stop_recording('products'); {change}")
-
-
-@pytest.mark.parametrize(
     ("table", "change", "fault"),
     [
-        (PRODUCTS, "ALTER TABLE products DROP note CASCADE", "dropped"),
-        (PRODUCTS, "ALTER TABLE products DROP id CASCADE, ADD id serial PRIMARY KEY", "dropped"),
-        (PARTITIONED, "ALTER TABLE products DROP note CASCADE", "dropped"),
+        (PRODUCTS, "ALTER TABLE products DROP note", "dropped"),
+        (PARTITIONED, "ALTER TABLE products DROP note", "dropped"),
         (PRODUCTS, f"DROP TABLE products CASCADE; {PRODUCTS}", "dropped"),
         (PRODUCTS, "DROP TRIGGER outbox_truncate ON products", "dropped"),
+        (PRODUCTS, "DROP TRIGGER outbox_updates ON products", "dropped"),
+        (PRODUCTS, "DROP TRIGGER outbox_changes ON products", "dropped"),
         (PRODUCTS, "ALTER TABLE products DISABLE TRIGGER USER", "disabled"),
         (PRODUCTS, "ALTER TABLE products DISABLE TRIGGER outbox_truncate", "disabled"),
         (PRODUCTS, "ALTER TABLE products ENABLE REPLICA TRIGGER outbox_changes", "disabled"),
@@ -150,7 +134,7 @@ def test_table_that_takes_a_recorded_tables_name_is_reported_until_it_is_recorde
     db.execute(PRODUCTS)
     db.record()
     db.execute(f"ALTER TABLE products RENAME TO old; {PRODUCTS}")
-    assert "taken its name" in db.faults()["public.old"]
+    assert "taken an earlier name" in db.faults()["public.products"]
     db.record(topic="new")
     assert db.faults() == {"public.old": None, "public.products": None}
 
@@ -197,13 +181,6 @@ def test_roles_script_takes_the_recording_role_for_one_in_use(db, roles):
     assert db.take_events() == [saved(1, 1)]
 
 
-def test_dropped_table_is_not_reported(db):
-    db.execute(PRODUCTS)
-    db.record()
-    db.execute("DROP TABLE products CASCADE")
-    assert db.faults() == {}
-
-
 def test_writer_needs_no_privilege_on_the_outbox_and_row_security_hides_nothing(db, roles):
     owner, app = roles
     db.execute(f"SET ROLE {owner}; {PRODUCTS}")
@@ -216,7 +193,7 @@ def test_writer_needs_no_privilege_on_the_outbox_and_row_security_hides_nothing(
         INSERT INTO products VALUES (1, 1)
     """)
     assert db.faults() == {"public.products": None}
-    assert not db.value("SELECT has_function_privilege('_outbox_changes_1()', 'EXECUTE')")
+    assert not db.value("SELECT bool_or(has_function_privilege(recorder, 'EXECUTE')) FROM _outbox_definitions()")
     db.execute("RESET ROLE")
     assert db.take_events() == [saved(1, 1)]
 

@@ -1,0 +1,1081 @@
+"""Let recorded tables pass every migration, record a statement's rows at once, and convert the existing recordings.
+
+``schema.sql`` explains the functions. A recording that cannot be converted keeps the objects of outbox_0016, and works
+as before until `outbox_record_changes` is called for it again.
+"""
+
+from alembic import op
+
+revision = "outbox_0018"
+down_revision = "outbox_0017"
+branch_labels = None
+depends_on = None
+
+TABLE = """
+    CREATE TABLE IF NOT EXISTS {s}.outbox_recordings (
+        topic        text    NOT NULL PRIMARY KEY,
+        name         text    NOT NULL,
+        shape        jsonb   NOT NULL,
+        seen         oid[]   NOT NULL,
+        stale        text,
+        is_filled    boolean NOT NULL DEFAULT true,
+        is_repairing boolean NOT NULL DEFAULT false,
+        stopped      text
+    )
+"""
+
+#: Existing roles keep working: those that read the outbox read the new table, and those that record events write it.
+COPY_GRANTS = """
+    DO $copy_grants$
+    DECLARE
+        granted record;
+    BEGIN
+        FOR granted IN
+            SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee,
+                   CASE privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS allowed
+            FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attname = 'data',
+                 aclexplode(coalesce(relacl, acldefault('r', relowner)) || attacl)
+            WHERE c.oid = '{s}.outbox'::regclass AND privilege_type IN ('SELECT', 'INSERT')
+                AND grantee <> (SELECT relowner FROM pg_class WHERE oid = '{s}.outbox_recordings'::regclass)
+        LOOP
+            EXECUTE format('GRANT %s ON {s}.outbox_recordings TO %s', granted.allowed, granted.grantee);
+        END LOOP;
+    END
+    $copy_grants$
+"""
+
+#: Each table is locked while its triggers are exchanged, so no write is missed. The role that recorded it does that.
+#:
+#: The old key and payload functions hold their columns' numbers in order, and the payload of NULL has the fields. The
+#: existing rows count as recorded, because nothing tells whether they were.
+CONVERT = r"""
+    DO $convert$
+    DECLARE
+        own_role text := current_setting('role');
+        own_path text := current_setting('search_path');
+        own_messages text := current_setting('client_min_messages');
+        recording record;
+        fields text[];
+        columns jsonb;
+    BEGIN
+        PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+        PERFORM set_config('client_min_messages', 'warning', true);
+        FOR recording IN
+            SELECT tgrelid::regclass AS relation, pg_get_userbyid(proowner) AS owner, topic, type, tgenabled,
+                   nullif(obj_description(p.oid, 'pg_proc'), tgrelid::regclass::text) AS first_name
+            FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid AND tgname = 'outbox_changes' AND tgparentid = 0,
+                 {s}._outbox_definition(tgrelid)
+            WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
+                AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = p.oid AND tgenabled IN ('D', 'R'))
+                AND 1 = (SELECT count(*) FROM pg_trigger WHERE tgfoid = p.oid AND tgname = 'outbox_truncate')
+            ORDER BY tgrelid
+        LOOP
+            BEGIN
+                PERFORM set_config('role', recording.owner, true);
+                EXECUTE format('LOCK TABLE %s', recording.relation);
+                EXECUTE format(
+                    'SELECT ARRAY(SELECT json_object_keys('
+                    '{s}._outbox_payload__call_outbox_stop_recording_first(NULL::%s)::json))', recording.relation)
+                INTO fields;
+                SELECT jsonb_agg(jsonb_strip_nulls(jsonb_build_object(
+                    'name', attname, 'field', CASE kind WHEN 'payload' THEN fields[place] END)) ORDER BY kind, place)
+                INTO columns
+                FROM unnest(ARRAY['key', 'payload']) AS kind
+                JOIN pg_proc p ON p.oid = to_regprocedure(
+                    format('{s}._outbox_%s__call_outbox_stop_recording_first(%s)', kind, recording.relation))
+                CROSS JOIN regexp_matches(prosqlbody::text, 'fieldnum (\d+)', 'g') WITH ORDINALITY AS m (number, place)
+                JOIN pg_attribute ON attrelid = recording.relation AND attnum = number[1]::smallint;
+                PERFORM {s}._outbox_stop_unconverted(recording.relation);
+                PERFORM {s}._outbox_start(recording.relation, jsonb_build_object(
+                    'topic', recording.topic,
+                    'type', recording.type,
+                    'columns', columns,
+                    'names', array_remove(ARRAY[recording.first_name], NULL) || recording.relation::text));
+                IF recording.tgenabled = 'A' THEN
+                    EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes', recording.relation);
+                END IF;
+                PERFORM set_config('role', own_role, true);
+                UPDATE {s}.outbox_recordings SET is_filled = true WHERE topic = recording.topic;
+            EXCEPTION WHEN insufficient_privilege OR dependent_objects_still_exist OR wrong_object_type THEN
+                RAISE WARNING 'table % keeps its earlier triggers: %', recording.relation, SQLERRM
+                USING HINT = 'Call outbox_record_changes for it again, as the role that recorded it.';
+            END;
+        END LOOP;
+        IF NOT EXISTS (
+            SELECT FROM pg_proc WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
+        ) THEN
+            DROP FUNCTION {s}._outbox_dispatch, {s}._outbox_record_state, {s}._outbox_record_truncate,
+                {s}._outbox_definition;
+        END IF;
+        DROP FUNCTION {s}._outbox_create_payload, {s}._outbox_create_key_and_lookup, {s}._outbox_create_triggers,
+            {s}._outbox_column_json;
+        PERFORM set_config('search_path', own_path, true);
+        PERFORM set_config('client_min_messages', own_messages, true);
+    END
+    $convert$
+"""
+
+#: Without the shared functions, the writes to a recorded table would fail.
+DROP_RECORDERS = """
+    DO $drop_recorders$
+    DECLARE
+        recording record;
+    BEGIN
+        FOR recording IN SELECT * FROM {s}._outbox_definitions() LOOP
+            IF recording.relation IS NOT NULL THEN
+                RAISE dependent_objects_still_exist USING MESSAGE = format(
+                    'table %s is recorded; call outbox_stop_recording first', recording.relation);
+            END IF;
+            EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);
+        END LOOP;
+    END
+    $drop_recorders$
+"""
+
+#: Each function's statement, from its parameters onwards.
+FUNCTIONS = {
+    "_outbox_recorder_name": r"""
+(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
+$$
+""",
+    "_outbox_definitions": r"""
+(p_topic text DEFAULT NULL)
+RETURNS TABLE (recorder regproc, owner regrole, definition jsonb, relation regclass, marker oid)
+LANGUAGE sql STABLE AS $$
+    SELECT p.oid, proowner, definition, stxrelid, s.oid
+    FROM pg_proc p
+    CROSS JOIN CAST(split_part(prosrc, '$definition$', 2) AS jsonb) AS definition
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
+    WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_recording_'
+        AND (p_topic IS NULL OR proname = {s}._outbox_recorder_name(p_topic)::name)
+$$
+""",
+    "_outbox_columns": r"""
+(p_table regclass, p_definition jsonb)
+RETURNS TABLE (place bigint, field text, listed text, name text, attnum smallint, type text, marker oid)
+LANGUAGE sql STABLE AS $$
+    SELECT place, entry ->> 'field', entry ->> 'name', attname, a.attnum,
+           replace(format_type(atttypid, NULL), 'character varying', 'text'),
+           -- A column that has taken the marked one's name has no marker. A change of type updates its catalog row.
+           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END
+    FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = '{s}'::regnamespace
+        AND stxname = (p_definition ->> 'marker' || '_' || place)::name
+    LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
+    LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
+        (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
+$$
+""",
+    "_outbox_members": r"""
+(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
+    WITH RECURSIVE members (member) AS (
+        SELECT p_table::oid
+        UNION ALL
+        SELECT inhrelid FROM members JOIN pg_inherits ON inhparent = member JOIN pg_class c ON c.oid = inhrelid
+        WHERE relispartition
+    )
+    TABLE members
+$$
+""",
+    "_outbox_is_subscribed": r"""
+(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid IN (SELECT {s}._outbox_members(p_table)))
+        AND NOT EXISTS (
+            SELECT FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid
+            WHERE relnamespace = '{s}'::regnamespace AND relname IN ('outbox', 'outbox_default'))
+$$
+""",
+    "outbox_record_changes": r"""
+(p_table regclass, p_topic text, p_type text, p_columns text[])
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    earlier record;
+BEGIN
+    IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
+        RAISE null_value_not_allowed USING MESSAGE = 'the table, topic, type and columns must not be NULL';
+    END IF;
+    PERFORM {s}.outbox_stop_recording(p_table);
+    -- The topic passes to this table if its own was dropped, or if this one has taken its name.
+    SELECT * INTO earlier FROM {s}._outbox_definitions(p_topic);
+    IF FOUND AND (earlier.relation IS NULL OR earlier.definition -> 'names' ? p_table::text) THEN
+        PERFORM {s}._outbox_stop(p_topic);
+    END IF;
+    PERFORM {s}._outbox_check_table(p_table, p_topic, p_type);
+    PERFORM {s}._outbox_start(p_table, jsonb_build_object(
+        'topic', p_topic,
+        'type', p_type,
+        'columns', {s}._outbox_list_key(p_table) || {s}._outbox_list_fields(p_table, p_columns),
+        'names', ARRAY[p_table::text]));
+END
+$$
+""",
+    "outbox_stop_recording": r"""
+(p_table regclass) RETURNS void LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    copied name;
+BEGIN
+    PERFORM {s}._outbox_stop(definition ->> 'topic') FROM {s}._outbox_definitions()
+    WHERE coalesce(relation = p_table, definition -> 'names' ->> -1 = p_table::text);
+    PERFORM {s}._outbox_stop_unconverted(p_table);
+    -- A clone has the triggers of its original.
+    FOR copied IN
+        SELECT tgname FROM pg_trigger JOIN {s}._outbox_definitions() ON recorder = tgfoid
+        WHERE tgrelid = p_table AND tgparentid = 0 AND tgname <> 'outbox_truncate_partition'
+    LOOP
+        EXECUTE format('DROP TRIGGER %I ON %s', copied, p_table);
+    END LOOP;
+END
+$$
+""",
+    "_outbox_check_table": r"""
+(p_table regclass, p_topic text, p_type text)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    relation pg_class := (SELECT c FROM pg_class c WHERE oid = p_table);
+    same_topic regclass := (
+        SELECT d.relation FROM {s}._outbox_definitions(p_topic) d
+        UNION ALL  -- an unconverted recording has its topic in the first argument of its trigger
+        SELECT tgrelid FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
+        WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_' AND tgparentid = 0
+            AND split_part(encode(tgargs, 'escape'), '\000', 1) = p_topic AND tgname = 'outbox_changes'
+        LIMIT 1);
+    reason text := CASE
+        WHEN relation.relkind NOT IN ('r', 'p') THEN 'it is not a table'
+        WHEN relation.relispartition THEN
+            format('it is a partition; record %s instead', pg_partition_root(p_table))
+        WHEN relation.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = p_table) THEN
+            'other tables inherit from it, and their changes do not fire its triggers'
+        WHEN relation.relpersistence <> 'p' THEN 'it is temporary or unlogged, so its rows can vanish unrecorded'
+        WHEN NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
+            'it has no primary key'
+        WHEN NOT pg_has_role(relation.relowner, 'USAGE') THEN format('role %I does not own it', current_user)
+        WHEN row_security_active(p_table) THEN format(
+            'row-level security hides rows from role %I; use a role that has BYPASSRLS', current_user)
+        WHEN length(p_topic) > 200 OR p_topic !~ '^[A-Za-z0-9][A-Za-z0-9._/-]*$' THEN format(
+            'topic %L must be 1 to 200 letters, digits and ._/- and begin with a letter or digit', p_topic)
+        WHEN starts_with(p_topic, 'queue/') THEN format('topic %L is a job queue', p_topic)
+        WHEN same_topic IS NOT NULL THEN format(
+            'table %s already uses topic %L, and their keys would collide; choose another topic',
+            same_topic, p_topic)
+        WHEN length(p_type) NOT BETWEEN 1 AND 192 THEN format('type %L must have 1 to 192 characters', p_type)
+        WHEN p_type ~ '[.](saved|deleted)$' THEN format('type %L must omit the suffix, which events add', p_type)
+        WHEN NOT has_schema_privilege('{s}'::regnamespace, 'CREATE') THEN format(
+            'role %I lacks CREATE on schema {s}', current_user)
+    END;
+BEGIN
+    IF reason IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('cannot record table %s: %s', p_table, reason);
+    END IF;
+    BEGIN
+        PERFORM {s}.outbox_record(p_topic, p_type, '{}', 'trial', {s}._outbox_next_version());
+        RAISE no_data_found;  -- rolls the event back
+    EXCEPTION
+        WHEN no_data_found THEN
+            RETURN;
+        WHEN insufficient_privilege THEN
+            RAISE insufficient_privilege USING MESSAGE = format(
+                'cannot record table %s: role %I cannot record events (%s); grant it the role outbox_writer',
+                p_table, current_user, SQLERRM);
+    END;
+END
+$$
+""",
+    "_outbox_list_key": r"""
+(p_table regclass) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    entries jsonb;
+    width integer;  -- in characters, with the punctuation of a composite key
+BEGIN
+    SELECT jsonb_agg(jsonb_build_object('name', attname) ORDER BY place),
+           sum(atttypmod - 4) FILTER (WHERE atttypid IN ('varchar'::regtype, 'bpchar'::regtype) AND atttypmod > 0)
+               + CASE WHEN count(*) > 1 THEN 3 * count(*) + 1 ELSE 0 END
+    INTO entries, width
+    FROM pg_constraint, unnest(conkey) WITH ORDINALITY AS key (attnum, place) JOIN pg_attribute USING (attnum)
+    WHERE conrelid = p_table AND contype = 'p' AND attrelid = p_table;
+    IF width > 200 THEN
+        RAISE WARNING 'the primary key of table % can have % characters, but an event''s key has at most 200',
+            p_table, width USING HINT = 'A write of a row with a longer key will fail.';
+    END IF;
+    RETURN entries;
+END
+$$
+""",
+    "_outbox_list_fields": r"""
+(p_table regclass, p_columns text[]) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    listed text;
+    parts text[];
+    generated "char";
+    entries jsonb := '[]';
+BEGIN
+    FOREACH listed IN ARRAY p_columns LOOP
+        parts := regexp_match(listed, '^(.+) [Aa][Ss] (.+)$');
+        IF parts IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = p_table AND attname = listed) THEN
+            parts := ARRAY[listed, listed];
+        END IF;
+        SELECT attgenerated INTO generated FROM pg_attribute
+        WHERE attrelid = p_table AND attname = parts[1] AND attnum > 0 AND NOT attisdropped;
+        IF NOT FOUND THEN
+            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]);
+        END IF;
+        IF generated = 'v' THEN
+            RAISE feature_not_supported USING MESSAGE = format(
+                'cannot record the virtual column %L, which triggers cannot read; make it STORED', parts[1]);
+        END IF;
+        IF entries @> jsonb_build_array(jsonb_build_object('field', parts[2])) THEN
+            RAISE duplicate_column USING MESSAGE = format('the field %L is listed twice', parts[2]);
+        END IF;
+        entries := entries || jsonb_build_object('name', parts[1], 'field', parts[2]);
+    END LOOP;
+    RETURN entries;
+END
+$$
+""",
+    "_outbox_start": r"""
+(p_table regclass, p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    name text := {s}._outbox_recorder_name(p_definition ->> 'topic');
+    recorder text := '{s}.' || name;
+    -- _outbox_stop can leave markers behind.
+    attempt integer := (
+        SELECT coalesce(max(substring(stxname FROM '_([0-9]+)_[0-9]+$')::integer), 0) + 1 FROM pg_statistic_ext
+        WHERE stxnamespace = '{s}'::regnamespace AND stxname ~ ('^' || name || '_[0-9]+_[0-9]+$'));
+    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || attempt);
+    marked record;
+    grantee text;
+BEGIN
+    -- The triggers need this lock, and taking it in two steps could deadlock.
+    EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', p_table);
+    FOR marked IN
+        SELECT 0 AS place, 'true' AS expression
+        UNION ALL
+        SELECT place, quote_ident(listed) FROM {s}._outbox_columns(p_table, definition)
+    LOOP
+        EXECUTE format(
+            'CREATE STATISTICS {s}.%1$I ON (%2$s IS NULL) FROM %3$s; '
+            'ALTER STATISTICS {s}.%1$I SET STATISTICS 0',
+            definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
+    END LOOP;
+    EXECUTE format('SELECT {s}._outbox_write_recorder(NULL::%s, $1, $2)', p_table) USING p_table, definition;
+    -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
+    FOR grantee IN
+        SELECT 'PUBLIC'
+        UNION
+        SELECT a.grantee::regrole::text FROM pg_proc p, aclexplode(proacl) a
+        WHERE p.oid = recorder::regproc AND a.grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', recorder, grantee);
+    END LOOP;
+    EXECUTE format(
+        'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
+    PERFORM {s}._outbox_add_triggers(p_table, recorder);
+    PERFORM {s}._outbox_note_start(p_table, definition ->> 'topic');
+END
+$$
+""",
+    "_outbox_add_triggers": r"""
+(p_table regclass, p_recorder text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    row_trigger text := 'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s EXECUTE FUNCTION %s()';
+    part regclass;
+    name name;
+BEGIN
+    IF (SELECT condeferrable FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
+        EXECUTE format(row_trigger, 'CONSTRAINT TRIGGER', p_table, 'INITIALLY DEFERRED FOR EACH ROW', p_recorder);
+    ELSIF (SELECT relkind = 'p' FROM pg_class WHERE oid = p_table) OR p_table IN (SELECT inhrelid FROM pg_inherits) THEN
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, 'FOR EACH ROW', p_recorder);
+    ELSE
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, $when$
+            FOR EACH ROW WHEN (current_setting('transaction_isolation') = ANY ('{repeatable read,serializable}')
+                OR current_setting('session_replication_role') = 'replica')
+        $when$, p_recorder);
+        EXECUTE format($triggers$
+            CREATE TRIGGER outbox_inserts AFTER INSERT ON %1$s
+                REFERENCING NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_updates AFTER UPDATE ON %1$s
+                REFERENCING OLD TABLE old_rows NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_deletes AFTER DELETE ON %1$s
+                REFERENCING OLD TABLE old_rows EXECUTE FUNCTION %2$s()
+        $triggers$, p_table, p_recorder);
+    END IF;
+    FOR part IN SELECT {s}._outbox_members(p_table) LOOP
+        name := CASE part WHEN p_table THEN 'outbox_truncate' ELSE 'outbox_truncate_partition' END;
+        EXECUTE format(
+            'CREATE OR REPLACE TRIGGER %s BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', name, part, p_recorder);
+        IF {s}._outbox_is_subscribed(p_table) THEN
+            EXECUTE format(
+                'ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes, ENABLE ALWAYS TRIGGER %s', part, name);
+        END IF;
+    END LOOP;
+END
+$$
+""",
+    "_outbox_stop": r"""
+(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+    marker name;
+BEGIN
+    SELECT * INTO recording FROM {s}._outbox_definitions(p_topic);
+    IF NOT pg_has_role(recording.owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %s started recording table %s, so only that role can stop or change it',
+            recording.owner, coalesce(recording.relation::text, recording.definition -> 'names' ->> -1));
+    END IF;
+    IF recording.relation IS NOT NULL THEN
+        -- Writers lock a table before its partitions. The DROP would take the opposite order.
+        EXECUTE format('LOCK TABLE %s', recording.relation);
+        PERFORM {s}._outbox_note_stop(recording.relation, p_topic);
+    END IF;
+    -- A marker belongs to the role that last changed its column's type.
+    FOR marker IN
+        SELECT stxname FROM pg_statistic_ext
+        WHERE stxrelid = recording.relation AND starts_with(stxname, {s}._outbox_recorder_name(p_topic))
+            AND pg_has_role(stxowner, 'USAGE') AND stxnamespace = '{s}'::regnamespace
+    LOOP
+        EXECUTE format('DROP STATISTICS {s}.%I', marker);
+    END LOOP;
+    EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
+END
+$$
+""",
+    "_outbox_stop_unconverted": r"""
+(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recorder regprocedure;
+    owner regrole;
+BEGIN
+    FOR recorder, owner IN
+        SELECT oid, proowner FROM pg_proc p
+        WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_' AND coalesce(
+            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
+             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
+            obj_description(oid, 'pg_proc') = p_table::text)
+    LOOP
+        IF NOT pg_has_role(owner, 'USAGE') THEN
+            RAISE insufficient_privilege USING MESSAGE = format(
+                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
+        END IF;
+        EXECUTE format('LOCK TABLE %s', p_table);
+        EXECUTE format($drop$
+            DROP FUNCTION %1$s CASCADE;
+            DROP FUNCTION IF EXISTS {s}._outbox_current__call_outbox_stop_recording_first(%2$s),
+                {s}._outbox_key__call_outbox_stop_recording_first(%2$s),
+                {s}._outbox_payload__call_outbox_stop_recording_first(%2$s)
+        $drop$, recorder, p_table);
+    END LOOP;
+END
+$$
+""",
+    "_outbox_expressions": r"""
+(
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    OUT key text, OUT payload text, OUT same_key text, OUT key_columns text[], OUT columns text[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    entry record;
+    name text;
+    form record;
+    value text;
+    key_values text[] := '{}';
+    fields text[] := '{}';
+BEGIN
+    FOR entry IN
+        SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
+        FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (listed, place)
+    LOOP
+        name := {s}._outbox_column_name(p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place);
+        IF name IS NULL AND entry.field IS NULL THEN
+            RETURN;
+        END IF;
+        CONTINUE WHEN name IS NULL;
+        EXECUTE format('SELECT * FROM {s}._outbox_type_form(pg_typeof(($1).%I))', name) INTO form USING p_row;
+        value := format('to_json(r.%I%s)', name, form.json_casts);
+        columns := columns || name;
+        IF entry.field IS NULL THEN
+            key_columns := key_columns || name;
+            key_values := key_values || value;
+            same_key := concat_ws(' AND ', same_key, format(
+                'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
+        ELSE
+            fields := fields || format(
+                '%L || coalesce(%s::text, %L)', to_json(entry.field)::text || ':', value, 'null');
+        END IF;
+    END LOOP;
+    key := CASE cardinality(key_values)
+        WHEN 1 THEN format($single$(%s #>> '{}')$single$, key_values[1])
+        ELSE format($composite$('[' || %s || ']')$composite$, array_to_string(key_values, $comma$ || ',' || $comma$))
+    END;
+    payload := format($object$('{' || array_to_string(ARRAY[%s]::text[], ',') || '}')$object$,
+        array_to_string(fields, ', '));
+END
+$$
+""",
+    "_outbox_column_name": r"""
+(p_table regclass, p_listed text, p_marker text)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    expression text;
+BEGIN
+    PERFORM has_column_privilege(p_table, p_listed, 'SELECT');  -- fails if there is no such column
+    RETURN p_listed;
+EXCEPTION WHEN undefined_column THEN
+    expression := (pg_get_statisticsobjdef_expressions({s}._outbox_find_marker(p_marker)))[1];
+    RETURN (parse_ident(ltrim(expression, '('), strict => false))[1];
+END
+$$
+""",
+    "_outbox_find_marker": r"""
+(p_marker text) RETURNS oid LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (pg_get_object_address('statistics object', parse_ident('{s}') || p_marker, '{}')).objid;
+EXCEPTION WHEN undefined_object THEN
+    RETURN NULL;
+END
+$$
+""",
+    "_outbox_type_form": r"""
+(p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text)
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    base pg_type;
+    brackets text := '';
+BEGIN
+    SELECT * INTO base FROM pg_type WHERE oid = p_type;
+    WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
+        IF base.typtype = 'd' THEN
+            SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
+        ELSE
+            brackets := '[]';
+            SELECT * INTO base FROM pg_type WHERE oid = base.typelem;
+        END IF;
+    END LOOP;
+    json_casts := CASE WHEN base.oid IN ('numeric'::regtype, 'money'::regtype)
+        THEN format('::numeric%1$s::text%1$s', brackets) END;
+    key_cast := CASE WHEN base.typtype = 'e' AND base.oid <> p_type THEN '::' || base.oid::regtype || brackets END;
+    SELECT format('OPERATOR(%s.=)', coalesce(min(opcnamespace::regnamespace::text), 'pg_catalog')) INTO equals
+    FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod
+    WHERE amname = 'btree' AND opcdefault AND opcintype = base.oid AND brackets = '';
+END
+$$
+""",
+    "_outbox_can_read": r"""
+(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_table, 'SELECT') AND NOT row_security_active(p_table)
+        AND has_schema_privilege((parse_ident(p_table::text))[1], 'USAGE')
+$$
+""",
+    "_outbox_can_insert": r"""
+() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_column_privilege('{s}.outbox', 'data', 'INSERT')
+$$
+""",
+    "_outbox_encode": r"""
+(p_table text, p_key text, p_payload text) RETURNS bytea LANGUAGE plpgsql AS $$
+DECLARE
+    encoded bytea := convert_to(p_payload, 'UTF8');
+    max_bytes bigint := coalesce(
+        pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576);
+BEGIN
+    IF length(p_key) NOT BETWEEN 1 AND 200 THEN
+        RAISE check_violation USING
+            MESSAGE = format(
+                'cannot record row %L of table %s: its key has %s characters, but the rule outbox_key_length allows '
+                '1 to 200', left(p_key, 200), p_table, length(p_key)),
+            CONSTRAINT = 'outbox_key_length', TABLE = 'outbox';
+    END IF;
+    IF octet_length(encoded) > max_bytes THEN
+        RAISE check_violation USING
+            MESSAGE = format(
+                'cannot record row %L of table %s: the payload has %s bytes, more than the limit of %s',
+                p_key, p_table, octet_length(encoded), max_bytes),
+            HINT = 'List fewer columns, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
+            CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
+    END IF;
+    RETURN encoded;
+END
+$$
+""",
+    "_outbox_insert_events": r"""
+(p_table regclass, p_definition jsonb, p_query text)
+RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT format($statement$ %s FROM (
+        SELECT %L AS topic, %L || CASE WHEN payload IS NULL THEN '.deleted' ELSE '.saved' END AS type, key,
+               (SELECT {s}._outbox_next_version()) AS version,
+               {s}._outbox_encode(%L, key, coalesce(payload, '{}')) AS data
+        FROM (%s OFFSET 0) states
+        WHERE key IS NOT NULL AND (payload IS NOT NULL OR length(key) BETWEEN 1 AND 200)) events$statement$,
+        CASE WHEN {s}._outbox_can_insert()
+            THEN 'INSERT INTO {s}.outbox (event_id, topic, type, key, version, data) '
+                'SELECT {s}._outbox_new_id(), *'
+            ELSE 'SELECT {s}.outbox_record(topic, type, convert_from(data, ''UTF8'')::json, key, version)' END,
+        p_definition ->> 'topic', p_definition ->> 'type', p_table, p_query)
+$$
+""",
+    "_outbox_steps": r"""
+(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS TABLE (level text, operations text[], condition text, statement text, can_cache boolean)
+LANGUAGE plpgsql AS $$
+DECLARE
+    sql record := {s}._outbox_expressions(p_row, p_table, p_definition);
+    can_look_up boolean := {s}._outbox_can_read(p_table) AND EXISTS (
+        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
+            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
+            FROM unnest(conkey) AS attnum));
+    -- Values that are equal can still be different keys, as with citext.
+    lookup text := format(
+        'SELECT %s FROM %s r WHERE %s AND %s = changed.key', sql.payload, p_table, sql.same_key, sql.key);
+    state text := format('(%s LIMIT 1)', lookup);
+    -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
+    -- SERIALIZABLE, a scan of the index would also make concurrent inserts of nearby keys fail.
+    new_row_state text := format('coalesce((%s AND r.ctid = changed.location), %s)', lookup, state);
+    own_payload text := 'NULL::text';
+    numbered text;
+    numbered_key text;
+    differs text;
+    numbered_differs text;
+    key_differs text;
+    old_rows text;
+    new_rows text;
+BEGIN
+    IF sql.key IS NULL THEN
+        RETURN;
+    END IF;
+    IF NOT can_look_up THEN
+        own_payload := sql.payload;
+        state := 'payload';
+        new_row_state := 'payload';
+    END IF;
+    SELECT string_agg(format('r.%I AS c%s', name, place), ', '),
+           string_agg(format('coalesce(n.c%1$s, o.c%1$s) AS c%1$s', place), ', ') FILTER (WHERE is_key),
+           string_agg(format('record_image_ne(ROW(old.%1$I), ROW(new.%1$I))', name), ' OR ') FILTER (WHERE is_key),
+           format('record_image_ne(ROW(%s), ROW(%s))',
+               string_agg(format('old.%I', name), ', '), string_agg(format('new.%I', name), ', ')),
+           format('record_image_ne(ROW(%s), ROW(%s))',
+               string_agg('o.c' || place, ', '), string_agg('n.c' || place, ', '))
+    INTO numbered, numbered_key, key_differs, differs, numbered_differs
+    FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place),
+         LATERAL (SELECT place <= cardinality(sql.key_columns) AS is_key) kind;
+    old_rows := format('SELECT %s COLLATE "C" AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, numbered);
+    new_rows := format('%s COLLATE "C" AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, numbered);
+    RETURN QUERY
+    SELECT step.level, step.operations::text[], step.condition,
+           {s}._outbox_insert_events(
+               p_table, p_definition, format('SELECT key, %s AS payload FROM (%s) changed', step.state, step.changed)),
+           can_look_up AND {s}._outbox_can_insert()
+    FROM (VALUES
+        ('STATEMENT', '{INSERT}', 'EXISTS (TABLE new_rows)', state, 'SELECT ' || new_rows),
+        ('STATEMENT', '{DELETE}', 'EXISTS (TABLE old_rows)', state, old_rows),
+        -- Two rows differ in their keys, so the condition is known at once. Cascades can change a row several times.
+        ('STATEMENT', '{UPDATE}', format('EXISTS (SELECT FROM old_rows old, new_rows new WHERE %s)', differs), state,
+            format($changed$
+                SELECT DISTINCT ON (n.key IS NOT NULL, key) key, n.payload, %s
+                FROM (%s) o FULL JOIN (SELECT %s) n USING (key) WHERE %s ORDER BY n.key IS NOT NULL, key
+            $changed$, numbered_key, old_rows, new_rows, numbered_differs)),
+        ('ROW', '{UPDATE,DELETE}', key_differs, state, old_rows),
+        ('ROW', '{INSERT,UPDATE}', differs, new_row_state, 'SELECT r.ctid AS location, ' || new_rows)
+    ) AS step (level, operations, condition, state, changed);
+END
+$$
+""",
+    "_outbox_write_recorder": r"""
+(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    -- A row of NULLs gives the names and types of all columns.
+    probe text := format($probe$
+            SELECT hashtextextended(concat(to_json(r.*), record_send(r.*),
+                (SELECT conkey FROM pg_constraint WHERE conrelid = %1$L::regclass AND contype = 'p')), 0)
+            FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %1$s t ON false) r$probe$, p_table);
+    row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
+        'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid)';
+    signature bigint;
+    cached text;
+BEGIN
+    SELECT string_agg(format($step$
+        IF TG_LEVEL = %L AND TG_OP = ANY (%L) THEN
+            IF %s THEN
+                %s %s;
+                has_recorded := has_recorded OR FOUND;
+            END IF;
+        END IF;$step$,
+        level, operations, condition, CASE level WHEN 'ROW' THEN format(row_source, 'OLD', 'NEW', 'NEW.ctid') END,
+        statement), '')
+    INTO cached FROM {s}._outbox_steps(p_row, p_table, p_definition) WHERE can_cache;
+    IF cached IS NOT NULL THEN
+        EXECUTE probe INTO signature;
+    END IF;
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION {s}.%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex'
+        SET enable_seqscan = off SET enable_hashjoin = off SET jit = off
+        AS %L
+    $function$, {s}._outbox_recorder_name(p_definition ->> 'topic'), format($body$
+#variable_conflict use_column
+DECLARE
+    definition CONSTANT jsonb := $definition$%1$s$definition$;
+    root CONSTANT regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
+    is_cached boolean := false;
+    has_recorded boolean := false;
+    step record;
+    is_needed boolean;
+    events bigint;
+BEGIN
+    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE'
+        AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
+    THEN
+        RETURN NULL;
+    END IF;
+    IF root::text = %2$L AND {s}._outbox_can_read(root) AND {s}._outbox_can_insert() THEN
+        is_cached := (%3$s) = %4$L;
+    END IF;
+    IF is_cached AND TG_OP <> 'TRUNCATE' THEN%5$s
+    ELSIF NOT {s}._outbox_is_marked(root, definition) THEN
+        RETURN NULL;
+    ELSIF TG_OP = 'TRUNCATE' THEN
+        PERFORM {s}._outbox_truncate(NEW, root, definition, TG_RELID);
+    ELSE
+        FOR step IN
+            SELECT * FROM {s}._outbox_steps(NEW, root, definition)
+            WHERE level = TG_LEVEL AND TG_OP = ANY (operations)
+        LOOP
+            EXECUTE 'SELECT ' || step.condition || ' FROM (SELECT ($1).*) old, (SELECT ($2).*) new'
+            INTO is_needed USING OLD, NEW;
+            IF is_needed THEN
+                EXECUTE concat(CASE TG_LEVEL WHEN 'ROW' THEN %6$L END, step.statement) USING OLD, NEW, NEW.ctid;
+                GET DIAGNOSTICS events = ROW_COUNT;
+                has_recorded := has_recorded OR events > 0;
+            END IF;
+            IF step.can_cache THEN
+                PERFORM {s}._outbox_renew(NEW, root, definition);
+            END IF;
+        END LOOP;
+    END IF;
+    IF has_recorded THEN
+        PERFORM {s}._outbox_note_write(
+            root, definition ->> 'topic', TG_RELID, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
+    END IF;
+    RETURN NULL;
+END
+$body$,
+        replace(p_definition::text, '$', '\u0024'), p_table, probe, signature, cached,
+        format(row_source, '($1)', '($2)', '$3')));
+END
+$$
+""",
+    "_outbox_is_marked": r"""
+(p_table regclass, p_definition jsonb) RETURNS boolean LANGUAGE sql AS $$
+    SELECT (right(marker, length(ending)) = ending) IS TRUE
+    FROM pg_get_statisticsobjdef({s}._outbox_find_marker(p_definition ->> 'marker' || '_0')) AS marker,
+         concat(' FROM ', p_table) AS ending
+$$
+""",
+    "_outbox_try_lock": r"""
+(p_topic text) RETURNS boolean LANGUAGE sql AS $$
+    SELECT pg_try_advisory_xact_lock(hashtextextended('{s}.outbox_recordings ' || p_topic, 0))
+$$
+""",
+    "_outbox_renew": r"""
+(p_row anyelement, p_table regclass, p_definition jsonb)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
+BEGIN
+    IF {s}._outbox_try_lock(p_definition ->> 'topic') THEN
+        PERFORM {s}._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names));
+    END IF;
+EXCEPTION WHEN OTHERS THEN
+    RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
+END
+$$
+""",
+    "_outbox_truncate": r"""
+(p_row anyelement, p_table regclass, p_definition jsonb, p_truncated regclass)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    key text := ({s}._outbox_expressions(p_row, p_table, p_definition)).key;
+    recorder regproc := '{s}.' || {s}._outbox_recorder_name(p_definition ->> 'topic');
+    part regclass;
+    parts oid[] := ARRAY(
+        SELECT member FROM {s}._outbox_members(p_truncated) AS member
+        WHERE member = p_truncated OR NOT EXISTS (
+            SELECT FROM pg_trigger
+            WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
+BEGIN
+    IF key IS NULL THEN
+        RETURN;
+    END IF;
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        RAISE feature_not_supported USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s above READ COMMITTED, because it also removes rows that the '
+            'transaction cannot see; use DELETE, or begin with SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
+            p_table);
+    END IF;
+    IF row_security_active(p_table) THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s, because row-level security hides rows from role %I; use DELETE',
+            p_table, current_user);
+    END IF;
+    FOREACH part IN ARRAY parts LOOP
+        EXECUTE {s}._outbox_insert_events(
+            p_table, p_definition, format('SELECT %s AS key, NULL::text AS payload FROM ONLY %s r', key, part));
+    END LOOP;
+    IF {s}._outbox_can_note() AND {s}._outbox_try_lock(p_definition ->> 'topic') THEN
+        PERFORM {s}._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => parts);
+    END IF;
+END
+$$
+""",
+    "_outbox_can_note": r"""
+() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege('{s}.outbox_recordings', 'UPDATE')
+$$
+""",
+    "_outbox_shape": r"""
+(p_topic text) RETURNS jsonb
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    RETURN (
+        SELECT jsonb_build_object(
+            'table', relation::oid,
+            'type', definition -> 'type',
+            'catalog', ARRAY[recorder::oid, marker],
+            'columns', (SELECT jsonb_agg(c ORDER BY place) FROM {s}._outbox_columns(relation, definition) c),
+            'parts', (
+                SELECT coalesce(jsonb_agg(jsonb_build_object(
+                    'relation', member,
+                    'file', relfilenode,
+                    'name', CASE WHEN member = relation THEN '' ELSE relname END,
+                    'link', CASE WHEN member = relation THEN 0 ELSE t.oid END,
+                    -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
+                    'is_attached', member <> relation AND NOT EXISTS (
+                        SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
+                        WHERE attrelid = member AND own.attinhcount > 0 AND system.attname = 'ctid'
+                            AND own.xmin = system.xmin AND own.cmin = system.cmin))), '[]')
+                FROM {s}._outbox_members(relation) AS member
+                JOIN pg_class c ON c.oid = member AND relkind = 'r'
+                LEFT JOIN pg_trigger t ON tgrelid = member AND tgname = 'outbox_changes'))
+        FROM {s}._outbox_definitions(p_topic) WHERE relation IS NOT NULL);
+END
+$$
+""",
+    "_outbox_pair_parts": r"""
+(p_known jsonb, p_shape jsonb)
+RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
+    WITH identity (attribute) AS (
+        SELECT CASE WHEN p_known -> 'catalog' = p_shape -> 'catalog' THEN 'link' ELSE 'name' END
+    )
+    SELECT earlier, part
+    FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
+    FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
+    USING (id)
+$$
+""",
+    "_outbox_staleness": r"""
+(p_known jsonb, p_shape jsonb, p_with_rows oid[])
+RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    WITH parts AS (
+        SELECT * FROM {s}._outbox_pair_parts(p_known, p_shape)
+    )
+    SELECT format('its partition %I was detached or dropped', earlier ->> 'name') FROM parts WHERE part IS NULL
+    UNION ALL
+    SELECT format('its partition %I was attached with rows', part ->> 'name') FROM parts
+    WHERE earlier IS NULL AND (part -> 'is_attached')::boolean AND (part ->> 'relation')::oid = ANY (p_with_rows)
+    UNION ALL
+    SELECT format('its column %I was converted or replaced', now.name)
+    FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
+    JOIN jsonb_to_recordset(p_shape -> 'columns')
+        AS now (place integer, attnum integer, type text, marker oid, name text) USING (place)
+    WHERE now.name IS NOT NULL AND p_known -> 'parts' <> '[]' AND CASE
+        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN now.type IS DISTINCT FROM was.type
+        WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
+        ELSE now.marker <> was.marker
+            AND (now.type <> was.type OR EXISTS (SELECT FROM parts WHERE part -> 'file' <> earlier -> 'file'))
+    END
+    LIMIT 1
+$$
+""",
+    "_outbox_observe": r"""
+(
+    p_topic text, p_filled oid[] DEFAULT NULL, p_had_rows boolean DEFAULT true, p_emptied oid[] DEFAULT '{}'
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    known jsonb := (SELECT shape FROM {s}.outbox_recordings WHERE topic = p_topic FOR UPDATE);
+    present jsonb := {s}._outbox_shape(p_topic);
+    relation regclass := (present ->> 'table')::oid;
+    filled oid[] := p_filled;
+    reason text;
+    parts jsonb;
+    files oid[];
+BEGIN
+    IF present IS NULL THEN
+        RETURN;
+    END IF;
+    IF filled IS NULL OR known IS NULL THEN
+        filled := ARRAY(SELECT m FROM {s}._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
+    END IF;
+    IF known IS NOT NULL THEN
+        reason := {s}._outbox_staleness(known, present, CASE WHEN p_had_rows THEN filled END);
+    END IF;
+    SELECT coalesce(jsonb_agg(part), '[]'), array_agg((part ->> 'file')::oid) INTO parts, files
+    FROM {s}._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
+    WHERE part IS NOT NULL AND (earlier IS NOT NULL OR member = ANY (filled)) AND member <> ALL (p_emptied);
+    INSERT INTO {s}.outbox_recordings AS r (topic, name, shape, seen)
+    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts),
+            files || ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = relation))
+    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape, seen = excluded.seen,
+        stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
+END
+$$
+""",
+    "_outbox_note_write": r"""
+(p_table regclass, p_topic text, p_part regclass, p_location tid)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
+BEGIN
+    IF NOT {s}._outbox_can_note() THEN
+        RETURN;
+    END IF;
+    PERFORM FROM {s}.outbox_recordings WHERE topic = p_topic
+        AND seen @> (ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table) || pg_relation_filenode(p_part));
+    IF FOUND OR NOT {s}._outbox_try_lock(p_topic) THEN
+        RETURN;
+    END IF;
+    BEGIN
+        -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would
+        -- conflict with other inserts, so the location alone decides.
+        IF p_part <> p_table AND p_location IS NOT NULL AND {s}._outbox_can_read(p_part)
+            AND current_setting('transaction_isolation') <> 'serializable'
+        THEN
+            EXECUTE format('SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 '
+                'OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))', p_part)
+            INTO had_rows USING p_location;
+        END IF;
+        PERFORM {s}._outbox_observe(p_topic, ARRAY[p_part], had_rows);
+    EXCEPTION WHEN OTHERS THEN
+        RAISE LOG 'cannot store the shape of table %: %', p_table, SQLERRM;
+    END;
+END
+$$
+""",
+    "_outbox_activity": r"""
+(p_table regclass) RETURNS text LANGUAGE sql AS $$
+    SELECT pg_current_xact_id() || string_agg(concat_ws(' ', '', member, pg_relation_filenode(member),
+        pg_stat_get_xact_tuples_inserted(member), pg_stat_get_xact_tuples_updated(member),
+        pg_stat_get_xact_tuples_deleted(member)), '' ORDER BY member)
+    FROM {s}._outbox_members(p_table) AS member WHERE current_setting('track_counts')::boolean
+$$
+""",
+    "_outbox_note_stop": r"""
+(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF {s}._outbox_can_note() THEN
+        PERFORM {s}._outbox_observe(p_topic);
+        UPDATE {s}.outbox_recordings
+        SET stopped = CASE WHEN {s}._outbox_fault(p_topic) IS NULL THEN {s}._outbox_activity(p_table) END
+        WHERE topic = p_topic;
+    END IF;
+END
+$$
+""",
+    "_outbox_note_start": r"""
+(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    earlier record;
+    present jsonb := {s}._outbox_shape(p_topic);
+    has_rows boolean;
+    has_same_columns boolean;
+    has_new_field boolean;
+    reason text;
+BEGIN
+    IF NOT {s}._outbox_can_note() THEN
+        RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
+            current_user, p_table USING HINT = 'Grant it the role outbox_writer; see `outbox roles`.';
+        RETURN;
+    END IF;
+    DELETE FROM {s}.outbox_recordings WHERE topic = p_topic RETURNING * INTO earlier;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s)', p_table) INTO has_rows;
+    WITH was AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(earlier.shape -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    ), now AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(present -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    )
+    SELECT bool_and(coalesce((was.attnum, was.type) = (now.attnum, now.type), starts_with(id, 'field'))),
+           bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
+    INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
+    reason := CASE
+        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape -> 'parts' <> '[]') THEN NULL
+        WHEN (earlier.stopped = {s}._outbox_activity(p_table)) IS NOT TRUE THEN
+            'it can have changed while it was not recorded'
+        WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
+    END;
+    PERFORM {s}._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
+    UPDATE {s}.outbox_recordings
+    SET stale = coalesce(reason, earlier.stale),
+        is_filled = NOT has_rows
+            OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
+    WHERE topic = p_topic;
+END
+$$
+""",
+    "_outbox_fault": r"""
+(p_topic text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    recording record := {s}._outbox_definitions(p_topic);
+    root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
+    key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
+    row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
+    has_statement_triggers boolean := row_trigger.tgqual IS NOT NULL;
+    triggers record;
+BEGIN
+    SELECT count(*) FILTER (WHERE tgrelid = root.oid AND tgname <> 'outbox_truncate_partition') AS on_root,
+           bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
+           bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
+    INTO triggers FROM pg_trigger
+    WHERE tgfoid = recording.recorder AND tgrelid IN (SELECT {s}._outbox_members(root.oid));
+    RETURN CASE
+        WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
+            'one of its triggers was dropped'
+        WHEN triggers.is_disabled THEN 'its trigger is disabled'
+        WHEN key.condeferrable > row_trigger.tgdeferrable OR key.conkey IS DISTINCT FROM ARRAY(
+            SELECT attnum FROM {s}._outbox_columns(root.oid, recording.definition)
+            WHERE field IS NULL ORDER BY place)
+        THEN 'its primary key has changed'
+        WHEN NOT has_table_privilege(recording.owner, root.oid, 'SELECT')
+            OR NOT has_schema_privilege(recording.owner, root.relnamespace, 'USAGE')
+            OR root.relrowsecurity
+                AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
+                AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
+        THEN 'the role that records it cannot read all its rows'
+        WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
+            'it has become a partition or child of another table'
+        WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
+        WHEN NOT triggers.is_always AND {s}._outbox_is_subscribed(root.oid) THEN 'a subscription writes to it'
+    END;
+END
+$$
+""",
+}
+
+
+def upgrade(schema: str) -> None:
+    """`schema` is already quoted. The objects may exist, if the outbox's tables were dropped to make a shard."""
+    functions = [f"CREATE OR REPLACE FUNCTION {{s}}.{name}{text}" for name, text in FUNCTIONS.items()]
+    # Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
+    private = ", ".join(f"{{s}}.{name}" for name in FUNCTIONS if name.startswith("_"))
+    for statement in (TABLE, COPY_GRANTS, *functions, f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC", CONVERT):
+        op.execute(statement.replace("{s}", schema))
+
+
+def downgrade(schema: str) -> None:
+    op.execute(DROP_RECORDERS.replace("{s}", schema))
+    for name in FUNCTIONS:
+        op.execute(f"DROP FUNCTION {schema}.{name}")
+    op.execute(f"DROP TABLE {schema}.outbox_recordings")
+    op.get_context().script.get_revision("outbox_0016").module.upgrade(schema)

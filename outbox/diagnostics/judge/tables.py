@@ -1,0 +1,81 @@
+"""What the copies of a recorded table cannot follow, for the status, the doctor and Django's ``migrate``."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final
+
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.store.recorded_tables import RecordedTable
+
+_CODE: Final = "table-unrecorded"
+_REMOVE_CONSUMERS: Final = "remove the topic's consumers (docs/how-to/services.md)"
+
+
+def table_problems(tables: Iterable[RecordedTable], read_topics: Collection[str]) -> Iterator[Finding]:
+    """Report the most urgent problem of each table. `read_topics` are the topics that have a consumer."""
+    for table in tables:
+        if finding := _problem(table, table.topic in read_topics):
+            yield finding
+
+
+def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
+    if table.fault:
+        return error(
+            _CODE,
+            f"changes of table {table.name} can go unrecorded, because {table.fault}",
+            f"Record it again{_call(table)}. Then {_repair(table)}. If it has no copies, call outbox_stop_recording.",
+        )
+    if not table.is_recorded:
+        return _ended(table, is_read)
+    if table.stale:
+        what = f"copies of table {table.name} can be wrong, because {table.stale}"
+        return error(_CODE, what, f"To repair them, {_repair(table)}.")
+    if is_read and not table.is_filled:
+        what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
+        return warning(_CODE, f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
+    if table.columns is None:
+        what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
+        return warning(_CODE, what, "Call outbox_record_changes for it again, as the role that recorded it.")
+    return None
+
+
+def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
+    """Report a recording that was stopped, or whose table was dropped, while it can have copies."""
+    if is_read:
+        cause = "its recording was stopped" if table.recorder is None else "the table was dropped"
+        return error(
+            _CODE,
+            f"topic {table.topic} has a consumer, but copies of table {table.name} no longer change, because {cause}",
+            f"Call outbox_record_changes with this topic again. Then {_repair(table)}. "
+            f"If the copies are not needed, {_REMOVE_CONSUMERS}.",
+        )
+    if table.recorder is not None and table.had_rows:
+        return warning(
+            _CODE,
+            f"recorded table {table.name} was dropped, and any copies keep its rows",
+            f"If another table replaces it, call outbox_record_changes for that one with topic {table.topic}. "
+            f"Otherwise, remove the recording: DROP FUNCTION {table.recorder}",
+        )
+    return None
+
+
+def _call(table: RecordedTable) -> str:
+    if table.columns is None:
+        return " with outbox_record_changes"
+    arguments = ", ".join(map(_literal, (table.name, table.topic, table.type)))
+    columns = f"ARRAY[{', '.join(map(_literal, table.columns))}]" if table.columns else "'{}'"
+    return f": `SELECT outbox_record_changes({arguments}, {columns})`"
+
+
+def _repair(table: RecordedTable) -> str:
+    return f"run `{_record_rows(table)}`, and remove the missed deletions from its copies (docs/how-to/rebuild.md)"
+
+
+def _record_rows(table: RecordedTable) -> str:
+    return shlex.join(["outbox", "record-rows", table.name])
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
