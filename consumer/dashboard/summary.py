@@ -9,7 +9,7 @@ from typing import Final, Literal
 from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
 from outbox.diagnostics.judge.problems import problems, unpublished_seconds
 from outbox.diagnostics.judge.states import ConsumerState, backlogs, consumer_states, failure_totals
-from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.models import QueueBacklog, RecordedTableStatus
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.operations import GroupStatus, Overview, QueueStatus, Status, StreamStatus
@@ -25,6 +25,7 @@ class Topic:
     Attributes:
         groups: One per consumer. Its dead letters and waiting events include those of all the topic's streams.
         former_groups: The totals of each consumer that has failures but no group.
+        table: The table that records its changes on this topic.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Topic:
     former_groups: list[UngroupedFailures] = field(default_factory=list)
     subscribers: list[str] = field(default_factory=list)  # of one of `Status.unknown_topics`, except former groups
     has_outbox: bool = True  # see `Status.has_outbox`
+    table: RecordedTableStatus | None = None
 
     @property
     def entries(self) -> int | None:
@@ -73,6 +75,8 @@ def topics(found: Overview) -> list[Topic]:
         by_name.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
     for name in status.unknown_topics:
         by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
+    for table in status.recorded_tables:
+        by_name.setdefault(table.topic, Topic(table.topic)).table = table
     ungrouped = _ungrouped_by_topic(found)
     for topic in by_name.values():
         topic.has_outbox = status.has_outbox

@@ -10,7 +10,7 @@ from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_fail
 from outbox.diagnostics.judge.failures import describe_job_status
 from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.diagnostics.judge.states import Backlog, ConsumerState
-from outbox.diagnostics.models import QueueBacklog
+from outbox.diagnostics.models import QueueBacklog, RecordedTableStatus
 from outbox.doctor import Finding
 from outbox.envelope import Priority
 from outbox.text.counts import format_count, format_number
@@ -99,6 +99,7 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     yield from map(state_line, states)
     for consumer in found.consumers:
         yield from schedule_lines(consumer)
+    yield from map(_recorded_table_line, found.recorded_tables)
     queues = {queue.stream: queue for queue in found.queues or ()}
     for stream in found.streams:
         yield ""
@@ -128,6 +129,13 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
         )
     for each in ungrouped:
         yield plain(f"stream {each.stream}  consumer {each.consumer}: no group{_failure_counts(each)}")
+
+
+def _recorded_table_line(table: RecordedTableStatus) -> str:
+    line = f"table {table.name}: recorded on topic {table.topic}"
+    if table.columns:
+        line += f", with columns {', '.join(table.columns)}"
+    return plain(line)
 
 
 def _stream_lines(stream: operations.StreamStatus, redis_error: str | None) -> Iterator[str]:

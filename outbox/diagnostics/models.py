@@ -188,6 +188,21 @@ class RedisLoss:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordedTableStatus:
+    """A table that records its changes.
+
+    Attributes:
+        name: Qualified, and quoted as in SQL.
+        columns: The listed columns, as `outbox_record_changes` takes them, such as ``price AS cents``. None if the
+            table still has the triggers of version 0.6.0.
+    """
+
+    name: str
+    topic: str
+    columns: Sequence[str] | None
+
+
+@dataclass(frozen=True, slots=True)
 class Status:
     """The status of a database's outbox, of its streams, and of the foreign streams that its consumers read.
 
@@ -211,6 +226,7 @@ class Status:
         unrecorded_tables: By name, why the changes of a table that `outbox_record_changes` records can be missed.
         has_outbox: False if the database has only consumer tables. All streams are then foreign.
         redis_losses: Recent data losses in Redis that concern this outbox or this database's consumers, newest first.
+        recorded_tables: The tables that record their changes in this outbox, sorted by name.
     """
 
     relays: int | None
@@ -232,6 +248,7 @@ class Status:
     unrecorded_tables: dict[str, str] = field(default_factory=dict)
     has_outbox: bool = True
     redis_losses: list[RedisLoss] = field(default_factory=list)
+    recorded_tables: list[RecordedTableStatus] = field(default_factory=list)
 
     @property
     def unpublished(self) -> int:

@@ -8,7 +8,7 @@ from outbox.diagnostics.judge.foreign_streams import ForeignStreams
 from outbox.diagnostics.judge.losses import redis_losses
 from outbox.diagnostics.judge.queues import queue_backlogs
 from outbox.diagnostics.judge.streams import replay_statuses, stream_status
-from outbox.diagnostics.models import FailureCounts, Status
+from outbox.diagnostics.models import FailureCounts, RecordedTableStatus, Status
 from outbox.transport import topic_of
 
 
@@ -23,6 +23,8 @@ def judge_status(facts: Facts) -> Status:
     foreign_streams = foreign.streams()
     queues = [*queue_backlogs(facts), *foreign.queues()]
     unknown = consumer_rules.unknown_topics(facts, consumers) - {topic_of(each.stream) for each in foreign_streams}
+    # A recording of version 0.6.0 loses its topic with its row trigger.
+    recorded = [each for each in outbox.tables if each.is_recorded and each.topic]
     return Status(
         relays=outbox.relays,
         epoch=outbox.epoch,
@@ -43,6 +45,7 @@ def judge_status(facts: Facts) -> Status:
         unrecorded_tables={table.name: table.fault for table in outbox.tables if table.fault},
         has_outbox=outbox.exists,
         redis_losses=redis_losses(redis.losses, facts.now),
+        recorded_tables=[RecordedTableStatus(each.name, each.topic, each.columns) for each in recorded],
     )
 
 

@@ -13,6 +13,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox.diagnostics.judge.consumers import reported_counts
 from outbox.diagnostics.judge.states import consumer_states
+from outbox.diagnostics.models import RecordedTableStatus
 from outbox.metrics.gauges import GaugeValues, _add_failures
 from outbox.operations import Status, StreamStatus, failure_counts, status
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
@@ -60,6 +61,30 @@ def reported(name, handled=(), ignored=(), **fields):
 def types(status):
     rows = table(dashboard(status).get("/topics").text, "Event types of orders")
     return {type: tuple(cells.values()) for type, cells in rows.items()}
+
+
+def topic_sections(*tables):
+    page = dashboard(orders(recorded_tables=list(tables))).get("/topics").text
+    return dict(re.findall(r'<section class="topic" id="(.*?)">(.*?)</section>', page, re.DOTALL))
+
+
+@pytest.mark.parametrize("topic", ["orders", "without-events"])
+def test_recorded_table_is_shown_under_its_topic(topic):
+    sections = topic_sections(RecordedTableStatus("public.sales", topic, ["name", "price AS cents"]))
+    assert re.findall("<code>(.*?)</code>", sections.pop(topic)) == ["public.sales", "name", "price AS cents"]
+    assert "public.sales" not in "".join(sections.values())
+
+
+def test_recorded_table_with_unknown_columns_is_shown_without_them():
+    section = topic_sections(RecordedTableStatus("public.sales", "orders", None))["orders"]
+    assert "public.sales" in section
+    assert "Columns" not in section
+
+
+def test_names_of_a_recorded_table_are_escaped():
+    section = topic_sections(RecordedTableStatus(UNSAFE_TEXT, "orders", [UNSAFE_TEXT]))["orders"]
+    assert section.count("&lt;script&gt;") == 2
+    assert "\u202e" not in section
 
 
 def test_each_type_lists_its_consumers():
