@@ -24,7 +24,7 @@ from sqlalchemy import (
     Uuid,
     text,
 )
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB, OID
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB
 from sqlalchemy.types import UserDefinedType
 
 from outbox.settings import check_schema
@@ -266,7 +266,6 @@ def metadata(schema: str = "public") -> MetaData:
         Column("topic", Text, primary_key=True, doc="the recorded table's topic"),
         Column("name", Text, nullable=False, doc="the table's name"),
         Column("shape", JSONB, nullable=False, doc="its listed columns, and its partitions that may have rows"),
-        Column("seen", ARRAY(OID), nullable=False, doc="the files and statistics objects that `shape` describes"),
         Column("stale", Text, doc="why its copies need `outbox record-rows`"),
         Column("is_filled", Boolean, nullable=False, server_default=text("true"), doc="every row was recorded"),
         Column("is_repairing", Boolean, nullable=False, server_default=text("false"), doc="a repair has begun"),

@@ -16,7 +16,6 @@ TABLE = """
         topic        text    NOT NULL PRIMARY KEY,
         name         text    NOT NULL,
         shape        jsonb   NOT NULL,
-        seen         oid[]   NOT NULL,
         stale        text,
         is_filled    boolean NOT NULL DEFAULT true,
         is_repairing boolean NOT NULL DEFAULT false,
@@ -145,20 +144,23 @@ RETURNS TABLE (recorder regproc, owner regrole, definition jsonb, relation regcl
 LANGUAGE sql STABLE AS $$
     SELECT p.oid, proowner, definition, stxrelid, s.oid
     FROM pg_proc p
-    CROSS JOIN CAST(split_part(prosrc, '$definition$', 2) AS jsonb) AS definition
+    CROSS JOIN CAST(split_part(prosrc, '$definition$', -2) AS jsonb) AS definition
     LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
     WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_recording_'
         AND (p_topic IS NULL OR proname = {s}._outbox_recorder_name(p_topic)::name)
 $$
 """,
     "_outbox_columns": r"""
-(p_table regclass, p_definition jsonb)
-RETURNS TABLE (place bigint, field text, listed text, name text, attnum smallint, type text, marker oid)
-LANGUAGE sql STABLE AS $$
+(p_table regclass, p_definition jsonb) RETURNS TABLE (
+    place bigint, field text, listed text, name text, attnum smallint, type text, marker oid, is_retyped boolean
+) LANGUAGE sql STABLE AS $$
     SELECT place, entry ->> 'field', entry ->> 'name', attname, a.attnum,
            replace(format_type(atttypid, NULL), 'character varying', 'text'),
            -- A column that has taken the marked one's name has no marker. A change of type updates its catalog row.
-           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END
+           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END,
+           a.xmin = s.xmin AND s.xmin <> (
+               SELECT xmin FROM pg_statistic_ext
+               WHERE stxrelid = p_table AND stxname = p_definition ->> 'marker' || '_0')
     FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
     LEFT JOIN pg_statistic_ext s ON stxnamespace = '{s}'::regnamespace
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
@@ -358,7 +360,8 @@ BEGIN
             'ALTER STATISTICS {s}.%1$I SET STATISTICS 0',
             definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
     END LOOP;
-    EXECUTE format('SELECT {s}._outbox_write_recorder(NULL::%s, $1, $2)', p_table) USING p_table, definition;
+    EXECUTE format('SELECT {s}._outbox_write_recorder(NULL::%s, $1, $2, $3)', p_table)
+    USING p_table, definition, '{}'::oid[];
     -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
     FOR grantee IN
         SELECT 'PUBLIC'
@@ -387,10 +390,10 @@ BEGIN
     ELSIF (SELECT relkind = 'p' FROM pg_class WHERE oid = p_table) OR p_table IN (SELECT inhrelid FROM pg_inherits) THEN
         EXECUTE format(row_trigger, 'TRIGGER', p_table, 'FOR EACH ROW', p_recorder);
     ELSE
-        EXECUTE format(row_trigger, 'TRIGGER', p_table, $when$
-            FOR EACH ROW WHEN (current_setting('transaction_isolation') = ANY ('{repeatable read,serializable}')
-                OR current_setting('session_replication_role') = 'replica')
-        $when$, p_recorder);
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, $when$FOR EACH ROW WHEN (
+            current_setting('transaction_isolation') !~ '^read'
+            OR current_setting('session_replication_role') = 'replica'
+        )$when$, p_recorder);
         EXECUTE format($triggers$
             CREATE TRIGGER outbox_inserts AFTER INSERT ON %1$s
                 REFERENCING NEW TABLE new_rows EXECUTE FUNCTION %2$s();
@@ -480,6 +483,7 @@ DECLARE
     form record;
     value text;
     key_values text[] := '{}';
+    has_plain_key boolean := true;
     fields text[] := '{}';
 BEGIN
     FOR entry IN
@@ -497,6 +501,7 @@ BEGIN
         IF entry.field IS NULL THEN
             key_columns := key_columns || name;
             key_values := key_values || value;
+            has_plain_key := has_plain_key AND form.is_plain;
             same_key := concat_ws(' AND ', same_key, format(
                 'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
         ELSE
@@ -504,10 +509,16 @@ BEGIN
                 '%L || coalesce(%s::text, %L)', to_json(entry.field)::text || ':', value, 'null');
         END IF;
     END LOOP;
-    key := CASE cardinality(key_values)
-        WHEN 1 THEN format($single$(%s #>> '{}')$single$, key_values[1])
-        ELSE format($composite$('[' || %s || ']')$composite$, array_to_string(key_values, $comma$ || ',' || $comma$))
-    END;
+    key := CASE
+        WHEN cardinality(key_values) > 1 THEN
+            format($composite$('[' || %s || ']')$composite$, array_to_string(key_values, $comma$ || ',' || $comma$))
+        WHEN has_plain_key THEN format('r.%I::text', key_columns[1])
+        ELSE format($single$(%s #>> '{}')$single$, key_values[1])
+    END || ' COLLATE "C"';
+    -- Other values that are equal can still be different keys, as with citext.
+    IF NOT has_plain_key THEN
+        same_key := format('%s AND %s = changed.key', same_key, key);
+    END IF;
     payload := format($object$('{' || array_to_string(ARRAY[%s]::text[], ',') || '}')$object$,
         array_to_string(fields, ', '));
 END
@@ -537,12 +548,14 @@ END
 $$
 """,
     "_outbox_type_form": r"""
-(p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text)
-LANGUAGE plpgsql STABLE AS $$
+(
+    p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
+) LANGUAGE plpgsql STABLE AS $$
 DECLARE
     base pg_type;
     brackets text := '';
 BEGIN
+    is_plain := p_type = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
     SELECT * INTO base FROM pg_type WHERE oid = p_type;
     WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
         IF base.typtype = 'd' THEN
@@ -562,22 +575,23 @@ END
 $$
 """,
     "_outbox_can_read": r"""
-(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_table_privilege(p_table, 'SELECT') AND NOT row_security_active(p_table)
-        AND has_schema_privilege((parse_ident(p_table::text))[1], 'USAGE')
+(p_table regclass, p_schema text) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_table, 'SELECT') AND has_schema_privilege(p_schema, 'USAGE')
+        AND NOT row_security_active(p_table)
 $$
 """,
     "_outbox_can_insert": r"""
 () RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_column_privilege('{s}.outbox', 'data', 'INSERT')
+    SELECT has_column_privilege('{s}.outbox'::regclass, 'data', 'INSERT')
 $$
 """,
-    "_outbox_encode": r"""
-(p_table text, p_key text, p_payload text) RETURNS bytea LANGUAGE plpgsql AS $$
-DECLARE
-    encoded bytea := convert_to(p_payload, 'UTF8');
-    max_bytes bigint := coalesce(
-        pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576);
+    "_outbox_payload_limit": r"""
+() RETURNS bigint LANGUAGE sql STABLE AS $$
+    SELECT coalesce(pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576)
+$$
+""",
+    "_outbox_refuse": r"""
+(p_table text, p_key text, p_data bytea) RETURNS bytea LANGUAGE plpgsql AS $$
 BEGIN
     IF length(p_key) NOT BETWEEN 1 AND 200 THEN
         RAISE check_violation USING
@@ -586,126 +600,169 @@ BEGIN
                 '1 to 200', left(p_key, 200), p_table, length(p_key)),
             CONSTRAINT = 'outbox_key_length', TABLE = 'outbox';
     END IF;
-    IF octet_length(encoded) > max_bytes THEN
-        RAISE check_violation USING
-            MESSAGE = format(
-                'cannot record row %L of table %s: the payload has %s bytes, more than the limit of %s',
-                p_key, p_table, octet_length(encoded), max_bytes),
-            HINT = 'List fewer columns, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
-            CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
-    END IF;
-    RETURN encoded;
+    RAISE check_violation USING
+        MESSAGE = format(
+            'cannot record row %L of table %s: the payload has %s bytes, more than the limit of %s',
+            p_key, p_table, octet_length(p_data), {s}._outbox_payload_limit()),
+        HINT = 'List fewer columns, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
+        CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
 END
 $$
 """,
     "_outbox_insert_events": r"""
-(p_table regclass, p_definition jsonb, p_query text)
+(p_table regclass, p_definition jsonb, p_rows text, p_payload text)
 RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT format($statement$ %s FROM (
-        SELECT %L AS topic, %L || CASE WHEN payload IS NULL THEN '.deleted' ELSE '.saved' END AS type, key,
-               (SELECT {s}._outbox_next_version()) AS version,
-               {s}._outbox_encode(%L, key, coalesce(payload, '{}')) AS data
-        FROM (%s OFFSET 0) states
-        WHERE key IS NOT NULL AND (payload IS NOT NULL OR length(key) BETWEEN 1 AND 200)) events$statement$,
+    SELECT format(
         CASE WHEN {s}._outbox_can_insert()
-            THEN 'INSERT INTO {s}.outbox (event_id, topic, type, key, version, data) '
-                'SELECT {s}._outbox_new_id(), *'
-            ELSE 'SELECT {s}.outbox_record(topic, type, convert_from(data, ''UTF8'')::json, key, version)' END,
-        p_definition ->> 'topic', p_definition ->> 'type', p_table, p_query)
+            THEN $insert$INSERT INTO {s}.outbox (topic, type, key, version, data, event_id)
+                SELECT %L, %s, key, %s, %s, {s}._outbox_new_id() %s$insert$
+            ELSE $call$SELECT {s}.outbox_record(%L, %s, p_key => key, p_version => %s,
+                p_payload => convert_from(%s, 'UTF8')::json) %s$call$
+        END,
+        p_definition ->> 'topic',
+        format('CASE WHEN data IS NULL THEN %L ELSE %L END', type || '.deleted', type || '.saved'),
+        '(SELECT {s}._outbox_next_version())',
+        format($data$
+                    CASE WHEN NOT is_valid OR octet_length(data) > {s}._outbox_payload_limit()
+                        THEN {s}._outbox_refuse(%L, key, data) ELSE coalesce(data, '{}') END$data$, p_table),
+        format($source$
+                FROM (SELECT key, length(key) BETWEEN 1 AND 200 AS is_valid, convert_to(%s, 'UTF8') AS data
+                      FROM (%s) changed OFFSET 0) states
+                WHERE is_valid OR NOT is_valid AND data IS NOT NULL$source$, p_payload, p_rows))
+    FROM (SELECT p_definition ->> 'type' AS type) definition
 $$
 """,
     "_outbox_steps": r"""
-(p_row anyelement, p_table regclass, p_definition jsonb)
-RETURNS TABLE (level text, operations text[], condition text, statement text, can_cache boolean)
-LANGUAGE plpgsql AS $$
+(p_row anyelement, p_table regclass, p_definition jsonb, p_row_source text,
+    OUT choices jsonb, OUT statements jsonb, OUT can_cache boolean
+) LANGUAGE plpgsql AS $$
 DECLARE
     sql record := {s}._outbox_expressions(p_row, p_table, p_definition);
-    can_look_up boolean := {s}._outbox_can_read(p_table) AND EXISTS (
+    can_look_up boolean := {s}._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
         SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
             SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
             FROM unnest(conkey) AS attnum));
-    -- Values that are equal can still be different keys, as with citext.
-    lookup text := format(
-        'SELECT %s FROM %s r WHERE %s AND %s = changed.key', sql.payload, p_table, sql.same_key, sql.key);
+    lookup text := format('SELECT %s FROM %s r WHERE %s', sql.payload, p_table, sql.same_key);
     state text := format('(%s LIMIT 1)', lookup);
     -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
     -- SERIALIZABLE, a scan of the index would also make concurrent inserts of nearby keys fail.
-    new_row_state text := format('coalesce((%s AND r.ctid = changed.location), %s)', lookup, state);
+    located_state text := format('coalesce((%s AND r.ctid = changed.location), %s)', lookup, state);
     own_payload text := 'NULL::text';
-    numbered text;
-    numbered_key text;
-    differs text;
-    numbered_differs text;
-    key_differs text;
+    lists record;
     old_rows text;
     new_rows text;
+    changed_rows text;
+    record_old text;
+    record_new text;
+    record_located text;
+    new_row_choice text := $choice$CASE WHEN current_setting('transaction_isolation') ~ '^read'
+                THEN 'new row' ELSE 'located row' END$choice$;
 BEGIN
     IF sql.key IS NULL THEN
         RETURN;
     END IF;
+    can_cache := can_look_up AND {s}._outbox_can_insert();
     IF NOT can_look_up THEN
         own_payload := sql.payload;
         state := 'payload';
-        new_row_state := 'payload';
+        located_state := 'payload';
     END IF;
-    SELECT string_agg(format('r.%I AS c%s', name, place), ', '),
-           string_agg(format('coalesce(n.c%1$s, o.c%1$s) AS c%1$s', place), ', ') FILTER (WHERE is_key),
-           string_agg(format('record_image_ne(ROW(old.%1$I), ROW(new.%1$I))', name), ' OR ') FILTER (WHERE is_key),
-           format('record_image_ne(ROW(%s), ROW(%s))',
-               string_agg(format('old.%I', name), ', '), string_agg(format('new.%I', name), ', ')),
-           format('record_image_ne(ROW(%s), ROW(%s))',
-               string_agg('o.c' || place, ', '), string_agg('n.c' || place, ', '))
-    INTO numbered, numbered_key, key_differs, differs, numbered_differs
-    FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place),
-         LATERAL (SELECT place <= cardinality(sql.key_columns) AS is_key) kind;
-    old_rows := format('SELECT %s COLLATE "C" AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, numbered);
-    new_rows := format('%s COLLATE "C" AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, numbered);
-    RETURN QUERY
-    SELECT step.level, step.operations::text[], step.condition,
-           {s}._outbox_insert_events(
-               p_table, p_definition, format('SELECT key, %s AS payload FROM (%s) changed', step.state, step.changed)),
-           can_look_up AND {s}._outbox_can_insert()
-    FROM (VALUES
-        ('STATEMENT', '{INSERT}', 'EXISTS (TABLE new_rows)', state, 'SELECT ' || new_rows),
-        ('STATEMENT', '{DELETE}', 'EXISTS (TABLE old_rows)', state, old_rows),
-        -- Two rows differ in their keys, so the condition is known at once. Cascades can change a row several times.
-        ('STATEMENT', '{UPDATE}', format('EXISTS (SELECT FROM old_rows old, new_rows new WHERE %s)', differs), state,
-            format($changed$
+    SELECT string_agg(format('r.%I AS c%s', name, place), ', ') AS numbered,
+           string_agg(format('coalesce(n.c%1$s, o.c%1$s) AS c%1$s', place), ', ') FILTER (WHERE is_key) AS either_key,
+           format(image, string_agg('o.c' || place, ', '), string_agg('n.c' || place, ', ')) AS numbered_differ,
+           format(image, string_agg(before, ', '), string_agg(after, ', ')) AS rows_differ,
+           format(image, string_agg(before, ', ') FILTER (WHERE is_key), string_agg(after, ', ') FILTER (WHERE is_key))
+               AS keys_differ
+    INTO lists
+    FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place), LATERAL (
+        SELECT place <= cardinality(sql.key_columns) AS is_key, format('old.%I', name) AS before,
+               format('new.%I', name) AS after, 'record_image_ne(ROW(%s), ROW(%s))' AS image) parts
+    GROUP BY image;
+    old_rows := format('SELECT %s AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, lists.numbered);
+    new_rows := format('%s AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, lists.numbered);
+    -- Cascades can change a row several times in one statement.
+    changed_rows := format($changed$
                 SELECT DISTINCT ON (n.key IS NOT NULL, key) key, n.payload, %s
-                FROM (%s) o FULL JOIN (SELECT %s) n USING (key) WHERE %s ORDER BY n.key IS NOT NULL, key
-            $changed$, numbered_key, old_rows, new_rows, numbered_differs)),
-        ('ROW', '{UPDATE,DELETE}', key_differs, state, old_rows),
-        ('ROW', '{INSERT,UPDATE}', differs, new_row_state, 'SELECT r.ctid AS location, ' || new_rows)
-    ) AS step (level, operations, condition, state, changed);
+                FROM (%s) o FULL JOIN (SELECT %s) n USING (key)
+                WHERE %s ORDER BY n.key IS NOT NULL, key$changed$,
+        lists.either_key, old_rows, new_rows, lists.numbered_differ);
+    record_old := {s}._outbox_insert_events(p_table, p_definition, old_rows, state);
+    record_new := {s}._outbox_insert_events(p_table, p_definition, 'SELECT ' || new_rows, state);
+    record_located := {s}._outbox_insert_events(
+        p_table, p_definition, 'SELECT r.ctid AS location, ' || new_rows, located_state);
+    statements := jsonb_build_object(
+        'old rows', record_old,
+        'new rows', record_new,
+        'changed rows', {s}._outbox_insert_events(p_table, p_definition, changed_rows, state),
+        'old row', p_row_source || record_old,
+        'new row', p_row_source || record_new,
+        'located row', p_row_source || record_located,
+        'both rows', concat(p_row_source, record_old, '; ', p_row_source, record_located));
+    choices := jsonb_build_object(
+        'STATEMENT INSERT', $choice$(SELECT 'new rows' FROM new_rows LIMIT 1)$choice$,
+        'STATEMENT DELETE', $choice$(SELECT 'old rows' FROM old_rows LIMIT 1)$choice$,
+        -- Two rows differ in their keys, so this ends at once. One row that keeps its key needs no join.
+        'STATEMENT UPDATE', format($choice$(
+                SELECT CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
+                FROM old_rows old, new_rows new WHERE %s LIMIT 1)$choice$, lists.keys_differ, lists.rows_differ),
+        'ROW INSERT', new_row_choice,
+        'ROW DELETE', $choice$'old row'$choice$,
+        'ROW UPDATE', format(
+            $choice$(CASE WHEN %s THEN 'both rows' WHEN %s THEN %s END)$choice$,
+            lists.keys_differ, lists.rows_differ, new_row_choice));
+END
+$$
+""",
+    "_outbox_signature": r"""
+(p_table regclass) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    columns text;
+BEGIN
+    EXECUTE format(
+        'SELECT concat(to_json(r.*), record_send(r.*)) '
+        'FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r', p_table)
+    INTO columns;
+    RETURN hashtextextended(concat(
+        columns,
+        (SELECT conkey FROM pg_constraint WHERE conrelid = p_table AND contype = 'p'),
+        ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
 END
 $$
 """,
     "_outbox_write_recorder": r"""
-(p_row anyelement, p_table regclass, p_definition jsonb)
+(p_row anyelement, p_table regclass, p_definition jsonb, p_files oid[])
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    -- A row of NULLs gives the names and types of all columns.
-    probe text := format($probe$
-            SELECT hashtextextended(concat(to_json(r.*), record_send(r.*),
-                (SELECT conkey FROM pg_constraint WHERE conrelid = %1$L::regclass AND contype = 'p')), 0)
-            FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %1$s t ON false) r$probe$, p_table);
     row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
-        'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid)';
+        'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid) ';
+    steps record := {s}._outbox_steps(p_row, p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid'));
     signature bigint;
     cached text;
 BEGIN
-    SELECT string_agg(format($step$
-        IF TG_LEVEL = %L AND TG_OP = ANY (%L) THEN
-            IF %s THEN
-                %s %s;
-                has_recorded := has_recorded OR FOUND;
+    IF steps.can_cache THEN
+        EXECUTE 'SELECT {s}._outbox_signature($1)' INTO signature USING p_table;
+        cached := format($cached$
+    IF root::text = %1$L AND {s}._outbox_can_read(root, %3$L) AND {s}._outbox_can_insert() THEN
+        IF {s}._outbox_signature(%1$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
+            CASE TG_LEVEL || ' ' || TG_OP%4$s
+            END CASE;
+            CASE choice%5$s
+            ELSE
+                RETURN NULL;
+            END CASE;
+            IF pg_relation_filenode(TG_RELID) = ANY (%6$L) THEN
+                RETURN NULL;
             END IF;
-        END IF;$step$,
-        level, operations, condition, CASE level WHEN 'ROW' THEN format(row_source, 'OLD', 'NEW', 'NEW.ctid') END,
-        statement), '')
-    INTO cached FROM {s}._outbox_steps(p_row, p_table, p_definition) WHERE can_cache;
-    IF cached IS NOT NULL THEN
-        EXECUTE probe INTO signature;
+        END IF;
+    END IF;$cached$,
+            p_table,
+            signature,
+            (parse_ident(p_table::text))[1],
+            (SELECT string_agg(format(E'\n            WHEN %L THEN choice := %s;', key, value), '' ORDER BY key DESC)
+             FROM jsonb_each_text(steps.choices)),
+            (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), '' ORDER BY key DESC)
+             FROM jsonb_each_text(steps.statements)),
+            p_files);
     END IF;
     EXECUTE format($function$
         CREATE OR REPLACE FUNCTION {s}.%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -716,53 +773,45 @@ BEGIN
     $function$, {s}._outbox_recorder_name(p_definition ->> 'topic'), format($body$
 #variable_conflict use_column
 DECLARE
-    definition CONSTANT jsonb := $definition$%1$s$definition$;
-    root CONSTANT regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
-    is_cached boolean := false;
-    has_recorded boolean := false;
-    step record;
-    is_needed boolean;
-    events bigint;
+    root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
+    choice text;
 BEGIN
-    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE'
-        AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
-    THEN
+    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' AND current_setting('transaction_isolation') !~ '^read' THEN
         RETURN NULL;
-    END IF;
-    IF root::text = %2$L AND {s}._outbox_can_read(root) AND {s}._outbox_can_insert() THEN
-        is_cached := (%3$s) = %4$L;
-    END IF;
-    IF is_cached AND TG_OP <> 'TRUNCATE' THEN%5$s
-    ELSIF NOT {s}._outbox_is_marked(root, definition) THEN
-        RETURN NULL;
-    ELSIF TG_OP = 'TRUNCATE' THEN
-        PERFORM {s}._outbox_truncate(NEW, root, definition, TG_RELID);
-    ELSE
-        FOR step IN
-            SELECT * FROM {s}._outbox_steps(NEW, root, definition)
-            WHERE level = TG_LEVEL AND TG_OP = ANY (operations)
-        LOOP
-            EXECUTE 'SELECT ' || step.condition || ' FROM (SELECT ($1).*) old, (SELECT ($2).*) new'
-            INTO is_needed USING OLD, NEW;
-            IF is_needed THEN
-                EXECUTE concat(CASE TG_LEVEL WHEN 'ROW' THEN %6$L END, step.statement) USING OLD, NEW, NEW.ctid;
-                GET DIAGNOSTICS events = ROW_COUNT;
-                has_recorded := has_recorded OR events > 0;
+    END IF;%2$s
+    DECLARE
+        definition jsonb := $definition$%1$s$definition$;
+        steps record;
+    BEGIN
+        IF choice IS NULL THEN
+            IF NOT {s}._outbox_is_marked(root, definition) THEN
+                RETURN NULL;
             END IF;
-            IF step.can_cache THEN
-                PERFORM {s}._outbox_renew(NEW, root, definition);
+            IF TG_OP = 'TRUNCATE' THEN
+                PERFORM {s}._outbox_truncate(NEW, root, definition, TG_RELID);
+                RETURN NULL;
             END IF;
-        END LOOP;
-    END IF;
-    IF has_recorded THEN
-        PERFORM {s}._outbox_note_write(
-            root, definition ->> 'topic', TG_RELID, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
-    END IF;
+            steps := {s}._outbox_steps(NEW, root, definition, %3$L);
+            IF steps.choices IS NULL THEN
+                RETURN NULL;
+            END IF;
+            EXECUTE format('SELECT %%s FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+                steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
+            INTO choice USING OLD, NEW;
+            IF choice IS NOT NULL THEN
+                EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
+            END IF;
+            IF NOT steps.can_cache THEN
+                RETURN NULL;
+            END IF;
+        END IF;
+        PERFORM {s}._outbox_renew(NEW, root, definition,
+            CASE WHEN choice IS NOT NULL THEN TG_RELID END, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
+    END;
     RETURN NULL;
 END
 $body$,
-        replace(p_definition::text, '$', '\u0024'), p_table, probe, signature, cached,
-        format(row_source, '($1)', '($2)', '$3')));
+        replace(p_definition::text, '$', '\u0024'), cached, format(row_source, '($1)', '($2)', '$3')));
 END
 $$
 """,
@@ -779,14 +828,34 @@ $$
 $$
 """,
     "_outbox_renew": r"""
-(p_row anyelement, p_table regclass, p_definition jsonb)
-RETURNS void LANGUAGE plpgsql AS $$
+(
+    p_row anyelement, p_table regclass, p_definition jsonb, p_written regclass, p_location tid
+) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
+    topic text := p_definition ->> 'topic';
+    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
     names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
+    files oid[];
 BEGIN
-    IF {s}._outbox_try_lock(p_definition ->> 'topic') THEN
-        PERFORM {s}._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names));
+    IF NOT {s}._outbox_try_lock(topic) THEN
+        RETURN;
     END IF;
+    -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would conflict
+    -- with other inserts, so the location alone decides.
+    IF p_written <> p_table AND p_location IS NOT NULL AND has_table_privilege(p_written, 'SELECT')
+        AND current_setting('transaction_isolation') <> 'serializable'
+    THEN
+        EXECUTE format(
+            'SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))',
+            p_written)
+        INTO had_rows USING p_location;
+    END IF;
+    IF {s}._outbox_can_note() THEN
+        files := {s}._outbox_observe(topic, array_remove(ARRAY[p_written], NULL), p_written, had_rows);
+    ELSE
+        files := ARRAY(SELECT pg_relation_filenode(member) FROM {s}._outbox_members(p_table) AS member);
+    END IF;
+    PERFORM {s}._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names), files);
 EXCEPTION WHEN OTHERS THEN
     RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
 END
@@ -821,12 +890,20 @@ BEGIN
     END IF;
     FOREACH part IN ARRAY parts LOOP
         EXECUTE {s}._outbox_insert_events(
-            p_table, p_definition, format('SELECT %s AS key, NULL::text AS payload FROM ONLY %s r', key, part));
+            p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
     END LOOP;
     IF {s}._outbox_can_note() AND {s}._outbox_try_lock(p_definition ->> 'topic') THEN
         PERFORM {s}._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => parts);
     END IF;
 END
+$$
+""",
+    "_outbox_new_id": r"""
+() RETURNS uuid LANGUAGE sql AS $$
+    SELECT (
+        overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 4096000)::bigint), 15, '0')
+            PLACING '7' FROM 13 FOR 0)
+        || right(gen_random_uuid()::text, 18))::uuid
 $$
 """,
     "_outbox_can_note": r"""
@@ -837,29 +914,51 @@ $$
     "_outbox_shape": r"""
 (p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    recording record;
+    busy oid[];
 BEGIN
-    RETURN (
-        SELECT jsonb_build_object(
-            'table', relation::oid,
-            'type', definition -> 'type',
-            'catalog', ARRAY[recorder::oid, marker],
-            'columns', (SELECT jsonb_agg(c ORDER BY place) FROM {s}._outbox_columns(relation, definition) c),
-            'parts', (
-                SELECT coalesce(jsonb_agg(jsonb_build_object(
-                    'relation', member,
-                    'file', relfilenode,
-                    'name', CASE WHEN member = relation THEN '' ELSE relname END,
-                    'link', CASE WHEN member = relation THEN 0 ELSE t.oid END,
-                    -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
-                    'is_attached', member <> relation AND NOT EXISTS (
-                        SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
-                        WHERE attrelid = member AND own.attinhcount > 0 AND system.attname = 'ctid'
-                            AND own.xmin = system.xmin AND own.cmin = system.cmin))), '[]')
-                FROM {s}._outbox_members(relation) AS member
-                JOIN pg_class c ON c.oid = member AND relkind = 'r'
-                LEFT JOIN pg_trigger t ON tgrelid = member AND tgname = 'outbox_changes'))
-        FROM {s}._outbox_definitions(p_topic) WHERE relation IS NOT NULL);
+    SELECT * INTO recording FROM {s}._outbox_definitions(p_topic);
+    IF recording.relation IS NULL THEN
+        RETURN NULL;
+    END IF;
+    IF recording.relation IN (SELECT partrelid FROM pg_partitioned_table) THEN
+        busy := ARRAY(
+            SELECT relation FROM pg_locks
+            WHERE locktype = 'relation' AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+                AND pid IS DISTINCT FROM pg_backend_pid());
+    END IF;
+    RETURN jsonb_build_object(
+        'table', recording.relation::oid,
+        'type', recording.definition -> 'type',
+        'catalog', ARRAY[recording.recorder::oid, recording.marker],
+        'columns', (
+            SELECT jsonb_agg(c ORDER BY place)
+            FROM {s}._outbox_columns(recording.relation, recording.definition) c),
+        'parts', (
+            SELECT coalesce(jsonb_agg({s}._outbox_part(member, member = recording.relation, busy)), '[]')
+            FROM {s}._outbox_members(recording.relation) AS member
+            JOIN pg_class c ON c.oid = member AND relkind = 'r'));
 END
+$$
+""",
+    "_outbox_part": r"""
+(p_part oid, p_is_root boolean, p_busy oid[]) RETURNS jsonb LANGUAGE sql AS $$
+    SELECT jsonb_build_object('relation', oid, 'file', relfilenode) || CASE
+        WHEN p_is_root THEN '{"name": "", "link": 0}'
+        ELSE jsonb_build_object(
+            'name', relname,
+            'link', (SELECT oid FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_changes'),
+            -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
+            'is_attached', NOT EXISTS (
+                SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
+                WHERE attrelid = p_part AND own.attinhcount > 0 AND system.attname = 'ctid'
+                    AND own.xmin = system.xmin AND own.cmin = system.cmin),
+            'is_guarded', EXISTS (
+                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'),
+            'has_pages', CASE WHEN p_part <> ALL (p_busy) THEN pg_relation_size(p_part) > 0 END)
+    END
+    FROM pg_class WHERE oid = p_part
 $$
 """,
     "_outbox_pair_parts": r"""
@@ -875,33 +974,46 @@ RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
 $$
 """,
     "_outbox_staleness": r"""
-(p_known jsonb, p_shape jsonb, p_with_rows oid[])
+(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
 RETURNS text LANGUAGE sql IMMUTABLE AS $$
     WITH parts AS (
-        SELECT * FROM {s}._outbox_pair_parts(p_known, p_shape)
+        SELECT earlier, part, coalesce(part, earlier) ->> 'name' AS name,
+               -- A restored table's file has the table's number.
+               part -> 'file' <> earlier -> 'file'
+                   AND (p_known -> 'catalog' = p_shape -> 'catalog' OR part -> 'file' <> part -> 'relation')
+                   AS is_rewritten,
+               -- The same statement can have put the first rows into other parts.
+               CASE WHEN (part ->> 'relation')::oid = p_written THEN p_had_rows
+                    WHEN p_written IS NULL OR earlier IS NOT NULL THEN (part ->> 'has_pages')::boolean END AS had_rows
+        FROM {s}._outbox_pair_parts(p_known, p_shape)
     )
-    SELECT format('its partition %I was detached or dropped', earlier ->> 'name') FROM parts WHERE part IS NULL
+    SELECT format('its partition %I was detached or dropped', name) FROM parts WHERE part IS NULL
     UNION ALL
-    SELECT format('its partition %I was attached with rows', part ->> 'name') FROM parts
-    WHERE earlier IS NULL AND (part -> 'is_attached')::boolean AND (part ->> 'relation')::oid = ANY (p_with_rows)
+    SELECT format('its partition %I was attached with rows', name) FROM parts
+    WHERE earlier IS NULL AND part -> 'is_attached' = 'true' AND had_rows
+    UNION ALL
+    SELECT format('its partition %I was emptied, and has no TRUNCATE trigger', name) FROM parts
+    WHERE part -> 'is_guarded' = 'false' AND is_rewritten AND NOT had_rows
     UNION ALL
     SELECT format('its column %I was converted or replaced', now.name)
     FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
     JOIN jsonb_to_recordset(p_shape -> 'columns')
-        AS now (place integer, attnum integer, type text, marker oid, name text) USING (place)
+        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place),
+    LATERAL (SELECT bool_or(is_rewritten) AS is_rewritten FROM parts) whole
     WHERE now.name IS NOT NULL AND p_known -> 'parts' <> '[]' AND CASE
-        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN now.type IS DISTINCT FROM was.type
+        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN
+            now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_rewritten
         WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
-        ELSE now.marker <> was.marker
-            AND (now.type <> was.type OR EXISTS (SELECT FROM parts WHERE part -> 'file' <> earlier -> 'file'))
+        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_rewritten)
     END
     LIMIT 1
 $$
 """,
     "_outbox_observe": r"""
 (
-    p_topic text, p_filled oid[] DEFAULT NULL, p_had_rows boolean DEFAULT true, p_emptied oid[] DEFAULT '{}'
-) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+    p_topic text, p_filled oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
+    p_emptied oid[] DEFAULT '{}'
+) RETURNS oid[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known jsonb := (SELECT shape FROM {s}.outbox_recordings WHERE topic = p_topic FOR UPDATE);
     present jsonb := {s}._outbox_shape(p_topic);
@@ -909,56 +1021,24 @@ DECLARE
     filled oid[] := p_filled;
     reason text;
     parts jsonb;
-    files oid[];
 BEGIN
     IF present IS NULL THEN
-        RETURN;
+        RETURN '{}';
     END IF;
     IF filled IS NULL OR known IS NULL THEN
         filled := ARRAY(SELECT m FROM {s}._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
     END IF;
     IF known IS NOT NULL THEN
-        reason := {s}._outbox_staleness(known, present, CASE WHEN p_had_rows THEN filled END);
+        reason := {s}._outbox_staleness(known, present, p_written, p_had_rows);
     END IF;
-    SELECT coalesce(jsonb_agg(part), '[]'), array_agg((part ->> 'file')::oid) INTO parts, files
+    SELECT coalesce(jsonb_agg(part), '[]') INTO parts
     FROM {s}._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
     WHERE part IS NOT NULL AND (earlier IS NOT NULL OR member = ANY (filled)) AND member <> ALL (p_emptied);
-    INSERT INTO {s}.outbox_recordings AS r (topic, name, shape, seen)
-    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts),
-            files || ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = relation))
-    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape, seen = excluded.seen,
+    INSERT INTO {s}.outbox_recordings AS r (topic, name, shape)
+    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))
+    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape,
         stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
-END
-$$
-""",
-    "_outbox_note_write": r"""
-(p_table regclass, p_topic text, p_part regclass, p_location tid)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
-BEGIN
-    IF NOT {s}._outbox_can_note() THEN
-        RETURN;
-    END IF;
-    PERFORM FROM {s}.outbox_recordings WHERE topic = p_topic
-        AND seen @> (ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table) || pg_relation_filenode(p_part));
-    IF FOUND OR NOT {s}._outbox_try_lock(p_topic) THEN
-        RETURN;
-    END IF;
-    BEGIN
-        -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would
-        -- conflict with other inserts, so the location alone decides.
-        IF p_part <> p_table AND p_location IS NOT NULL AND {s}._outbox_can_read(p_part)
-            AND current_setting('transaction_isolation') <> 'serializable'
-        THEN
-            EXECUTE format('SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 '
-                'OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))', p_part)
-            INTO had_rows USING p_location;
-        END IF;
-        PERFORM {s}._outbox_observe(p_topic, ARRAY[p_part], had_rows);
-    EXCEPTION WHEN OTHERS THEN
-        RAISE LOG 'cannot store the shape of table %: %', p_table, SQLERRM;
-    END;
+    RETURN ARRAY(SELECT file FROM jsonb_to_recordset(parts) AS (file oid));
 END
 $$
 """,

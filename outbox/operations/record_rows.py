@@ -93,8 +93,8 @@ class RowRecorder:
             Stopped: A stop was requested.
         """
         if after is None:
-            self._repeat_while_locked(self.rows.begin_repair, "a table lock")
             self._wait_for_writers()
+            self._repeat_while_locked(self.rows.begin_repair, "a table lock")
         yield from self._record_pages(after)
         self._repeat_while_locked(self.rows.end_repair, "a table lock")
 

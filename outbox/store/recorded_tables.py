@@ -45,15 +45,9 @@ _DEFINED: Final = """
     FROM recordings
 """
 
-#: A partition that is being written or altered is left to its trigger or to the next reading.
 _REMEMBERED: Final = """
     SELECT topic, name, shape -> 'parts' <> '[]', is_filled, coalesce(stale, (
-        SELECT {schema}._outbox_staleness(shape, present, ARRAY(
-            SELECT relation FROM jsonb_to_recordset(present -> 'parts') AS (relation oid, is_attached boolean)
-            WHERE CASE WHEN is_attached AND relation NOT IN (
-                SELECT relation FROM pg_catalog.pg_locks
-                WHERE locktype = 'relation' AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
-            ) THEN pg_relation_size(relation) > 0 END))
+        SELECT {schema}._outbox_staleness(shape, present, NULL, NULL)
         FROM {schema}._outbox_shape(topic) AS present WHERE present IS NOT NULL))
     FROM {schema}.outbox_recordings
 """

@@ -6,6 +6,10 @@ import json
 
 import psycopg
 
+from outbox.diagnostics.judge.tables import table_problems
+from outbox.operations.record_rows import RowRecorder, open_table
+from outbox.retry import Stop
+from outbox.store import Store
 from outbox.store.recorded_tables import recorded_tables
 
 PRODUCTS = "CREATE TABLE products (id int PRIMARY KEY, cents int, note text)"
@@ -42,6 +46,14 @@ class Database(psycopg.Connection):
 
     def faults(self):
         return {table.name: table.fault for table in recorded_tables(self, "public") if table.recorder}
+
+    def problems(self, read_topics=()):
+        """Return the findings of the status and the doctor, if these topics have a consumer."""
+        return list(table_problems(recorded_tables(self, "public"), read_topics))
+
+    def record_rows(self, table="products", after=None):
+        with connect(self.url, autocommit=True) as connection:
+            list(RowRecorder(Store(), connection, open_table(connection, "public", table), 0, Stop()).run(after))
 
     def is_blocking(self):
         return self.value(

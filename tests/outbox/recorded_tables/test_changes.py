@@ -277,3 +277,54 @@ def test_json_column_keeps_its_text(db):
     db.record()
     db.execute("""INSERT INTO products VALUES (1, '{"a": 1.10}')""")
     assert json.loads(db.value("SELECT data FROM outbox"), parse_float=str) == {"cents": {"a": "1.10"}}
+
+
+@pytest.mark.parametrize(
+    ("statement", "events"),
+    [("INSERT INTO products SELECT n, n FROM generate_series(51, 80) n", 30), ("UPDATE products SET cents = 7", 49)],
+)
+def test_bulk_statement_records_its_rows_with_one_insert(db, statement, events):
+    db.execute(f"{PRODUCTS}; INSERT INTO products SELECT n, n FROM generate_series(1, 50) n")
+    db.record()
+    db.execute(statement)
+    assert db.execute("SELECT count(*), count(DISTINCT cmin::text) FROM outbox").fetchall() == [(events, 1)]
+
+
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_update_of_an_unlisted_column_encodes_nothing(db, table):
+    db.execute(f"""
+        CREATE TYPE secret AS ENUM ('a');
+        CREATE FUNCTION refuse(secret) RETURNS json LANGUAGE plpgsql AS 'BEGIN RAISE ''encoded''; END';
+        CREATE CAST (secret AS json) WITH FUNCTION refuse;
+        {table.replace("cents int", "cents secret")};
+        INSERT INTO products VALUES (1, 'a'), (2, 'a')
+    """)
+    db.record()
+    db.execute("UPDATE products SET note = 'b'; UPDATE products SET note = 'c' WHERE id = 1")
+    with pytest.raises(psycopg.errors.RaiseException, match="encoded"):
+        db.execute("UPDATE products SET id = 3 WHERE id = 1")
+
+
+def test_row_that_cascades_change_twice_has_one_event_per_version(db):
+    db.execute("""
+        CREATE TABLE brands (id int PRIMARY KEY);
+        CREATE TABLE products (
+            id int PRIMARY KEY,
+            cents int REFERENCES brands ON DELETE SET NULL,
+            note int REFERENCES brands ON DELETE SET NULL
+        );
+        INSERT INTO brands VALUES (1), (2);
+        INSERT INTO products VALUES (1, 1, 2)
+    """)
+    db.record(columns=["cents", "note"])
+    db.execute("DELETE FROM brands")
+    assert db.value("SELECT count(*) = count(DISTINCT version) FROM outbox")
+    assert db.take_events()[-1] == ("saved", "1", {"cents": None, "note": None})
+
+
+def test_key_of_a_domain_over_an_enum(db):
+    db.execute("CREATE TYPE size AS ENUM ('S'); CREATE DOMAIN own_size AS size")
+    db.execute("CREATE TABLE products (id own_size PRIMARY KEY, cents int)")
+    db.record()
+    db.execute("INSERT INTO products VALUES ('S', 1)")
+    assert db.take_events() == [saved("S", 1)]

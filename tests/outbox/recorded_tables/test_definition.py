@@ -242,3 +242,64 @@ def test_outbox_in_another_schema_from_the_printed_script(empty_database_url):
         db.execute(f"""{PRODUCTS}; SELECT "Our out.box".outbox_record_changes('products', 't', 'p', '{{cents}}')""")
         db.execute('INSERT INTO products VALUES (1, 1); TRUNCATE products; SET search_path = "Our out.box"')
         assert db.take_events() == [saved(1, 1), deleted(1)]
+
+
+def test_tenants_are_migrated_at_the_same_time(own_db):
+    own_db.execute(f"{PRODUCTS}; CREATE TABLE others (LIKE products INCLUDING ALL); SET lock_timeout = '5s'")
+    with connect(own_db.url) as first:
+        first.record()
+        own_db.record("others", topic="others")
+    assert own_db.faults() == {"public.others": None, "public.products": None}
+
+
+def test_clone_records_nothing_until_it_has_a_topic_and_leaves_the_original_recorded(db):
+    db.execute(f"{PRODUCTS}; CREATE SCHEMA clone")
+    db.record()
+    db.execute("CREATE TABLE clone.products (LIKE products INCLUDING ALL)")
+    triggers = db.value(
+        "SELECT string_agg(pg_get_triggerdef(oid), ';') FROM pg_trigger WHERE tgrelid = 'products'::regclass"
+    )
+    db.execute(triggers.replace("ON public.", "ON clone."))
+    db.execute("INSERT INTO clone.products VALUES (1, 1); TRUNCATE clone.products")
+    db.record("clone.products", topic="clone")
+    db.execute("INSERT INTO clone.products VALUES (2, 2); INSERT INTO products VALUES (3, 3)")
+    assert db.execute("SELECT topic, key FROM outbox ORDER BY key").fetchall() == [("clone", "2"), ("products", "3")]
+    assert db.problems() == []
+
+
+@pytest.mark.parametrize("change", ["", "DROP TABLE products"], ids=["table exists", "table dropped"])
+def test_role_without_access_cannot_record_events_with_the_trigger_function(db, roles, change):
+    _, app = roles
+    db.execute(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO {app}; {PRODUCTS}")
+    db.record()
+    recorder = db.value("SELECT recorder::text FROM _outbox_definitions()")
+    attach = f"""
+        SET ROLE {app};
+        CREATE TEMP TABLE products (id int PRIMARY KEY, cents int, note text);
+        CREATE TRIGGER outbox_changes AFTER INSERT ON pg_temp.products FOR EACH ROW EXECUTE FUNCTION {recorder}();
+        INSERT INTO pg_temp.products VALUES (1, 0);
+        RESET ROLE
+    """
+    with pytest.raises(psycopg.errors.InsufficientPrivilege), db.transaction():
+        db.execute(attach)
+    db.execute(f"GRANT ALL ON ALL FUNCTIONS IN SCHEMA public TO {app}; {change}; {attach}")
+    assert db.take_events() == []
+
+
+def test_role_with_only_a_security_definer_outbox_record_can_record_a_table(db, roles):
+    owner, _ = roles
+    db.execute(f"ALTER FUNCTION outbox_record SECURITY DEFINER; REVOKE ALL ON outbox FROM {owner}")
+    db.execute(f"SET ROLE {owner}; {PRODUCTS}")
+    db.record()
+    db.execute("INSERT INTO products VALUES (1, 1); UPDATE products SET id = 2; TRUNCATE products; RESET ROLE")
+    assert db.take_events() == [saved(1, 1), deleted(1), saved(2, 1), deleted(2)]
+
+
+def test_owner_can_call_again_after_another_role_has_changed_a_type(db, roles):
+    owner, _ = roles
+    db.execute(f"SET ROLE {owner}; {PRODUCTS}")
+    db.record()
+    db.execute(f"RESET ROLE; ALTER TABLE products ALTER cents TYPE bigint; SET ROLE {owner}")
+    db.record(columns=["note AS cents"])
+    db.execute("ALTER TABLE products RENAME note TO remark; INSERT INTO products VALUES (1, 1, 'a'); RESET ROLE")
+    assert db.take_events() == [saved(1, "a")]

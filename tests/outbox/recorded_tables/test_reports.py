@@ -1,0 +1,317 @@
+"""Migrations of a recorded table pass, and what its copies cannot follow is reported until it is repaired."""
+
+# ruff: noqa: S608 - the statements are composed of constants
+
+import re
+import shlex
+
+import psycopg
+import pytest
+
+from outbox.operations.record_rows import RowRecorder, open_table
+from outbox.retry import Stop
+from outbox.store import Store
+from tests.outbox.recorded_tables.database import PARTITIONED, PRODUCTS, connect, deleted, saved
+
+pytestmark = pytest.mark.long
+
+STOP = "SELECT outbox_stop_recording('products')"
+START = "SELECT outbox_record_changes('products', 'products', 'product', '{cents}')"
+CONVERT = "ALTER TABLE products ALTER cents TYPE int USING cents * 100"
+LATER = "CREATE TABLE later PARTITION OF products FOR VALUES FROM (20) TO (30)"
+STANDALONE = "CREATE TABLE later (LIKE products INCLUDING ALL)"
+ATTACH = "ALTER TABLE products ATTACH PARTITION later FOR VALUES FROM (20) TO (30)"
+FILL = "INSERT INTO later VALUES (21, 1), (22, 1)"
+WRITE = "UPDATE products SET cents = cents + 1"
+SWAP = """
+    CREATE TABLE shadow (LIKE products INCLUDING ALL); INSERT INTO shadow TABLE products;
+    ALTER TABLE products RENAME TO products_old; ALTER TABLE shadow RENAME TO products
+"""
+
+
+def recorded(db, table=PRODUCTS, columns=("cents",)):
+    db.execute(table)
+    db.record(columns=columns)
+    db.execute("INSERT INTO products VALUES (1, 1), (11, 11)")
+
+
+def reports(db, read_topics=("products",)):
+    return [problem.what for problem in db.problems(read_topics)]
+
+
+def follow(db, problem):
+    """Run the call and the command that a remedy gives."""
+    for call in re.findall("`(SELECT .*?)`", problem.do):
+        db.execute(call)
+        assert reports(db), "the call alone does not repair the copies"
+    [command] = re.findall("`(outbox record-rows .*?)`", problem.do)
+    db.record_rows(shlex.split(command)[-1])
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_writes_are_recorded_after_each_migration(db, table):
+    recorded(db, table, ["cents", "note"])
+    for change, payload in [
+        ("ALTER cents TYPE numeric(9, 2)", {"cents": "5.00", "note": None}),
+        ("RENAME note TO remark", {"cents": "5.00", "note": None}),
+        ("DROP remark", {"cents": "5.00"}),
+        ("ADD note int DEFAULT 7", {"cents": "5.00", "note": 7}),
+        ("ALTER cents TYPE text", {"cents": "5", "note": 7}),
+    ]:
+        db.execute(f"DELETE FROM outbox; ALTER TABLE products {change}")
+        for _ in range(2):  # before and after the trigger function has renewed itself
+            db.execute("INSERT INTO products VALUES (2, 5); DELETE FROM products WHERE id = 2")
+            assert db.take_events() == [("saved", "2", payload), deleted(2)], change
+
+
+def test_trigger_function_is_renewed_once_per_change(db):
+    recorded(db)
+    versions = set()
+    for statement in [WRITE, "DELETE FROM products WHERE false", "ALTER TABLE products RENAME TO items"]:
+        db.execute(statement)
+        versions.add(db.value("SELECT p.ctid FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"))
+    assert len(versions) == 1
+    for cents in range(3):
+        db.execute("UPDATE items SET cents = %s", (cents,))
+        versions.add(db.value("SELECT p.ctid FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"))
+    assert len(versions) == 2
+
+
+def test_writers_do_not_wait_for_a_renewal_and_survive_its_rollback(own_db):
+    recorded(own_db)
+    own_db.execute("DELETE FROM outbox; ALTER TABLE products RENAME cents TO price; SET lock_timeout = '5s'")
+    with connect(own_db.url) as first:
+        first.execute("UPDATE products SET price = 2 WHERE id = 1")
+        own_db.execute("UPDATE products SET price = 12 WHERE id = 11")
+        first.rollback()
+        first.execute("UPDATE products SET price = 3 WHERE id = 1")
+    assert own_db.take_events() == [saved(11, 12), saved(1, 3)]
+
+
+def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
+    db.execute(f"SET ROLE {roles[0]}")
+    recorded(db)
+    db.execute(f"RESET ROLE; DELETE FROM outbox; REVOKE CREATE ON SCHEMA public FROM {roles[0]}, PUBLIC")
+    db.execute("ALTER TABLE products RENAME cents TO price; UPDATE products SET price = 2 WHERE id = 1")
+    assert db.take_events() == [saved(1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("table", "steps", "reason"),
+    [
+        (PRODUCTS, [CONVERT], "column cents was converted"),
+        (PRODUCTS, [CONVERT, WRITE, "VACUUM FULL products", START], "column cents was converted"),
+        (PRODUCTS, ["ALTER TABLE products DROP cents", "ALTER TABLE products ADD cents int"], "cents was converted"),
+        (PRODUCTS, ["ALTER TABLE products DROP cents"], "listed column cents was dropped"),
+        (PRODUCTS, ["ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (cents)"], "primary key"),
+        (PRODUCTS, [f"DROP TABLE products; {PRODUCTS}"], "dropped and created again"),
+        (PRODUCTS, [SWAP], "earlier name of the recorded table public.products_old"),
+        (PRODUCTS, [STOP, START], "while it was not recorded"),
+        (PRODUCTS, [f"{STOP}; {WRITE}; {START}"], "while it was not recorded"),
+        (PRODUCTS, [f"{STOP}; {CONVERT}; {START}"], "while it was not recorded"),
+        (PRODUCTS, [START.replace("{cents}", "{cents,note}")], "existing rows were not recorded"),
+        (PRODUCTS, ["ALTER TABLE products DISABLE TRIGGER USER"], "disabled"),
+        (PARTITIONED, [CONVERT], "column cents was converted"),
+        (PARTITIONED, ["DROP TABLE low"], "partition low was detached or dropped"),
+        (PARTITIONED, [LATER, FILL, "ALTER TABLE products DETACH PARTITION later"], "later was detached"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}"], "later was attached with rows"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; INSERT INTO products VALUES (23)"], "later was attached"),
+        (PARTITIONED, [LATER, FILL, "TRUNCATE later"], "later was emptied"),
+        (PARTITIONED, [LATER, FILL, "TRUNCATE later", FILL], "later was emptied"),
+    ],
+)
+def test_change_is_reported_until_its_remedy_is_done(own_db, table, steps, reason):
+    recorded(own_db, table)
+    for step in steps:
+        own_db.execute(step)
+    [problem] = own_db.problems(["products"])
+    assert "table public.products " in problem.what
+    assert reason in problem.what
+    if "listed column" in reason:  # the remaining fields are right
+        own_db.execute(re.search("`(SELECT .*?)`", problem.do)[1])
+    else:
+        follow(own_db, problem)
+    assert reports(own_db) == []
+    own_db.execute("DELETE FROM outbox; INSERT INTO products VALUES (12, '12')")
+    assert [(action, key) for action, key, _ in own_db.take_events()] == [("saved", "12")]
+
+
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_harmless_changes_are_not_reported(own_db, table):
+    recorded(own_db, table.replace("note text", "note varchar(5)"), ["cents", "note"])
+    start = START.replace("{cents}", "{cents,note}")
+    steps = [
+        "ALTER TABLE products ALTER note TYPE varchar(10)",
+        "VACUUM FULL products",
+        "ALTER TABLE products ALTER note TYPE text",
+        "ALTER TABLE products ADD other float DEFAULT random()",
+        "ALTER TABLE products ALTER other TYPE int",
+        f"{STOP}; ALTER TABLE products ALTER note TYPE varchar; {start}",
+        start,
+        "ALTER TABLE products RENAME note TO remark",
+    ]
+    if table == PARTITIONED:
+        steps += [
+            LATER,
+            FILL,
+            "VACUUM FULL later",
+            "TRUNCATE low; DROP TABLE low",
+            "TRUNCATE products; DROP TABLE later",
+        ]
+        steps += [STANDALONE, ATTACH, FILL]
+    for step in steps:
+        own_db.execute(step)
+        assert reports(own_db) == [], step
+        own_db.execute(WRITE)
+        assert reports(own_db) == [], step
+
+
+def test_migrations_of_a_new_database_are_not_reported(own_db):
+    for step in [PRODUCTS, START, CONVERT, STOP, START, "DROP TABLE products", PRODUCTS, START, CONVERT]:
+        own_db.execute(step)
+    own_db.execute("INSERT INTO products VALUES (1, 1)")
+    assert reports(own_db) == []
+
+
+def test_first_write_to_an_attached_partition_is_not_reported_while_it_is_open(own_db):
+    recorded(own_db, PARTITIONED)
+    own_db.execute(f"{STANDALONE}; {ATTACH}")
+    with connect(own_db.url) as writer:
+        writer.execute(FILL)
+        assert reports(own_db) == []
+
+
+@pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
+def test_report_does_not_wait_for_a_migration(own_db, table):
+    recorded(own_db, table)
+    own_db.execute("ALTER TABLE products RENAME cents TO price; SET lock_timeout = '5s'")
+    with connect(own_db.url) as migration:
+        migration.execute("ALTER TABLE products ALTER price TYPE bigint")
+        assert reports(own_db) == []
+
+
+def test_existing_rows_and_a_stop_are_reported_only_if_the_topic_is_read(own_db):
+    own_db.execute(f"{PRODUCTS}; INSERT INTO products VALUES (1, 1); {START}")
+    assert reports(own_db, ["other"]) == []
+    [problem] = own_db.problems(["products"])
+    follow(own_db, problem)
+    assert reports(own_db) == []
+    own_db.execute(STOP)
+    assert reports(own_db, ["other"]) == []
+    assert "its recording was stopped" in reports(own_db)[0]
+
+
+def test_dropped_table_is_reported_until_its_recording_is_removed(db):
+    recorded(db)
+    db.execute("DROP TABLE products")
+    [problem] = db.problems(["products"])
+    assert problem.level == "error"
+    assert "the table was dropped" in problem.what
+    [problem] = db.problems()
+    db.execute(re.search("DROP FUNCTION .*", problem.do)[0])
+    assert db.problems() == []
+
+
+def test_dropped_key_fails_no_write(db):
+    recorded(db)
+    db.execute("DELETE FROM outbox; ALTER TABLE products DROP id, ADD number serial PRIMARY KEY")
+    db.execute(f"{WRITE}; INSERT INTO products VALUES (1); TRUNCATE products")
+    assert db.take_events() == []
+    assert "primary key has changed" in reports(db)[0]
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("CREATE TABLE child () INHERITS (products)", "other tables inherit"),
+        ("CREATE TABLE parent (); ALTER TABLE products INHERIT parent", "partition or child"),
+        ("ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (id) DEFERRABLE", "primary key"),
+    ],
+)
+def test_change_that_bypasses_the_statement_triggers_is_reported(db, change, reason):
+    recorded(db)
+    db.execute(change)
+    assert reason in reports(db)[0]
+
+
+def test_repair_counts_only_if_it_covers_every_row_since_the_change(own_db):
+    recorded(own_db)
+    own_db.execute(CONVERT)
+    own_db.record_rows(after=["1"])
+    assert reports(own_db)
+
+    def begin():
+        rows = open_table(own_db, "public", "products")
+        run = RowRecorder(Store(), own_db, rows, 1, Stop()).run(None)
+        assert next(run).after == ["1"]
+
+    begin()
+    own_db.execute(CONVERT)
+    own_db.record_rows(after=["1"])
+    assert reports(own_db)
+    begin()
+    own_db.record_rows(after=["1"])
+    assert reports(own_db) == []
+
+
+def test_repair_that_skips_a_row_leaves_the_report(own_db):
+    recorded(own_db, columns=["note"])
+    own_db.execute("ALTER TABLE products ALTER note TYPE text USING repeat('x', id * 100000)")
+    own_db.record_rows()
+    assert reports(own_db)
+
+
+def test_lost_state_is_harmless_and_returns(own_db):
+    recorded(own_db)
+    own_db.execute("TRUNCATE outbox_recordings")
+    assert reports(own_db) == []
+    own_db.execute("VACUUM FULL products")
+    own_db.execute(WRITE)
+    assert own_db.copy_of() == {"1": 2, "11": 12}
+    own_db.execute(CONVERT)
+    assert reports(own_db)
+
+
+@pytest.mark.parametrize("is_outbox_subscribed", [False, True])
+def test_subscribed_table_is_reported_until_its_triggers_fire_for_it(db, is_outbox_subscribed):
+    """The catalog row stands for a subscription, which would need a second server."""
+    recorded(db)
+    for table in ["products", "outbox"][: 1 + is_outbox_subscribed]:
+        db.execute("INSERT INTO pg_subscription_rel VALUES (1, %s::regclass, 'r')", (table,))
+    assert ["a subscription" in what for what in reports(db)] == ([] if is_outbox_subscribed else [True])
+    db.execute(f"{START}; DELETE FROM outbox; SET LOCAL session_replication_role = replica")
+    db.execute("DELETE FROM products WHERE id = 1; TRUNCATE products")
+    assert db.take_events() == ([] if is_outbox_subscribed else [deleted(1), deleted(11)])
+    assert db.faults() == {"public.products": None}
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ("repeat('k', 201), ''", "row 'k{200}' of table public.products: its key has 201 characters"),
+        ("'a', repeat('x', 1048576)", "row 'a' of table public.products: the payload has 1048587 bytes"),
+    ],
+)
+def test_write_that_exceeds_a_limit_names_the_table_and_the_key(db, row, message):
+    db.execute("CREATE TABLE products (id text PRIMARY KEY, note text)")
+    db.record(columns=["note"])
+    with pytest.raises(psycopg.errors.CheckViolation, match=message):
+        db.execute(f"INSERT INTO products VALUES ('fine', ''), ({row})")
+
+
+@pytest.mark.parametrize(
+    ("key", "width"),
+    [("a varchar(200)", None), ("a varchar(255)", 255), ("a varchar(100), b char(100)", 207), ("a text", None)],
+)
+def test_call_warns_of_a_key_that_can_be_too_long(db, key, width):
+    db.execute(f"CREATE TABLE products ({key}, PRIMARY KEY ({'a, b' if ',' in key else 'a'}))")
+    warnings = []
+
+    def keep(notice):
+        warnings.append(notice.message_primary)
+
+    db.add_notice_handler(keep)
+    db.record(columns=[])
+    db.remove_notice_handler(keep)
+    assert [f"can have {width} characters" in warning for warning in warnings] == ([True] if width else [])
