@@ -55,6 +55,8 @@ def record_rows(
             typer.echo(f"each row gets a version above {rows.next_version()}")
         recorder = RowRecorder(store, connection, rows, rate, stopping)
         _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
+        if rows.table.stale:
+            typer.echo("copies keep any rows that the table has lost; to remove them, see docs/how-to/rebuild.md")
 
 
 def _count(rows: ExistingRows, after: Sequence[str] | None) -> int:

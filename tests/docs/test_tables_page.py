@@ -139,24 +139,30 @@ def test_django_flush_leaves_no_events_in_a_spawned_process(site):
     assert "Ran 4 tests" in site.manage("test", "shop", "--noinput", "--parallel", "2").stderr
 
 
-def test_django_migration_that_drops_the_trigger_fails_in_tests_and_once_in_production(site):
-    assert "unrecorded" not in site.manage("migrate").stderr
+def test_django_migrations_pass_in_both_directions_and_warn_of_a_dropped_column(site):
+    assert "warning" not in site.manage("migrate").stderr
+    site.sql("INSERT INTO shop_product (name, cents) VALUES ('tea', 300)")
     site.write(
-        "apps/shop/migrations/0003_remove.py",
+        "apps/shop/migrations/0003_change.py",
         """
-        from django.db import migrations
+        from django.db import migrations, models
         class Migration(migrations.Migration):
             dependencies = [("shop", "0002_record")]
-            operations = [migrations.RunSQL("ALTER TABLE shop_product DROP cents CASCADE")]  # Django 5.2's RemoveField
+            operations = [
+                migrations.AlterField("product", "name", models.CharField(max_length=40)),
+                migrations.RenameField("product", "name", "title"),
+                migrations.AlterField("product", "cents", models.IntegerField(default=0)),
+                migrations.RemoveField("product", "cents"),
+            ]
         """,
     )
-    for command in ("test", "shop", "--noinput"), ("migrate",):
-        failed = site.manage(*command, check=False)
-        assert failed.returncode == 1
-        assert "public.shop_product can go unrecorded" in failed.stderr
-    [(name,)] = site.sql("SELECT current_database()")
-    site.sql(f'DROP DATABASE "test_{name}"')
-    assert "public.shop_product can go unrecorded" in site.manage("migrate").stderr
+    assert "its listed column cents was dropped" in site.manage("migrate").stderr
+    site.sql("UPDATE shop_product SET title = 'coffee'")
+    assert "its column cents was converted or replaced" in site.manage("migrate", "shop", "0002").stderr
+    site.manage("outbox", "record-rows", "shop_product", "--yes")
+    assert "warning" not in site.manage("migrate", "shop", "0002").stderr
+    payloads = [payload for _, _, payload in site.sql(EVENTS)]
+    assert payloads == [TEA[2], {"name": "coffee"}, {"name": "coffee", "cents": 0}]
 
 
 def test_django_order_outlives_its_customer(site):
@@ -175,14 +181,11 @@ def test_django_order_outlives_its_customer(site):
     assert seen == [[False], [True], [False]]
 
 
-def test_listed_column_changes_its_type_only_while_recording_is_stopped(database_url):
+def test_listed_column_changes_its_type(database_url):
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute(PRODUCTS)
         connection.execute(shown("README.md", "table"))
-        _, alter, *_ = shown(PAGE, "alter").split(";")
-        with pytest.raises(psycopg.errors.FeatureNotSupported):
-            connection.execute(alter)
-        connection.execute(shown(PAGE, "alter"))
+        connection.execute("ALTER TABLE products ALTER cents TYPE bigint")
         connection.execute("INSERT INTO products VALUES (1, 'tea', 3000000000)")
         assert connection.execute(EVENTS).fetchall() == [("product.saved", "1", {"name": "tea", "cents": 3000000000})]
 

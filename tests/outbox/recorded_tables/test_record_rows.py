@@ -255,3 +255,9 @@ def test_status_and_doctor_report_only_a_broken_recording(own_db, redis_url, pre
     status = cached_cli.invoke(app, ["status", "--check"], env=environment)
     assert status.exit_code != 0
     assert "table-unrecorded: changes of table public.products" in status.output
+
+
+def test_repair_of_stale_copies_points_to_the_missed_deletions(products):
+    assert "has lost" not in command(products, "products", "--yes").stdout
+    products.execute("ALTER TABLE products ALTER id TYPE int USING id + 100")
+    assert "copies keep any rows that the table has lost" in command(products, "products", "--yes").stdout
