@@ -36,7 +36,7 @@ def findings(source: str) -> set[tuple[str, str]]:
 
 def test_every_finding_is_explained() -> None:
     files = [*(ROOT / "outbox/doctor").glob("*.py"), *(ROOT / "consumer/operations").glob("*.py")]
-    files.append(ROOT / "outbox/diagnostics/judge/verdicts.py")
+    files += [ROOT / "outbox/diagnostics/judge" / name for name in ("verdicts.py", "tables.py")]
     reported = {pair for file in files for pair in findings(file.read_text())}
     for shared in (unknown_topic, gap_problem, operator_pause):
         reported |= findings(inspect.getsource(shared))

@@ -9,7 +9,6 @@ from typing import Final
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.store.recorded_tables import RecordedTable
 
-_CODE: Final = "table-unrecorded"
 _REMOVE_CONSUMERS: Final = "remove the topic's consumers (docs/how-to/services.md)"
 
 
@@ -23,7 +22,7 @@ def table_problems(tables: Iterable[RecordedTable], read_topics: Collection[str]
 def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
     if table.fault:
         return error(
-            _CODE,
+            "table-unrecorded",
             f"changes of table {table.name} can go unrecorded, because {table.fault}",
             f"Record it again{_call(table)}. Then {_repair(table)}. If it has no copies, call outbox_stop_recording.",
         )
@@ -31,13 +30,15 @@ def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
         return _ended(table, is_read)
     if table.stale:
         what = f"copies of table {table.name} can be wrong, because {table.stale}"
-        return error(_CODE, what, f"To repair them, {_repair(table)}.")
+        return error("table-unrecorded", what, f"To repair them, {_repair(table)}.")
     if is_read and not table.is_filled:
         what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
-        return warning(_CODE, f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
+        return warning("table-unrecorded", f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
     if table.columns is None:
         what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
-        return warning(_CODE, what, "Call outbox_record_changes for it again, as the role that recorded it.")
+        return warning(
+            "table-unrecorded", what, "Call outbox_record_changes for it again, as the role that recorded it."
+        )
     return None
 
 
@@ -46,14 +47,14 @@ def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
     if is_read:
         cause = "its recording was stopped" if table.recorder is None else "the table was dropped"
         return error(
-            _CODE,
+            "table-unrecorded",
             f"topic {table.topic} has a consumer, but copies of table {table.name} no longer change, because {cause}",
             f"Call outbox_record_changes with this topic again. Then {_repair(table)}. "
             f"If the copies are not needed, {_REMOVE_CONSUMERS}.",
         )
     if table.recorder is not None and table.had_rows:
         return warning(
-            _CODE,
+            "table-unrecorded",
             f"recorded table {table.name} was dropped, and any copies keep its rows",
             f"If another table replaces it, call outbox_record_changes for that one with topic {table.topic}. "
             f"Otherwise, remove the recording: DROP FUNCTION {table.recorder}",
