@@ -1,7 +1,9 @@
 """Let recorded tables pass every migration, record a statement's rows at once, and convert the existing recordings.
 
-``schema.sql`` explains the functions. A recording that cannot be converted keeps the objects of outbox_0016, and works
-as before until `outbox_record_changes` is called for it again.
+``schema.sql`` explains the functions. `outbox_rules` changes only so that a bulk insert needs constant memory.
+
+A recording that cannot be converted keeps the objects of outbox_0016, and works as before
+until `outbox_record_changes` is called for it again.
 """
 
 from alembic import op
@@ -56,6 +58,7 @@ CONVERT = r"""
         recording record;
         fields text[];
         columns jsonb;
+        name name;
     BEGIN
         PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
         PERFORM set_config('client_min_messages', 'warning', true);
@@ -90,9 +93,12 @@ CONVERT = r"""
                     'type', recording.type,
                     'columns', columns,
                     'names', array_remove(ARRAY[recording.first_name], NULL) || recording.relation::text));
-                IF recording.tgenabled = 'A' THEN
-                    EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes', recording.relation);
-                END IF;
+                FOR name IN
+                    SELECT tgname FROM pg_trigger JOIN {s}._outbox_definitions(recording.topic) ON recorder = tgfoid
+                    WHERE tgrelid = recording.relation AND recording.tgenabled = 'A'
+                LOOP
+                    EXECUTE format('ALTER TABLE %s ENABLE ALWAYS TRIGGER %I', recording.relation, name);
+                END LOOP;
                 PERFORM set_config('role', own_role, true);
                 UPDATE {s}.outbox_recordings SET is_filled = true WHERE topic = recording.topic;
             EXCEPTION WHEN insufficient_privilege OR dependent_objects_still_exist OR wrong_object_type THEN
@@ -382,18 +388,20 @@ $$
 (p_table regclass, p_recorder text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     row_trigger text := 'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s EXECUTE FUNCTION %s()';
+    is_subscribed boolean := {s}._outbox_is_subscribed(p_table);
     part regclass;
     name name;
 BEGIN
     IF (SELECT condeferrable FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
         EXECUTE format(row_trigger, 'CONSTRAINT TRIGGER', p_table, 'INITIALLY DEFERRED FOR EACH ROW', p_recorder);
-    ELSIF (SELECT relkind = 'p' FROM pg_class WHERE oid = p_table) OR p_table IN (SELECT inhrelid FROM pg_inherits) THEN
+    ELSIF is_subscribed OR p_table IN (SELECT partrelid FROM pg_partitioned_table)
+        OR p_table IN (SELECT inhrelid FROM pg_inherits)
+    THEN
         EXECUTE format(row_trigger, 'TRIGGER', p_table, 'FOR EACH ROW', p_recorder);
     ELSE
-        EXECUTE format(row_trigger, 'TRIGGER', p_table, $when$FOR EACH ROW WHEN (
-            current_setting('transaction_isolation') !~ '^read'
-            OR current_setting('session_replication_role') = 'replica'
-        )$when$, p_recorder);
+        EXECUTE format(row_trigger, 'TRIGGER', p_table,
+            $when$FOR EACH ROW WHEN (NOT starts_with(current_setting('transaction_isolation'), 'read'))$when$,
+            p_recorder);
         EXECUTE format($triggers$
             CREATE TRIGGER outbox_inserts AFTER INSERT ON %1$s
                 REFERENCING NEW TABLE new_rows EXECUTE FUNCTION %2$s();
@@ -407,7 +415,7 @@ BEGIN
         name := CASE part WHEN p_table THEN 'outbox_truncate' ELSE 'outbox_truncate_partition' END;
         EXECUTE format(
             'CREATE OR REPLACE TRIGGER %s BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', name, part, p_recorder);
-        IF {s}._outbox_is_subscribed(p_table) THEN
+        IF is_subscribed THEN
             EXECUTE format(
                 'ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes, ENABLE ALWAYS TRIGGER %s', part, name);
         END IF;
@@ -484,7 +492,8 @@ DECLARE
     value text;
     key_values text[] := '{}';
     has_plain_key boolean := true;
-    fields text[] := '{}';
+    label text;
+    fields text := '';
 BEGIN
     FOR entry IN
         SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
@@ -505,8 +514,8 @@ BEGIN
             same_key := concat_ws(' AND ', same_key, format(
                 'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
         ELSE
-            fields := fields || format(
-                '%L || coalesce(%s::text, %L)', to_json(entry.field)::text || ':', value, 'null');
+            label := concat(CASE WHEN fields <> '' THEN ',' END, to_json(entry.field), ':');
+            fields := fields || format('%L, coalesce(%s::text, %L), ', label, value, 'null');
         END IF;
     END LOOP;
     key := CASE
@@ -519,8 +528,7 @@ BEGIN
     IF NOT has_plain_key THEN
         same_key := format('%s AND %s = changed.key', same_key, key);
     END IF;
-    payload := format($object$('{' || array_to_string(ARRAY[%s]::text[], ',') || '}')$object$,
-        array_to_string(fields, ', '));
+    payload := format($object$array_to_string(ARRAY['{', %s'}'], '')$object$, fields);
 END
 $$
 """,
@@ -655,7 +663,7 @@ DECLARE
     record_old text;
     record_new text;
     record_located text;
-    new_row_choice text := $choice$CASE WHEN current_setting('transaction_isolation') ~ '^read'
+    new_row_choice text := $choice$CASE WHEN starts_with(current_setting('transaction_isolation'), 'read')
                 THEN 'new row' ELSE 'located row' END$choice$;
 BEGIN
     IF sql.key IS NULL THEN
@@ -699,12 +707,12 @@ BEGIN
         'located row', p_row_source || record_located,
         'both rows', concat(p_row_source, record_old, '; ', p_row_source, record_located));
     choices := jsonb_build_object(
-        'STATEMENT INSERT', $choice$(SELECT 'new rows' FROM new_rows LIMIT 1)$choice$,
-        'STATEMENT DELETE', $choice$(SELECT 'old rows' FROM old_rows LIMIT 1)$choice$,
+        'STATEMENT INSERT', $choice$'new rows' FROM new_rows LIMIT 1$choice$,
+        'STATEMENT DELETE', $choice$'old rows' FROM old_rows LIMIT 1$choice$,
         -- Two rows differ in their keys, so this ends at once. One row that keeps its key needs no join.
-        'STATEMENT UPDATE', format($choice$(
-                SELECT CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
-                FROM old_rows old, new_rows new WHERE %s LIMIT 1)$choice$, lists.keys_differ, lists.rows_differ),
+        'STATEMENT UPDATE', format($choice$
+                CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
+                FROM old_rows old, new_rows new WHERE %s LIMIT 1$choice$, lists.keys_differ, lists.rows_differ),
         'ROW INSERT', new_row_choice,
         'ROW DELETE', $choice$'old row'$choice$,
         'ROW UPDATE', format(
@@ -724,6 +732,7 @@ BEGIN
     INTO columns;
     RETURN hashtextextended(concat(
         columns,
+        {s}._outbox_can_insert(),
         (SELECT conkey FROM pg_constraint WHERE conrelid = p_table AND contype = 'p'),
         ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
 END
@@ -742,7 +751,7 @@ BEGIN
     IF steps.can_cache THEN
         EXECUTE 'SELECT {s}._outbox_signature($1)' INTO signature USING p_table;
         cached := format($cached$
-    IF root::text = %1$L AND {s}._outbox_can_read(root, %3$L) AND {s}._outbox_can_insert() THEN
+    IF root::text = %1$L AND {s}._outbox_can_read(root, %3$L) THEN
         IF {s}._outbox_signature(%1$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
             CASE TG_LEVEL || ' ' || TG_OP%4$s
             END CASE;
@@ -760,7 +769,8 @@ BEGIN
             (parse_ident(p_table::text))[1],
             (SELECT string_agg(format(E'\n            WHEN %L THEN choice := %s;', key, value), '' ORDER BY key DESC)
              FROM jsonb_each_text(steps.choices)),
-            (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), '' ORDER BY key DESC)
+            (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), ''
+                               ORDER BY key <> 'new rows', key DESC)
              FROM jsonb_each_text(steps.statements)),
             p_files);
     END IF;
@@ -776,8 +786,10 @@ DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
     choice text;
 BEGIN
-    IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' AND current_setting('transaction_isolation') !~ '^read' THEN
-        RETURN NULL;
+    IF NOT starts_with(current_setting('transaction_isolation'), 'read') THEN
+        IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' THEN
+            RETURN NULL;
+        END IF;
     END IF;%2$s
     DECLARE
         definition jsonb := $definition$%1$s$definition$;
@@ -795,7 +807,7 @@ BEGIN
             IF steps.choices IS NULL THEN
                 RETURN NULL;
             END IF;
-            EXECUTE format('SELECT %%s FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+            EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
                 steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
             INTO choice USING OLD, NEW;
             IF choice IS NOT NULL THEN
@@ -1136,8 +1148,49 @@ BEGIN
         WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
             'it has become a partition or child of another table'
         WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
-        WHEN NOT triggers.is_always AND {s}._outbox_is_subscribed(root.oid) THEN 'a subscription writes to it'
+        WHEN (has_statement_triggers OR NOT triggers.is_always) AND {s}._outbox_is_subscribed(root.oid) THEN
+            'a subscription writes to it'
     END;
+END
+$$
+""",
+    "outbox_rules": r"""
+() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog AS $$
+DECLARE
+    topic text := NEW.topic;
+    headers jsonb := NEW.headers;
+    broken text;
+BEGIN
+    broken := CASE
+        WHEN length(topic) > 200 OR topic !~ '^[A-Za-z0-9][A-Za-z0-9._/-]*$' THEN 'outbox_topic_name'
+        WHEN starts_with(topic, 'queue/') AND topic !~ '^queue/[A-Za-z0-9][A-Za-z0-9._-]{0,99}$'
+            THEN 'outbox_queue_name'
+        WHEN length(NEW.type) NOT BETWEEN 1 AND 200 THEN 'outbox_type_length'
+        WHEN length(NEW.key) NOT BETWEEN 1 AND 200 THEN 'outbox_key_length'
+        WHEN NEW.version < 0 THEN 'outbox_version_not_negative'
+        WHEN NEW.content_type !~ '^[!-~][ -~]{0,199}$' THEN 'outbox_content_type_ascii'
+        WHEN length(NEW.source) NOT BETWEEN 1 AND 200 THEN 'outbox_source_length'
+    END;
+    IF broken IS NULL AND headers IS NOT NULL THEN
+        broken := CASE
+            WHEN NOT (
+                jsonb_typeof(headers) = 'object'
+                AND NOT jsonb_path_exists(headers, 'strict $.* ? (@.type() != "string")', '{}', true)
+                AND NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[a-z][a-z0-9]{0,39}$"))')
+                AND NOT headers ?| ARRAY['id', 'source', 'specversion', 'type', 'subject', 'time', 'datacontenttype',
+                                         'dataschema', 'data', 'database64', 'version', 'batch', 'topic']
+            ) THEN 'outbox_headers_strings'
+            WHEN NOT (jsonb_array_length(jsonb_path_query_array(headers, '$.keyvalue()', '{}', true)) <= 32)
+                THEN 'outbox_headers_number'
+            WHEN NOT (octet_length(headers::text) <= 70000) THEN 'outbox_headers_size'
+        END;
+    END IF;
+    IF broken IS NULL THEN
+        NEW.topic := topic;  -- PostgreSQL would keep an unchanged row in memory until the statement ends
+        RETURN NEW;
+    END IF;
+    RAISE check_violation USING
+        MESSAGE = 'the new row breaks the rule ' || broken || ' of the outbox', CONSTRAINT = broken, TABLE = 'outbox';
 END
 $$
 """,
@@ -1155,7 +1208,7 @@ def upgrade(schema: str) -> None:
 
 def downgrade(schema: str) -> None:
     op.execute(DROP_RECORDERS.replace("{s}", schema))
-    for name in FUNCTIONS:
+    for name in sorted(FUNCTIONS.keys() - {"outbox_rules"}):
         op.execute(f"DROP FUNCTION {schema}.{name}")
     op.execute(f"DROP TABLE {schema}.outbox_recordings")
     op.get_context().script.get_revision("outbox_0016").module.upgrade(schema)

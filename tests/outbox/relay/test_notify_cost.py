@@ -1,4 +1,4 @@
-"""Notifications cost a transaction no memory per event, and do not keep a server's commits in a queue."""
+"""The triggers of the outbox keep no memory per event, and notifications do not keep commits in a queue."""
 
 import secrets
 from concurrent.futures import ThreadPoolExecutor
@@ -211,3 +211,16 @@ def test_relay_that_cannot_read_the_queue_only_polls(harness):
         connection.execute(f"RESET ROLE; REVOKE EXECUTE ON FUNCTION pg_lock_status FROM PUBLIC; SET LOCAL ROLE {role}")
         assert wakeups.prepare_session(connection, "public") is None
         connection.rollback()
+
+
+def test_bulk_insert_keeps_no_memory_per_row(harness):
+    """Each row's version is the memory that the session uses while that row is computed."""
+    harness.db.execute("""
+        CREATE FUNCTION pg_temp.used() RETURNS bigint LANGUAGE plpgsql
+        AS 'BEGIN RETURN (SELECT sum(total_bytes) FROM pg_backend_memory_contexts); END';
+        INSERT INTO outbox (event_id, topic, type, version, data)
+        SELECT gen_random_uuid(), 'a', 'b', CASE WHEN n IN (100, 3000) THEN pg_temp.used() END, repeat('x', 1000)::bytea
+        FROM generate_series(1, 3000) n
+    """)
+    [(growth,)] = harness.db.execute("SELECT max(version) - min(version) FROM outbox")
+    assert growth < 1_000_000
