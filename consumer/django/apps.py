@@ -34,7 +34,7 @@ class OutboxConfig(AppConfig):
             import_module("django.tasks")  # Django checks the task backends only if this has been imported
         pre_migrate.connect(_migrate_tables, sender=self)
         post_migrate.connect(_create_result_tables, sender=self)
-        post_migrate.connect(_report_unrecorded_tables, sender=self)
+        post_migrate.connect(_check_recorded_tables, sender=self)
         connection_created.connect(_extend_flush)
 
 
@@ -90,14 +90,17 @@ def _report_search_path(using: str, branch: schemas.Branch) -> None:
         print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 
 
-def _report_unrecorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:
-    """Warn of a migration that the copies of a recorded table cannot follow. ``flush`` sends no plan."""
+def _check_recorded_tables(using: str, plan: Sequence[object] | None = None, **_: Any) -> None:
+    """Adapt the recorded tables' triggers, and warn of what their copies cannot follow. ``flush`` sends no plan."""
     if plan is None or using != configuration.database() or connections[using].vendor != "postgresql":
         return
     from outbox.diagnostics.judge.tables import table_problems
-    from outbox.store.recorded_tables import recorded_tables
+    from outbox.store.recorded_tables import recorded_tables, renew_recorders
 
-    tables = recorded_tables(connections[using], configuration.schema("OUTBOX_SCHEMA"))
+    schema = configuration.schema("OUTBOX_SCHEMA")
+    tables = recorded_tables(connections[using], schema)
+    if plan and tables:
+        renew_recorders(connections[using], schema)
     for finding in table_problems(tables, read_topics=()):
         print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 

@@ -172,6 +172,7 @@ $$
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
     LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
     LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
+        CASE WHEN NOT entry ? 'field' THEN refobjsubid END,
         (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
 $$
 """,
@@ -367,7 +368,7 @@ BEGIN
             definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
     END LOOP;
     EXECUTE format('SELECT {s}._outbox_write_recorder(NULL::%s, $1, $2, $3)', p_table)
-    USING p_table, definition, '{}'::oid[];
+    USING p_table, definition, ARRAY[pg_relation_filenode(p_table)];
     -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
     FOR grantee IN
         SELECT 'PUBLIC'
@@ -499,12 +500,16 @@ BEGIN
         SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
         FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (listed, place)
     LOOP
-        name := {s}._outbox_column_name(p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place);
+        name := {s}._outbox_column_name(
+            p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place, entry.field IS NULL);
         IF name IS NULL AND entry.field IS NULL THEN
             RETURN;
         END IF;
         CONTINUE WHEN name IS NULL;
-        EXECUTE format('SELECT * FROM {s}._outbox_type_form(pg_typeof(($1).%I))', name) INTO form USING p_row;
+        -- COALESCE resolves a domain to its base type.
+        EXECUTE format(
+            'SELECT * FROM {s}._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))', name)
+        INTO form USING p_row;
         value := format('to_json(r.%I%s)', name, form.json_casts);
         columns := columns || name;
         IF entry.field IS NULL THEN
@@ -533,16 +538,19 @@ END
 $$
 """,
     "_outbox_column_name": r"""
-(p_table regclass, p_listed text, p_marker text)
+(p_table regclass, p_listed text, p_marker text, p_is_key boolean)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    expression text;
+    expression text := (pg_get_statisticsobjdef_expressions({s}._outbox_find_marker(p_marker)))[1];
+    marked text := (parse_ident(ltrim(expression, '('), strict => false))[1];
 BEGIN
+    IF marked = p_listed OR p_is_key AND marked IS NOT NULL THEN
+        RETURN marked;
+    END IF;
     PERFORM has_column_privilege(p_table, p_listed, 'SELECT');  -- fails if there is no such column
     RETURN p_listed;
 EXCEPTION WHEN undefined_column THEN
-    expression := (pg_get_statisticsobjdef_expressions({s}._outbox_find_marker(p_marker)))[1];
-    RETURN (parse_ident(ltrim(expression, '('), strict => false))[1];
+    RETURN marked;
 END
 $$
 """,
@@ -557,14 +565,14 @@ $$
 """,
     "_outbox_type_form": r"""
 (
-    p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
+    p_type regtype, p_base regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
 ) LANGUAGE plpgsql STABLE AS $$
 DECLARE
     base pg_type;
     brackets text := '';
 BEGIN
-    is_plain := p_type = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
-    SELECT * INTO base FROM pg_type WHERE oid = p_type;
+    is_plain := p_base = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
+    SELECT * INTO base FROM pg_type WHERE oid = p_base;
     WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
         IF base.typtype = 'd' THEN
             SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
@@ -642,14 +650,10 @@ $$
 """,
     "_outbox_steps": r"""
 (p_row anyelement, p_table regclass, p_definition jsonb, p_row_source text,
-    OUT choices jsonb, OUT statements jsonb, OUT can_cache boolean
+    OUT choices jsonb, OUT statements jsonb, OUT columns text[], OUT can_look_up boolean
 ) LANGUAGE plpgsql AS $$
 DECLARE
     sql record := {s}._outbox_expressions(p_row, p_table, p_definition);
-    can_look_up boolean := {s}._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
-        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
-            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
-            FROM unnest(conkey) AS attnum));
     lookup text := format('SELECT %s FROM %s r WHERE %s', sql.payload, p_table, sql.same_key);
     state text := format('(%s LIMIT 1)', lookup);
     -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
@@ -669,7 +673,11 @@ BEGIN
     IF sql.key IS NULL THEN
         RETURN;
     END IF;
-    can_cache := can_look_up AND {s}._outbox_can_insert();
+    columns := sql.columns;
+    can_look_up := {s}._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
+        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
+            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
+            FROM unnest(conkey) AS attnum));
     IF NOT can_look_up THEN
         own_payload := sql.payload;
         state := 'payload';
@@ -683,8 +691,9 @@ BEGIN
                AS keys_differ
     INTO lists
     FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place), LATERAL (
-        SELECT place <= cardinality(sql.key_columns) AS is_key, format('old.%I', name) AS before,
-               format('new.%I', name) AS after, 'record_image_ne(ROW(%s), ROW(%s))' AS image) parts
+        SELECT place <= cardinality(sql.key_columns) AS is_key, 'old.' || quoted AS before, 'new.' || quoted AS after,
+               'record_image_ne(ROW(%s), ROW(%s))' AS image
+        FROM concat('"', replace(name, '"', '""'), '"') AS quoted) parts  -- %I leaves PL/pgSQL's keywords unquoted
     GROUP BY image;
     old_rows := format('SELECT %s AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, lists.numbered);
     new_rows := format('%s AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, lists.numbered);
@@ -709,7 +718,7 @@ BEGIN
     choices := jsonb_build_object(
         'STATEMENT INSERT', $choice$'new rows' FROM new_rows LIMIT 1$choice$,
         'STATEMENT DELETE', $choice$'old rows' FROM old_rows LIMIT 1$choice$,
-        -- Two rows differ in their keys, so this ends at once. One row that keeps its key needs no join.
+        -- This cross join ends at once, because two rows differ in their keys. One row with the same key is simpler.
         'STATEMENT UPDATE', format($choice$
                 CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
                 FROM old_rows old, new_rows new WHERE %s LIMIT 1$choice$, lists.keys_differ, lists.rows_differ),
@@ -722,18 +731,25 @@ END
 $$
 """,
     "_outbox_signature": r"""
-(p_table regclass) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
+(p_table regclass, p_names text[]) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     columns text;
 BEGIN
-    EXECUTE format(
-        'SELECT concat(to_json(r.*), record_send(r.*)) '
-        'FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r', p_table)
-    INTO columns;
+    EXECUTE format($columns$
+        SELECT string_agg(concat(place, name, substr(encoded, 8 * place::integer - 3, 4)), ',' ORDER BY place)
+        FROM (SELECT to_json(r.*) AS names, record_send(r.*) AS encoded
+              FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r) nulls,
+             json_object_keys(names) WITH ORDINALITY AS columns (name, place)
+        WHERE name = ANY ($1)
+    $columns$, p_table)
+    INTO columns USING p_names;
     RETURN hashtextextended(concat(
         columns,
         {s}._outbox_can_insert(),
-        (SELECT conkey FROM pg_constraint WHERE conrelid = p_table AND contype = 'p'),
+        -- OIDs from 16384 are those of types that a user can rename or move.
+        ARRAY(SELECT concat(attnum, CASE WHEN atttypid >= 16384 THEN {s}._outbox_type_form(atttypid, atttypid) END)
+              FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+              WHERE conrelid = p_table AND contype = 'p' ORDER BY attnum),
         ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
 END
 $$
@@ -745,14 +761,16 @@ DECLARE
     row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
         'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid) ';
     steps record := {s}._outbox_steps(p_row, p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid'));
+    names text[];
     signature bigint;
     cached text;
 BEGIN
-    IF steps.can_cache THEN
-        EXECUTE 'SELECT {s}._outbox_signature($1)' INTO signature USING p_table;
+    IF steps.can_look_up AND {s}._outbox_can_insert() THEN
+        names := steps.columns || ARRAY(SELECT jsonb_array_elements(p_definition -> 'columns') ->> 'name');
+        EXECUTE 'SELECT {s}._outbox_signature($1, $2)' INTO signature USING p_table, names;
         cached := format($cached$
     IF root::text = %1$L AND {s}._outbox_can_read(root, %3$L) THEN
-        IF {s}._outbox_signature(%1$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
+        IF {s}._outbox_signature(%1$L, %7$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
             CASE TG_LEVEL || ' ' || TG_OP%4$s
             END CASE;
             CASE choice%5$s
@@ -762,6 +780,7 @@ BEGIN
             IF pg_relation_filenode(TG_RELID) = ANY (%6$L) THEN
                 RETURN NULL;
             END IF;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
         END IF;
     END IF;$cached$,
             p_table,
@@ -772,7 +791,8 @@ BEGIN
             (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), ''
                                ORDER BY key <> 'new rows', key DESC)
              FROM jsonb_each_text(steps.statements)),
-            p_files);
+            p_files,
+            names);
     END IF;
     EXECUTE format($function$
         CREATE OR REPLACE FUNCTION {s}.%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -784,7 +804,8 @@ BEGIN
 #variable_conflict use_column
 DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
-    choice text;
+    choice text;  -- not NULL once an event is recorded
+    inserted bigint;
 BEGIN
     IF NOT starts_with(current_setting('transaction_isolation'), 'read') THEN
         IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' THEN
@@ -797,6 +818,7 @@ BEGIN
     BEGIN
         IF choice IS NULL THEN
             IF NOT {s}._outbox_is_marked(root, definition) THEN
+                PERFORM {s}._outbox_note_gap(definition) WHERE {s}._outbox_is_marked(TG_RELID, definition);
                 RETURN NULL;
             END IF;
             IF TG_OP = 'TRUNCATE' THEN
@@ -804,21 +826,23 @@ BEGIN
                 RETURN NULL;
             END IF;
             steps := {s}._outbox_steps(NEW, root, definition, %3$L);
-            IF steps.choices IS NULL THEN
-                RETURN NULL;
+            IF steps.choices IS NOT NULL THEN
+                EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+                    steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
+                INTO choice USING OLD, NEW;
             END IF;
-            EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
-                steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
-            INTO choice USING OLD, NEW;
             IF choice IS NOT NULL THEN
                 EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
+                GET DIAGNOSTICS inserted = ROW_COUNT;
             END IF;
-            IF NOT steps.can_cache THEN
+            IF steps.can_look_up IS NOT TRUE THEN
+                PERFORM {s}._outbox_note_gap(definition) WHERE choice IS NOT NULL OR steps.choices IS NULL;
                 RETURN NULL;
             END IF;
         END IF;
-        PERFORM {s}._outbox_renew(NEW, root, definition,
-            CASE WHEN choice IS NOT NULL THEN TG_RELID END, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
+        PERFORM {s}._outbox_renew(NEW, root, definition, CASE WHEN choice IS NOT NULL THEN TG_RELID END,
+            CASE TG_OP WHEN 'INSERT' THEN inserted END, NEW.ctid)
+        WHERE {s}._outbox_can_insert();
     END;
     RETURN NULL;
 END
@@ -841,26 +865,20 @@ $$
 """,
     "_outbox_renew": r"""
 (
-    p_row anyelement, p_table regclass, p_definition jsonb, p_written regclass, p_location tid
-) RETURNS void LANGUAGE plpgsql AS $$
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    p_written regclass DEFAULT NULL, p_inserted bigint DEFAULT NULL, p_location tid DEFAULT NULL
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
 DECLARE
     topic text := p_definition ->> 'topic';
-    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
     names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
+    had_rows boolean := true;
     files oid[];
 BEGIN
     IF NOT {s}._outbox_try_lock(topic) THEN
         RETURN;
     END IF;
-    -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would conflict
-    -- with other inserts, so the location alone decides.
-    IF p_written <> p_table AND p_location IS NOT NULL AND has_table_privilege(p_written, 'SELECT')
-        AND current_setting('transaction_isolation') <> 'serializable'
-    THEN
-        EXECUTE format(
-            'SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))',
-            p_written)
-        INTO had_rows USING p_location;
+    IF p_inserted IS NOT NULL THEN
+        had_rows := {s}._outbox_had_rows(p_written, p_inserted, p_location);
     END IF;
     IF {s}._outbox_can_note() THEN
         files := {s}._outbox_observe(topic, array_remove(ARRAY[p_written], NULL), p_written, had_rows);
@@ -870,6 +888,38 @@ BEGIN
     PERFORM {s}._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names), files);
 EXCEPTION WHEN OTHERS THEN
     RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
+END
+$$
+""",
+    "_outbox_renew_visible": r"""
+() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+BEGIN
+    FOR recording IN
+        SELECT * FROM {s}._outbox_definitions() WHERE pg_table_is_visible(relation) AND pg_has_role(owner, 'USAGE')
+    LOOP
+        EXECUTE format('SELECT {s}._outbox_renew(NULL::%s, $1, $2)', recording.relation)
+        USING recording.relation, recording.definition;
+    END LOOP;
+END
+$$
+""",
+    "_outbox_had_rows": r"""
+(p_part regclass, p_inserted bigint, p_location tid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    -- A row trigger fires first for the first row.
+    others text := CASE WHEN p_location IS NULL THEN 'OFFSET $1'
+        ELSE format('WHERE ctid < $2 OR xmin <> (SELECT xmin FROM %s WHERE ctid = $2)', p_part) END;
+    has_others boolean;
+BEGIN
+    -- At SERIALIZABLE, a scan would conflict with other inserts. An empty part's first row has the first location.
+    IF current_setting('transaction_isolation') = 'serializable' OR NOT has_table_privilege(p_part, 'SELECT') THEN
+        RETURN p_location IS DISTINCT FROM '(0,1)';
+    END IF;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s %s)', p_part, others) INTO has_others USING p_inserted, p_location;
+    RETURN has_others;
 END
 $$
 """,
@@ -887,6 +937,7 @@ DECLARE
             WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
 BEGIN
     IF key IS NULL THEN
+        PERFORM {s}._outbox_note_gap(p_definition);
         RETURN;
     END IF;
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
@@ -905,7 +956,9 @@ BEGIN
             p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
     END LOOP;
     IF {s}._outbox_can_note() AND {s}._outbox_try_lock(p_definition ->> 'topic') THEN
-        PERFORM {s}._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => parts);
+        -- A partition keeps a file that this transaction has created, so its next write would not be observed.
+        PERFORM {s}._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => ARRAY(
+            SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
     END IF;
 END
 $$
@@ -928,17 +981,10 @@ $$
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     recording record;
-    busy oid[];
 BEGIN
     SELECT * INTO recording FROM {s}._outbox_definitions(p_topic);
     IF recording.relation IS NULL THEN
         RETURN NULL;
-    END IF;
-    IF recording.relation IN (SELECT partrelid FROM pg_partitioned_table) THEN
-        busy := ARRAY(
-            SELECT relation FROM pg_locks
-            WHERE locktype = 'relation' AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
-                AND pid IS DISTINCT FROM pg_backend_pid());
     END IF;
     RETURN jsonb_build_object(
         'table', recording.relation::oid,
@@ -948,14 +994,14 @@ BEGIN
             SELECT jsonb_agg(c ORDER BY place)
             FROM {s}._outbox_columns(recording.relation, recording.definition) c),
         'parts', (
-            SELECT coalesce(jsonb_agg({s}._outbox_part(member, member = recording.relation, busy)), '[]')
+            SELECT coalesce(jsonb_agg({s}._outbox_part(member, member = recording.relation)), '[]')
             FROM {s}._outbox_members(recording.relation) AS member
             JOIN pg_class c ON c.oid = member AND relkind = 'r'));
 END
 $$
 """,
     "_outbox_part": r"""
-(p_part oid, p_is_root boolean, p_busy oid[]) RETURNS jsonb LANGUAGE sql AS $$
+(p_part oid, p_is_root boolean) RETURNS jsonb LANGUAGE sql AS $$
     SELECT jsonb_build_object('relation', oid, 'file', relfilenode) || CASE
         WHEN p_is_root THEN '{"name": "", "link": 0}'
         ELSE jsonb_build_object(
@@ -967,8 +1013,7 @@ $$
                 WHERE attrelid = p_part AND own.attinhcount > 0 AND system.attname = 'ctid'
                     AND own.xmin = system.xmin AND own.cmin = system.cmin),
             'is_guarded', EXISTS (
-                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'),
-            'has_pages', CASE WHEN p_part <> ALL (p_busy) THEN pg_relation_size(p_part) > 0 END)
+                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'))
     END
     FROM pg_class WHERE oid = p_part
 $$
@@ -985,40 +1030,69 @@ RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
     USING (id)
 $$
 """,
+    "_outbox_may_have_rows": r"""
+(p_part jsonb, p_written oid, p_had_rows boolean)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    part oid := p_part ->> 'relation';
+BEGIN
+    IF part = p_written THEN
+        RETURN p_had_rows;
+    END IF;
+    PERFORM FROM pg_locks
+    WHERE relation = part AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+        AND pid IS DISTINCT FROM pg_backend_pid();
+    RETURN CASE WHEN NOT FOUND THEN pg_relation_size(part) > 0 END;
+END
+$$
+""",
     "_outbox_staleness": r"""
 (p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
-RETURNS text LANGUAGE sql IMMUTABLE AS $$
-    WITH parts AS (
-        SELECT earlier, part, coalesce(part, earlier) ->> 'name' AS name,
-               -- A restored table's file has the table's number.
-               part -> 'file' <> earlier -> 'file'
-                   AND (p_known -> 'catalog' = p_shape -> 'catalog' OR part -> 'file' <> part -> 'relation')
-                   AS is_rewritten,
-               -- The same statement can have put the first rows into other parts.
-               CASE WHEN (part ->> 'relation')::oid = p_written THEN p_had_rows
-                    WHEN p_written IS NULL OR earlier IS NOT NULL THEN (part ->> 'has_pages')::boolean END AS had_rows
-        FROM {s}._outbox_pair_parts(p_known, p_shape)
-    )
-    SELECT format('its partition %I was detached or dropped', name) FROM parts WHERE part IS NULL
-    UNION ALL
-    SELECT format('its partition %I was attached with rows', name) FROM parts
-    WHERE earlier IS NULL AND part -> 'is_attached' = 'true' AND had_rows
-    UNION ALL
-    SELECT format('its partition %I was emptied, and has no TRUNCATE trigger', name) FROM parts
-    WHERE part -> 'is_guarded' = 'false' AND is_rewritten AND NOT had_rows
-    UNION ALL
-    SELECT format('its column %I was converted or replaced', now.name)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    is_same_catalog boolean := p_known -> 'catalog' = p_shape -> 'catalog';
+    pair record;
+    is_rewritten boolean;
+    is_any_rewritten boolean := false;
+    converted text;
+BEGIN
+    FOR pair IN SELECT * FROM {s}._outbox_pair_parts(p_known, p_shape) LOOP
+        -- A restored table's file has the table's number.
+        is_rewritten := pair.part -> 'file' <> pair.earlier -> 'file'
+            AND (is_same_catalog OR pair.part -> 'file' <> pair.part -> 'relation');
+        is_any_rewritten := is_any_rewritten OR is_rewritten;
+        IF pair.part IS NULL THEN
+            RETURN format('its partition %I was detached or dropped', pair.earlier ->> 'name');
+        END IF;
+        -- The current write can have put the first rows into other partitions too.
+        IF pair.earlier IS NULL AND pair.part -> 'is_attached' = 'true'
+            AND (p_written IS NULL OR p_written = (pair.part ->> 'relation')::oid)
+            AND {s}._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was attached with rows', pair.part ->> 'name');
+        END IF;
+        IF (is_rewritten AND pair.part -> 'is_guarded' = 'false') IS TRUE
+            AND NOT {s}._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was emptied, and has no TRUNCATE trigger', pair.part ->> 'name');
+        END IF;
+    END LOOP;
+    SELECT now.name INTO converted
     FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
     JOIN jsonb_to_recordset(p_shape -> 'columns')
-        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place),
-    LATERAL (SELECT bool_or(is_rewritten) AS is_rewritten FROM parts) whole
-    WHERE now.name IS NOT NULL AND p_known -> 'parts' <> '[]' AND CASE
-        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN
-            now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_rewritten
+        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place)
+    WHERE now.name IS NOT NULL AND CASE
+        WHEN NOT is_same_catalog THEN now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_any_rewritten
         WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
-        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_rewritten)
-    END
-    LIMIT 1
+        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_any_rewritten)
+    END;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    PERFORM FROM {s}._outbox_pair_parts(p_known, p_shape)
+    WHERE earlier IS NOT NULL AND {s}._outbox_may_have_rows(part, p_written, p_had_rows) IS NOT FALSE LIMIT 1;
+    RETURN CASE WHEN FOUND THEN format('its column %I was converted or replaced', converted) END;
+END
 $$
 """,
     "_outbox_observe": r"""
@@ -1045,12 +1119,26 @@ BEGIN
     END IF;
     SELECT coalesce(jsonb_agg(part), '[]') INTO parts
     FROM {s}._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
-    WHERE part IS NOT NULL AND (earlier IS NOT NULL OR member = ANY (filled)) AND member <> ALL (p_emptied);
+    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (filled)) AND member <> ALL (p_emptied)
+        AND part IS NOT NULL;
     INSERT INTO {s}.outbox_recordings AS r (topic, name, shape)
     VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))
     ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape,
         stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
-    RETURN ARRAY(SELECT file FROM jsonb_to_recordset(parts) AS (file oid));
+    RETURN ARRAY(SELECT pg_relation_filenode((part ->> 'relation')::oid) FROM jsonb_array_elements(parts) AS part);
+END
+$$
+""",
+    "_outbox_note_gap": r"""
+(p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF {s}._outbox_can_note() AND {s}._outbox_try_lock(p_definition ->> 'topic') THEN
+        UPDATE {s}.outbox_recordings
+        SET stale = 'it was written while its recording had a fault', is_repairing = false
+        WHERE topic = p_definition ->> 'topic' AND (stale IS NULL OR is_repairing);
+    END IF;
+EXCEPTION WHEN serialization_failure THEN
+    RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
 END
 $$
 """,
@@ -1066,7 +1154,8 @@ $$
 (p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     IF {s}._outbox_can_note() THEN
-        PERFORM {s}._outbox_observe(p_topic);
+        PERFORM {s}._outbox_observe(
+            p_topic, p_emptied => ARRAY(SELECT p_table WHERE pg_relation_size(p_table) = 0));
         UPDATE {s}.outbox_recordings
         SET stopped = CASE WHEN {s}._outbox_fault(p_topic) IS NULL THEN {s}._outbox_activity(p_table) END
         WHERE topic = p_topic;

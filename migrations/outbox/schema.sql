@@ -306,16 +306,18 @@ COMMENT ON VIEW outbox_events IS 'Outbox events with payloads as JSON, or NULL i
 --     names         the names that the table has had, oldest first
 --     marker        the prefix of the markers' names
 -- * Markers, which are empty statistics objects. Number 0 marks the table, and number N its Nth entry in columns. A
---   marker follows a rename, is rebuilt by a change of type, is dropped with what it marks, and is not cloned.
+--   marker follows a rename, is rebuilt by a change of type, and is dropped with what it marks. A clone's
+--   markers have other names.
 -- * The triggers; see _outbox_add_triggers.
 --
--- An entry in columns stands for the column with that name, or else for the marked column.
+-- A field is the column with the listed name, or else the marked column. For the key, the marked column comes first.
 
 CREATE FUNCTION _outbox_recorder_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
 $$;
 
--- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped.
+-- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped. The definition is
+-- the last quoted text in the body, because a column's name before it can contain the quote.
 CREATE FUNCTION _outbox_definitions(p_topic text DEFAULT NULL)
 RETURNS TABLE (recorder regproc, owner regrole, definition jsonb, relation regclass, marker oid)
 LANGUAGE sql STABLE AS $$
@@ -346,6 +348,7 @@ CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb) RETURNS TA
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
     LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
     LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
+        CASE WHEN NOT entry ? 'field' THEN refobjsubid END,
         (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
 $$;
 
@@ -549,7 +552,7 @@ BEGIN
             definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
     END LOOP;
     EXECUTE format('SELECT "public"._outbox_write_recorder(NULL::%s, $1, $2, $3)', p_table)
-    USING p_table, definition, '{}'::oid[];
+    USING p_table, definition, ARRAY[pg_relation_filenode(p_table)];
     -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
     FOR grantee IN
         SELECT 'PUBLIC'
@@ -674,9 +677,10 @@ $$;
 -- Invariant: a row's state is read, and its version is taken, while the row is locked. The highest version of a key
 -- therefore has its newest state.
 --
--- A transaction's snapshot can be older than the table's last migration. These functions therefore take names and types
--- from PostgreSQL's catalog cache, which is current, and not from queries of the catalog. p_row is a value of the
--- table's row type, which can be NULL.
+-- A transaction's snapshot can be older than the table's last migration. These functions therefore take the columns'
+-- names and types from PostgreSQL's catalog cache, which is current, and not from pg_attribute.
+--
+-- p_row is a value of the table's row type, which can be NULL.
 
 -- Returns SQL for today's columns of a row r. The key is NULL if one of its columns was dropped.
 --
@@ -699,12 +703,16 @@ BEGIN
         SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
         FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (listed, place)
     LOOP
-        name := "public"._outbox_column_name(p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place);
+        name := "public"._outbox_column_name(
+            p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place, entry.field IS NULL);
         IF name IS NULL AND entry.field IS NULL THEN
             RETURN;
         END IF;
         CONTINUE WHEN name IS NULL;
-        EXECUTE format('SELECT * FROM "public"._outbox_type_form(pg_typeof(($1).%I))', name) INTO form USING p_row;
+        -- COALESCE resolves a domain to its base type.
+        EXECUTE format(
+            'SELECT * FROM "public"._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))', name)
+        INTO form USING p_row;
         value := format('to_json(r.%I%s)', name, form.json_casts);
         columns := columns || name;
         IF entry.field IS NULL THEN
@@ -733,16 +741,19 @@ END
 $$;
 
 -- Returns the name of an entry's column, or NULL if it was dropped.
-CREATE FUNCTION _outbox_column_name(p_table regclass, p_listed text, p_marker text)
+CREATE FUNCTION _outbox_column_name(p_table regclass, p_listed text, p_marker text, p_is_key boolean)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    expression text;
+    expression text := (pg_get_statisticsobjdef_expressions("public"._outbox_find_marker(p_marker)))[1];
+    marked text := (parse_ident(ltrim(expression, '('), strict => false))[1];
 BEGIN
+    IF marked = p_listed OR p_is_key AND marked IS NOT NULL THEN
+        RETURN marked;
+    END IF;
     PERFORM has_column_privilege(p_table, p_listed, 'SELECT');  -- fails if there is no such column
     RETURN p_listed;
 EXCEPTION WHEN undefined_column THEN
-    expression := (pg_get_statisticsobjdef_expressions("public"._outbox_find_marker(p_marker)))[1];
-    RETURN (parse_ident(ltrim(expression, '('), strict => false))[1];
+    RETURN marked;
 END
 $$;
 
@@ -757,14 +768,14 @@ $$;
 -- Returns the SQL that encodes and compares a type's values. An extension may keep its operator in its own schema, and
 -- a domain over an enum has none. Each value of a plain type has one text, which is also that of its JSON.
 CREATE FUNCTION _outbox_type_form(
-    p_type regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
+    p_type regtype, p_base regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
 ) LANGUAGE plpgsql STABLE AS $$
 DECLARE
     base pg_type;
     brackets text := '';
 BEGIN
-    is_plain := p_type = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
-    SELECT * INTO base FROM pg_type WHERE oid = p_type;
+    is_plain := p_base = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
+    SELECT * INTO base FROM pg_type WHERE oid = p_base;
     WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
         IF base.typtype = 'd' THEN
             SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
@@ -818,7 +829,8 @@ END
 $$;
 
 -- Returns a statement that records an event for each row of p_rows, all with one version. The rows have distinct keys.
--- p_payload is NULL for a deletion. No copy can have an invalid key, so its deletion is omitted.
+-- p_payload is NULL for a deletion. No copy can have an invalid key, so its deletion is omitted. So is a row whose key
+-- is NULL, which a former key allows.
 CREATE FUNCTION _outbox_insert_events(p_table regclass, p_definition jsonb, p_rows text, p_payload text)
 RETURNS text LANGUAGE sql STABLE AS $$
     SELECT format(
@@ -845,19 +857,16 @@ $$;
 --
 -- choices      for each level and operation of a trigger, a query without SELECT for the name of a statement, or NULL
 -- statements   the statements by name. For a row trigger, p_row_source defines old_rows and new_rows.
--- can_cache    whether the statements name the table, so that each change of the table discards their plans
+-- columns      the columns that they read
+-- can_look_up  whether they read the table. Only then does each change of the table discard their plans.
 --
 -- A changed row is read again, because other triggers may have changed it since. The trigger's own row serves if the
 -- role cannot read the table, or if the key has lost its index.
 CREATE FUNCTION _outbox_steps(p_row anyelement, p_table regclass, p_definition jsonb, p_row_source text,
-    OUT choices jsonb, OUT statements jsonb, OUT can_cache boolean
+    OUT choices jsonb, OUT statements jsonb, OUT columns text[], OUT can_look_up boolean
 ) LANGUAGE plpgsql AS $$
 DECLARE
     sql record := "public"._outbox_expressions(p_row, p_table, p_definition);
-    can_look_up boolean := "public"._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
-        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
-            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
-            FROM unnest(conkey) AS attnum));
     lookup text := format('SELECT %s FROM %s r WHERE %s', sql.payload, p_table, sql.same_key);
     state text := format('(%s LIMIT 1)', lookup);
     -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
@@ -877,7 +886,11 @@ BEGIN
     IF sql.key IS NULL THEN
         RETURN;
     END IF;
-    can_cache := can_look_up AND "public"._outbox_can_insert();
+    columns := sql.columns;
+    can_look_up := "public"._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
+        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
+            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
+            FROM unnest(conkey) AS attnum));
     IF NOT can_look_up THEN
         own_payload := sql.payload;
         state := 'payload';
@@ -891,8 +904,9 @@ BEGIN
                AS keys_differ
     INTO lists
     FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place), LATERAL (
-        SELECT place <= cardinality(sql.key_columns) AS is_key, format('old.%I', name) AS before,
-               format('new.%I', name) AS after, 'record_image_ne(ROW(%s), ROW(%s))' AS image) parts
+        SELECT place <= cardinality(sql.key_columns) AS is_key, 'old.' || quoted AS before, 'new.' || quoted AS after,
+               'record_image_ne(ROW(%s), ROW(%s))' AS image
+        FROM concat('"', replace(name, '"', '""'), '"') AS quoted) parts  -- %I leaves PL/pgSQL's keywords unquoted
     GROUP BY image;
     old_rows := format('SELECT %s AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, lists.numbered);
     new_rows := format('%s AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, lists.numbered);
@@ -917,7 +931,7 @@ BEGIN
     choices := jsonb_build_object(
         'STATEMENT INSERT', $choice$'new rows' FROM new_rows LIMIT 1$choice$,
         'STATEMENT DELETE', $choice$'old rows' FROM old_rows LIMIT 1$choice$,
-        -- Two rows differ in their keys, so this ends at once. One row that keeps its key needs no join.
+        -- This cross join ends at once, because two rows differ in their keys. One row with the same key is simpler.
         'STATEMENT UPDATE', format($choice$
                 CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
                 FROM old_rows old, new_rows new WHERE %s LIMIT 1$choice$, lists.keys_differ, lists.rows_differ),
@@ -929,23 +943,31 @@ BEGIN
 END
 $$;
 
--- Returns a hash of all that a recorder's steps and the stored shape depend on. A row of NULLs gives the names and
--- types of all columns.
+-- Returns a hash of what a recorder's steps and the stored shape depend on: the places and types of the columns with
+-- these names, the primary key and its operators, and the markers. A row of NULLs lists the columns. Its binary form has
+-- a header of 4 bytes, and then 8 for each column, which begin with the type.
 --
 -- IMMUTABLE lets a recorder evaluate this only when it makes a plan. That is safe because its argument is a regclass
 -- constant: PostgreSQL discards such a plan at each change of the table.
-CREATE FUNCTION _outbox_signature(p_table regclass) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
+CREATE FUNCTION _outbox_signature(p_table regclass, p_names text[]) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     columns text;
 BEGIN
-    EXECUTE format(
-        'SELECT concat(to_json(r.*), record_send(r.*)) '
-        'FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r', p_table)
-    INTO columns;
+    EXECUTE format($columns$
+        SELECT string_agg(concat(place, name, substr(encoded, 8 * place::integer - 3, 4)), ',' ORDER BY place)
+        FROM (SELECT to_json(r.*) AS names, record_send(r.*) AS encoded
+              FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r) nulls,
+             json_object_keys(names) WITH ORDINALITY AS columns (name, place)
+        WHERE name = ANY ($1)
+    $columns$, p_table)
+    INTO columns USING p_names;
     RETURN hashtextextended(concat(
         columns,
         "public"._outbox_can_insert(),
-        (SELECT conkey FROM pg_constraint WHERE conrelid = p_table AND contype = 'p'),
+        -- OIDs from 16384 are those of types that a user can rename or move.
+        ARRAY(SELECT concat(attnum, CASE WHEN atttypid >= 16384 THEN "public"._outbox_type_form(atttypid, atttypid) END)
+              FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+              WHERE conrelid = p_table AND contype = 'p' ORDER BY attnum),
         ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
 END
 $$;
@@ -964,14 +986,16 @@ DECLARE
     row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
         'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid) ';
     steps record := "public"._outbox_steps(p_row, p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid'));
+    names text[];
     signature bigint;
     cached text;
 BEGIN
-    IF steps.can_cache THEN
-        EXECUTE 'SELECT "public"._outbox_signature($1)' INTO signature USING p_table;
+    IF steps.can_look_up AND "public"._outbox_can_insert() THEN
+        names := steps.columns || ARRAY(SELECT jsonb_array_elements(p_definition -> 'columns') ->> 'name');
+        EXECUTE 'SELECT "public"._outbox_signature($1, $2)' INTO signature USING p_table, names;
         cached := format($cached$
     IF root::text = %1$L AND "public"._outbox_can_read(root, %3$L) THEN
-        IF "public"._outbox_signature(%1$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
+        IF "public"._outbox_signature(%1$L, %7$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
             CASE TG_LEVEL || ' ' || TG_OP%4$s
             END CASE;
             CASE choice%5$s
@@ -981,6 +1005,7 @@ BEGIN
             IF pg_relation_filenode(TG_RELID) = ANY (%6$L) THEN
                 RETURN NULL;
             END IF;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
         END IF;
     END IF;$cached$,
             p_table,
@@ -991,7 +1016,8 @@ BEGIN
             (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), ''
                                ORDER BY key <> 'new rows', key DESC)
              FROM jsonb_each_text(steps.statements)),
-            p_files);
+            p_files,
+            names);
     END IF;
     EXECUTE format($function$
         CREATE OR REPLACE FUNCTION "public".%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
@@ -1003,7 +1029,8 @@ BEGIN
 #variable_conflict use_column
 DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
-    choice text;
+    choice text;  -- not NULL once an event is recorded
+    inserted bigint;
 BEGIN
     IF NOT starts_with(current_setting('transaction_isolation'), 'read') THEN
         IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' THEN
@@ -1016,6 +1043,7 @@ BEGIN
     BEGIN
         IF choice IS NULL THEN
             IF NOT "public"._outbox_is_marked(root, definition) THEN
+                PERFORM "public"._outbox_note_gap(definition) WHERE "public"._outbox_is_marked(TG_RELID, definition);
                 RETURN NULL;
             END IF;
             IF TG_OP = 'TRUNCATE' THEN
@@ -1023,21 +1051,23 @@ BEGIN
                 RETURN NULL;
             END IF;
             steps := "public"._outbox_steps(NEW, root, definition, %3$L);
-            IF steps.choices IS NULL THEN
-                RETURN NULL;
+            IF steps.choices IS NOT NULL THEN
+                EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+                    steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
+                INTO choice USING OLD, NEW;
             END IF;
-            EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
-                steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
-            INTO choice USING OLD, NEW;
             IF choice IS NOT NULL THEN
                 EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
+                GET DIAGNOSTICS inserted = ROW_COUNT;
             END IF;
-            IF NOT steps.can_cache THEN
+            IF steps.can_look_up IS NOT TRUE THEN
+                PERFORM "public"._outbox_note_gap(definition) WHERE choice IS NOT NULL OR steps.choices IS NULL;
                 RETURN NULL;
             END IF;
         END IF;
-        PERFORM "public"._outbox_renew(NEW, root, definition,
-            CASE WHEN choice IS NOT NULL THEN TG_RELID END, CASE TG_OP WHEN 'INSERT' THEN NEW.ctid END);
+        PERFORM "public"._outbox_renew(NEW, root, definition, CASE WHEN choice IS NOT NULL THEN TG_RELID END,
+            CASE TG_OP WHEN 'INSERT' THEN inserted END, NEW.ctid)
+        WHERE "public"._outbox_can_insert();
     END;
     RETURN NULL;
 END
@@ -1060,30 +1090,25 @@ CREATE FUNCTION _outbox_try_lock(p_topic text) RETURNS boolean LANGUAGE sql AS $
 $$;
 
 -- Replaces a recorder and observes its table, at the first write after a change of the table, and at the first write to
--- each file. That only saves time and informs a report, so it must not fail the write.
+-- a new file. That only saves time and informs a report, so it gives way to other transactions and fails no write.
 --
--- p_written is the part whose rows the write has changed, if any, and p_location is the ctid of an inserted row.
+-- p_written is the part whose rows the write has changed, if any. For an INSERT, p_inserted is the number of rows, and
+-- p_location is the ctid of a row trigger's row.
 CREATE FUNCTION _outbox_renew(
-    p_row anyelement, p_table regclass, p_definition jsonb, p_written regclass, p_location tid
-) RETURNS void LANGUAGE plpgsql AS $$
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    p_written regclass DEFAULT NULL, p_inserted bigint DEFAULT NULL, p_location tid DEFAULT NULL
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
 DECLARE
     topic text := p_definition ->> 'topic';
-    had_rows boolean := p_location IS DISTINCT FROM '(0,1)';
     names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
+    had_rows boolean := true;
     files oid[];
 BEGIN
     IF NOT "public"._outbox_try_lock(topic) THEN
         RETURN;
     END IF;
-    -- The statement has inserted all its rows by now, beginning with this one. At SERIALIZABLE, a scan would conflict
-    -- with other inserts, so the location alone decides.
-    IF p_written <> p_table AND p_location IS NOT NULL AND has_table_privilege(p_written, 'SELECT')
-        AND current_setting('transaction_isolation') <> 'serializable'
-    THEN
-        EXECUTE format(
-            'SELECT EXISTS (SELECT FROM %1$s WHERE ctid < $1 OR xmin <> (SELECT xmin FROM %1$s WHERE ctid = $1))',
-            p_written)
-        INTO had_rows USING p_location;
+    IF p_inserted IS NOT NULL THEN
+        had_rows := "public"._outbox_had_rows(p_written, p_inserted, p_location);
     END IF;
     IF "public"._outbox_can_note() THEN
         files := "public"._outbox_observe(topic, array_remove(ARRAY[p_written], NULL), p_written, had_rows);
@@ -1093,6 +1118,39 @@ BEGIN
     PERFORM "public"._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names), files);
 EXCEPTION WHEN OTHERS THEN
     RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
+END
+$$;
+
+-- Renews the recorders of the tables in the search path, for use after migrations. Otherwise each test that rolls back
+-- would renew them.
+CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+BEGIN
+    FOR recording IN
+        SELECT * FROM "public"._outbox_definitions() WHERE pg_table_is_visible(relation) AND pg_has_role(owner, 'USAGE')
+    LOOP
+        EXECUTE format('SELECT "public"._outbox_renew(NULL::%s, $1, $2)', recording.relation)
+        USING recording.relation, recording.definition;
+    END LOOP;
+END
+$$;
+
+-- Returns whether a part had rows before the current INSERT, which has added all its rows by now. See _outbox_renew.
+CREATE FUNCTION _outbox_had_rows(p_part regclass, p_inserted bigint, p_location tid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    -- A row trigger fires first for the first row.
+    others text := CASE WHEN p_location IS NULL THEN 'OFFSET $1'
+        ELSE format('WHERE ctid < $2 OR xmin <> (SELECT xmin FROM %s WHERE ctid = $2)', p_part) END;
+    has_others boolean;
+BEGIN
+    -- At SERIALIZABLE, a scan would conflict with other inserts. An empty part's first row has the first location.
+    IF current_setting('transaction_isolation') = 'serializable' OR NOT has_table_privilege(p_part, 'SELECT') THEN
+        RETURN p_location IS DISTINCT FROM '(0,1)';
+    END IF;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s %s)', p_part, others) INTO has_others USING p_inserted, p_location;
+    RETURN has_others;
 END
 $$;
 
@@ -1110,6 +1168,7 @@ DECLARE
             WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
 BEGIN
     IF key IS NULL THEN
+        PERFORM "public"._outbox_note_gap(p_definition);
         RETURN;
     END IF;
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
@@ -1128,7 +1187,9 @@ BEGIN
             p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
     END LOOP;
     IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
-        PERFORM "public"._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => parts);
+        -- A partition keeps a file that this transaction has created, so its next write would not be observed.
+        PERFORM "public"._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => ARRAY(
+            SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
     END IF;
 END
 $$;
@@ -1178,7 +1239,7 @@ $$;
 CREATE TABLE outbox_recordings (
     topic        text    NOT NULL,
     name         text    NOT NULL,                -- the table's
-    shape        jsonb   NOT NULL,                -- see _outbox_shape; only the parts that may have rows
+    shape        jsonb   NOT NULL,                -- see _outbox_shape; without the partitions that have no rows
     stale        text,                            -- why the copies need `outbox record-rows`
     is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
@@ -1199,17 +1260,10 @@ CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     recording record;
-    busy oid[];
 BEGIN
     SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
     IF recording.relation IS NULL THEN
         RETURN NULL;
-    END IF;
-    IF recording.relation IN (SELECT partrelid FROM pg_partitioned_table) THEN
-        busy := ARRAY(
-            SELECT relation FROM pg_locks
-            WHERE locktype = 'relation' AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
-                AND pid IS DISTINCT FROM pg_backend_pid());
     END IF;
     RETURN jsonb_build_object(
         'table', recording.relation::oid,
@@ -1219,7 +1273,7 @@ BEGIN
             SELECT jsonb_agg(c ORDER BY place)
             FROM "public"._outbox_columns(recording.relation, recording.definition) c),
         'parts', (
-            SELECT coalesce(jsonb_agg("public"._outbox_part(member, member = recording.relation, busy)), '[]')
+            SELECT coalesce(jsonb_agg("public"._outbox_part(member, member = recording.relation)), '[]')
             FROM "public"._outbox_members(recording.relation) AS member
             JOIN pg_class c ON c.oid = member AND relkind = 'r'));
 END
@@ -1230,8 +1284,7 @@ $$;
 -- link          changes when a partition is attached again
 -- is_attached   whether it can have existed before it became a partition
 -- is_guarded    whether it has a TRUNCATE trigger
--- has_pages     NULL if it is in p_busy, which are the tables that other transactions are writing or altering
-CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean, p_busy oid[]) RETURNS jsonb LANGUAGE sql AS $$
+CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean) RETURNS jsonb LANGUAGE sql AS $$
     SELECT jsonb_build_object('relation', oid, 'file', relfilenode) || CASE
         WHEN p_is_root THEN '{"name": "", "link": 0}'
         ELSE jsonb_build_object(
@@ -1243,8 +1296,7 @@ CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean, p_busy oid[]) RETURN
                 WHERE attrelid = p_part AND own.attinhcount > 0 AND system.attname = 'ctid'
                     AND own.xmin = system.xmin AND own.cmin = system.cmin),
             'is_guarded', EXISTS (
-                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'),
-            'has_pages', CASE WHEN p_part <> ALL (p_busy) THEN pg_relation_size(p_part) > 0 END)
+                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'))
     END
     FROM pg_class WHERE oid = p_part
 $$;
@@ -1261,44 +1313,74 @@ RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
     USING (id)
 $$;
 
+-- Returns whether a part may have had rows before the current write, if any; see _outbox_staleness. The answer is NULL
+-- while another transaction is writing or altering the part.
+CREATE FUNCTION _outbox_may_have_rows(p_part jsonb, p_written oid, p_had_rows boolean)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    part oid := p_part ->> 'relation';
+BEGIN
+    IF part = p_written THEN
+        RETURN p_had_rows;
+    END IF;
+    PERFORM FROM pg_locks
+    WHERE relation = part AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+        AND pid IS DISTINCT FROM pg_backend_pid();
+    RETURN CASE WHEN NOT FOUND THEN pg_relation_size(part) > 0 END;
+END
+$$;
+
 -- Returns why copies may differ from a table whose shape has changed, or NULL. During a write, p_written is its part,
 -- and p_had_rows says whether that had rows before.
 --
 -- A conversion both rebuilds the marker and rewrites the table. A longer varchar does only the first, and VACUUM FULL
 -- only the second. _outbox_renew keeps two such changes from adding up.
 CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
-RETURNS text LANGUAGE sql IMMUTABLE AS $$
-    WITH parts AS (
-        SELECT earlier, part, coalesce(part, earlier) ->> 'name' AS name,
-               -- A restored table's file has the table's number.
-               part -> 'file' <> earlier -> 'file'
-                   AND (p_known -> 'catalog' = p_shape -> 'catalog' OR part -> 'file' <> part -> 'relation')
-                   AS is_rewritten,
-               -- The same statement can have put the first rows into other parts.
-               CASE WHEN (part ->> 'relation')::oid = p_written THEN p_had_rows
-                    WHEN p_written IS NULL OR earlier IS NOT NULL THEN (part ->> 'has_pages')::boolean END AS had_rows
-        FROM "public"._outbox_pair_parts(p_known, p_shape)
-    )
-    SELECT format('its partition %I was detached or dropped', name) FROM parts WHERE part IS NULL
-    UNION ALL
-    SELECT format('its partition %I was attached with rows', name) FROM parts
-    WHERE earlier IS NULL AND part -> 'is_attached' = 'true' AND had_rows
-    UNION ALL
-    SELECT format('its partition %I was emptied, and has no TRUNCATE trigger', name) FROM parts
-    WHERE part -> 'is_guarded' = 'false' AND is_rewritten AND NOT had_rows
-    UNION ALL
-    SELECT format('its column %I was converted or replaced', now.name)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    is_same_catalog boolean := p_known -> 'catalog' = p_shape -> 'catalog';
+    pair record;
+    is_rewritten boolean;
+    is_any_rewritten boolean := false;
+    converted text;
+BEGIN
+    FOR pair IN SELECT * FROM "public"._outbox_pair_parts(p_known, p_shape) LOOP
+        -- A restored table's file has the table's number.
+        is_rewritten := pair.part -> 'file' <> pair.earlier -> 'file'
+            AND (is_same_catalog OR pair.part -> 'file' <> pair.part -> 'relation');
+        is_any_rewritten := is_any_rewritten OR is_rewritten;
+        IF pair.part IS NULL THEN
+            RETURN format('its partition %I was detached or dropped', pair.earlier ->> 'name');
+        END IF;
+        -- The current write can have put the first rows into other partitions too.
+        IF pair.earlier IS NULL AND pair.part -> 'is_attached' = 'true'
+            AND (p_written IS NULL OR p_written = (pair.part ->> 'relation')::oid)
+            AND "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was attached with rows', pair.part ->> 'name');
+        END IF;
+        IF (is_rewritten AND pair.part -> 'is_guarded' = 'false') IS TRUE
+            AND NOT "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was emptied, and has no TRUNCATE trigger', pair.part ->> 'name');
+        END IF;
+    END LOOP;
+    SELECT now.name INTO converted
     FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
     JOIN jsonb_to_recordset(p_shape -> 'columns')
-        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place),
-    LATERAL (SELECT bool_or(is_rewritten) AS is_rewritten FROM parts) whole
-    WHERE now.name IS NOT NULL AND p_known -> 'parts' <> '[]' AND CASE
-        WHEN p_known -> 'catalog' <> p_shape -> 'catalog' THEN
-            now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_rewritten
+        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place)
+    WHERE now.name IS NOT NULL AND CASE
+        WHEN NOT is_same_catalog THEN now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_any_rewritten
         WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
-        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_rewritten)
-    END
-    LIMIT 1
+        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_any_rewritten)
+    END;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    PERFORM FROM "public"._outbox_pair_parts(p_known, p_shape)
+    WHERE earlier IS NOT NULL AND "public"._outbox_may_have_rows(part, p_written, p_had_rows) IS NOT FALSE LIMIT 1;
+    RETURN CASE WHEN FOUND THEN format('its column %I was converted or replaced', converted) END;
+END
 $$;
 
 -- Stores the table's shape, and what has made its copies stale since the stored one. Returns the files of the parts
@@ -1328,12 +1410,26 @@ BEGIN
     END IF;
     SELECT coalesce(jsonb_agg(part), '[]') INTO parts
     FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
-    WHERE part IS NOT NULL AND (earlier IS NOT NULL OR member = ANY (filled)) AND member <> ALL (p_emptied);
+    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (filled)) AND member <> ALL (p_emptied)
+        AND part IS NOT NULL;
     INSERT INTO "public".outbox_recordings AS r (topic, name, shape)
     VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))
     ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape,
         stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
-    RETURN ARRAY(SELECT file FROM jsonb_to_recordset(parts) AS (file oid));
+    RETURN ARRAY(SELECT pg_relation_filenode((part ->> 'relation')::oid) FROM jsonb_array_elements(parts) AS part);
+END
+$$;
+
+-- Notes a write that was not recorded reliably, because the fault that caused it may be undone before it is reported.
+CREATE FUNCTION _outbox_note_gap(p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
+        UPDATE "public".outbox_recordings
+        SET stale = 'it was written while its recording had a fault', is_repairing = false
+        WHERE topic = p_definition ->> 'topic' AND (stale IS NULL OR is_repairing);
+    END IF;
+EXCEPTION WHEN serialization_failure THEN
+    RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
 END
 $$;
 
@@ -1348,7 +1444,8 @@ $$;
 CREATE FUNCTION _outbox_note_stop(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     IF "public"._outbox_can_note() THEN
-        PERFORM "public"._outbox_observe(p_topic);
+        PERFORM "public"._outbox_observe(
+            p_topic, p_emptied => ARRAY(SELECT p_table WHERE pg_relation_size(p_table) = 0));
         UPDATE "public".outbox_recordings
         SET stopped = CASE WHEN "public"._outbox_fault(p_topic) IS NULL THEN "public"._outbox_activity(p_table) END
         WHERE topic = p_topic;
@@ -1444,9 +1541,10 @@ GRANT EXECUTE ON FUNCTION
     _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop,
     _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form,
     _outbox_can_read, _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps,
-    _outbox_signature, _outbox_write_recorder, _outbox_is_marked, _outbox_try_lock, _outbox_renew, _outbox_truncate,
-    _outbox_next_version, _outbox_new_id, _outbox_can_note, _outbox_shape, _outbox_part, _outbox_pair_parts,
-    _outbox_staleness, _outbox_observe, _outbox_activity, _outbox_note_stop, _outbox_note_start, _outbox_fault
+    _outbox_signature, _outbox_write_recorder, _outbox_is_marked, _outbox_try_lock, _outbox_renew,
+    _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version, _outbox_new_id, _outbox_can_note,
+    _outbox_shape, _outbox_part, _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe,
+    _outbox_note_gap, _outbox_activity, _outbox_note_stop, _outbox_note_start, _outbox_fault
 TO PUBLIC;
 
 

@@ -162,7 +162,6 @@ class ExistingRows:
         own_columns = [sql.Identifier("r", column) for column in columns]
         listed_columns = [sql.Identifier("listed", column) for column in columns]
         quoted_schema = sql.Identifier(schema).as_string(None)
-        is_converted = table.columns is not None
         self._columns = sql.SQL(", ").join(own_columns)
         self._names: dict[str, sql.Composable] = {
             "schema": sql.Identifier(schema),
@@ -176,13 +175,13 @@ class ExistingRows:
             "values": _as_texts(own_columns),
             "listed_values": _as_texts(listed_columns),
             "search_path": sql.Literal(search_path),
-            "recorder": sql.Literal(table.recorder if is_converted else f"{quoted_schema}._outbox_dispatch"),
+            "recorder": sql.Literal(f"{quoted_schema}._outbox_dispatch" if table.is_unconverted else table.recorder),
             "outbox": sql.Identifier(schema, "outbox"),
             "record": sql.Identifier(schema, "outbox_record"),
             "new_id": sql.Identifier(schema, "_outbox_new_id"),
             "next_version": sql.Identifier(schema, "_outbox_next_version"),
         }
-        self._expressions: LiteralString = _EXPRESSIONS if is_converted else _UNCONVERTED_EXPRESSIONS
+        self._expressions: LiteralString = _UNCONVERTED_EXPRESSIONS if table.is_unconverted else _EXPRESSIONS
 
     def count(self, after: PrimaryKey | None) -> int:
         """Count the rows after a key. Scans them.
@@ -241,7 +240,7 @@ class ExistingRows:
             self._execute(_GIVE_WAY + _NOTE_REPAIR + assignments)
 
     def _record(self, statement: LiteralString, **values: Any) -> list[Any]:
-        """Execute a statement with the key and payload of today's columns, which a migration may have changed."""
+        """Execute a statement with today's SQL for an event's key and payload, which a migration may change."""
         found = self._execute(_GIVE_WAY + self._expressions)
         if not found or found[0][0] is None:
             raise SettingsError(f"table {self.table.name} is no longer recorded; see `outbox doctor`")

@@ -46,7 +46,7 @@ _DEFINED: Final = """
 """
 
 _REMEMBERED: Final = """
-    SELECT topic, name, shape -> 'parts' <> '[]', is_filled, coalesce(stale, (
+    SELECT topic, name, is_filled, coalesce(stale, (
         SELECT {schema}._outbox_staleness(shape, present, NULL, NULL)
         FROM {schema}._outbox_shape(topic) AS present WHERE present IS NOT NULL))
     FROM {schema}.outbox_recordings
@@ -84,9 +84,9 @@ class RecordedTable:
         oid: None if the recording was stopped or the table was dropped.
         members: The OIDs of the table and its partitions.
         fault: Why its changes are not reliably recorded, or None.
+        dropped: A listed column that was dropped, if that is the fault.
         stale: Why its copies can differ from it until `outbox record-rows` has finished, or None.
         is_filled: False while some rows were never recorded with all of today's fields.
-        had_rows: Whether it may have had rows when it was last observed.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
     """
 
@@ -98,15 +98,20 @@ class RecordedTable:
     oid: int | None = None
     members: Sequence[int] = ()
     fault: str | None = None
+    dropped: str | None = None
     stale: str | None = None
     is_filled: bool = True
-    had_rows: bool = False
     new_partitions: Sequence[str] = ()
 
     @property
     def is_recorded(self) -> bool:
         """Whether the table and its recording still exist."""
         return self.oid is not None
+
+    @property
+    def is_unconverted(self) -> bool:
+        """Whether it still has the objects of the migration ``outbox_0016``."""
+        return self.is_recorded and self.columns is None
 
 
 def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
@@ -130,15 +135,22 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
     return sorted(tables, key=lambda table: (table.name, table.is_recorded))
 
 
+def renew_recorders(connection: Any, schema: str) -> None:
+    """Adapt the trigger functions of the tables in the search path to their columns, as their next write would."""
+    with connection.cursor() as cursor:
+        cursor.execute(sql.SQL("SELECT {}._outbox_renew_visible()").format(sql.Identifier(schema)).as_string(None))
+
+
 def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
     for topic, event_type, oid, recorder, name, successor, fault, fields, members, new_partitions in rows:
-        dropped = [listed for _, listed, column in fields if column is None]
+        dropped = None
         if successor and oid is None:
             fault = "it was dropped and created again"
         elif successor:
             fault = f"it has taken an earlier name of the recorded table {name}"
-        elif oid and dropped and not fault:
-            fault = f"its listed column {dropped[0]} was dropped"
+        elif oid and not fault:
+            dropped = next((listed for _, listed, column in fields if column is None), None)
+            fault = dropped and f"its listed column {dropped} was dropped"
         yield RecordedTable(
             name=successor or name,
             topic=topic,
@@ -148,6 +160,7 @@ def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
             oid=oid,
             members=members,
             fault=fault,
+            dropped=dropped,
             new_partitions=new_partitions,
         )
 
@@ -167,6 +180,6 @@ def _remembered(rows: list[Any], tables: list[RecordedTable]) -> Iterator[Record
     topics = {row[0] for row in rows}
     yield from (table for table in tables if table.topic not in topics)
     by_topic = {table.topic: table for table in tables}
-    for topic, name, had_rows, is_filled, stale in rows:
+    for topic, name, is_filled, stale in rows:
         table = by_topic.get(topic) or RecordedTable(name, topic)
-        yield replace(table, had_rows=had_rows, is_filled=is_filled, stale=stale)
+        yield replace(table, is_filled=is_filled, stale=stale)

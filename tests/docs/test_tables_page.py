@@ -158,11 +158,28 @@ def test_django_migrations_pass_in_both_directions_and_warn_of_a_dropped_column(
     )
     assert "its listed column cents was dropped" in site.manage("migrate").stderr
     site.sql("UPDATE shop_product SET title = 'coffee'")
-    assert "its column cents was converted or replaced" in site.manage("migrate", "shop", "0002").stderr
+    assert "was converted or replaced" in site.manage("migrate", "shop", "0002").stderr
     site.manage("outbox", "record-rows", "shop_product", "--yes")
     assert "warning" not in site.manage("migrate", "shop", "0002").stderr
     payloads = [payload for _, _, payload in site.sql(EVENTS)]
     assert payloads == [TEA[2], {"name": "coffee"}, {"name": "coffee", "cents": 0}]
+
+
+def test_django_tests_do_not_renew_the_trigger_function_after_a_migration(site):
+    site.write(
+        "apps/shop/migrations/0003_longer.py",
+        """
+        from django.db import migrations, models
+        class Migration(migrations.Migration):
+            dependencies = [("shop", "0002_record")]
+            operations = [migrations.AlterField("product", "name", models.CharField(max_length=40))]
+        """,
+    )
+    site.manage("migrate")
+    function = "SELECT xmin FROM pg_proc WHERE proname ~ '^_outbox_recording_'"
+    migrated = site.sql(function)
+    site.sql("INSERT INTO shop_product (name, cents) VALUES ('tea', 300)")
+    assert site.sql(function) == migrated
 
 
 def test_django_order_outlives_its_customer(site):

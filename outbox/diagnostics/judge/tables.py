@@ -9,7 +9,7 @@ from typing import Final
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.store.recorded_tables import RecordedTable
 
-_REMOVE_CONSUMERS: Final = "remove the topic's consumers (docs/how-to/services.md)"
+_REMOVE_CONSUMERS: Final = "remove any consumers of the topic (docs/how-to/services.md)"
 
 
 def table_problems(tables: Iterable[RecordedTable], read_topics: Collection[str]) -> Iterator[Finding]:
@@ -20,11 +20,19 @@ def table_problems(tables: Iterable[RecordedTable], read_topics: Collection[str]
 
 
 def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
+    if table.dropped:
+        return error(
+            "table-unrecorded",
+            f"events of table {table.name} lack a field, because {table.fault}",
+            f"Once no consumer needs the field, record the other columns in a migration{_call(table)}. "
+            "If another column has replaced it, list that too, as 'COLUMN AS FIELD'.",
+        )
     if table.fault:
         return error(
             "table-unrecorded",
             f"changes of table {table.name} can go unrecorded, because {table.fault}",
-            f"Record it again{_call(table)}. Then {_repair(table)}. If it has no copies, call outbox_stop_recording.",
+            f"Record it again in a migration{_call(table)}. Then {_repair(table)}. "
+            "If it has no copies, call outbox_stop_recording.",
         )
     if not table.is_recorded:
         return _ended(table, is_read)
@@ -34,7 +42,7 @@ def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
     if is_read and not table.is_filled:
         what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
         return warning("table-unrecorded", f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
-    if table.columns is None:
+    if table.is_unconverted:
         what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
         return warning(
             "table-unrecorded", what, "Call outbox_record_changes for it again, as the role that recorded it."
@@ -44,20 +52,20 @@ def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
 
 def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
     """Report a recording that was stopped, or whose table was dropped, while it can have copies."""
-    if is_read:
-        cause = "its recording was stopped" if table.recorder is None else "the table was dropped"
-        return error(
-            "table-unrecorded",
-            f"topic {table.topic} has a consumer, but copies of table {table.name} no longer change, because {cause}",
-            f"Call outbox_record_changes with this topic again. Then {_repair(table)}. "
-            f"If the copies are not needed, {_REMOVE_CONSUMERS}.",
-        )
-    if table.recorder is not None and table.had_rows:
-        return warning(
+    if table.recorder is not None:
+        report = error if is_read else warning
+        return report(
             "table-unrecorded",
             f"recorded table {table.name} was dropped, and any copies keep its rows",
             f"If another table replaces it, call outbox_record_changes for that one with topic {table.topic}. "
-            f"Otherwise, remove the recording: DROP FUNCTION {table.recorder}",
+            f"Otherwise, {_REMOVE_CONSUMERS}, and run this in a migration: DROP FUNCTION {table.recorder}",
+        )
+    if is_read:
+        return error(
+            "table-unrecorded",
+            f"the recording of table {table.name} was stopped, but topic {table.topic} has a consumer",
+            f"Call outbox_record_changes with this topic again. Then {_repair(table)}. "
+            f"If the copies are not needed, {_REMOVE_CONSUMERS}.",
         )
     return None
 

@@ -326,5 +326,12 @@ def test_key_of_a_domain_over_an_enum(db):
     db.execute("CREATE TYPE size AS ENUM ('S'); CREATE DOMAIN own_size AS size")
     db.execute("CREATE TABLE products (id own_size PRIMARY KEY, cents int)")
     db.record()
-    db.execute("INSERT INTO products VALUES ('S', 1)")
+    db.execute("ALTER TYPE size RENAME TO measure; INSERT INTO products VALUES ('S', 1)")
     assert db.take_events() == [saved("S", 1)]
+
+
+def test_column_can_have_the_name_of_a_keyword(db):
+    db.execute(PARTITIONED.replace("cents", "begin"))
+    db.record(columns=["begin AS cents"])
+    db.execute("INSERT INTO products VALUES (1, 1); UPDATE products SET begin = 2")
+    assert db.take_events() == [saved(1, 1), saved(1, 2)]

@@ -254,7 +254,7 @@ def test_status_and_doctor_report_only_a_broken_recording(own_db, redis_url, pre
     assert (finding.level, doctor.dangerous(finding)) == ("error", False)
     status = cached_cli.invoke(app, ["status", "--check"], env=environment)
     assert status.exit_code != 0
-    assert "table-unrecorded: changes of table public.products" in status.output
+    assert "table-unrecorded: events of table public.products" in status.output
 
 
 def test_repair_of_stale_copies_points_to_the_missed_deletions(products):

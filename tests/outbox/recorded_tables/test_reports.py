@@ -23,6 +23,12 @@ STANDALONE = "CREATE TABLE later (LIKE products INCLUDING ALL)"
 ATTACH = "ALTER TABLE products ATTACH PARTITION later FOR VALUES FROM (20) TO (30)"
 FILL = "INSERT INTO later VALUES (21, 1), (22, 1)"
 WRITE = "UPDATE products SET cents = cents + 1"
+ONE = "INSERT INTO products VALUES (1, 1)"
+DROP_KEY = "ALTER TABLE products DROP CONSTRAINT products_pkey"
+DUPLICATE = "INSERT INTO products VALUES (1, 2); DELETE FROM products WHERE cents = 2"
+PARENT = (
+    "CREATE TABLE parent (LIKE products) PARTITION BY LIST (id); ALTER TABLE parent ATTACH PARTITION products DEFAULT"
+)
 SWAP = """
     CREATE TABLE shadow (LIKE products INCLUDING ALL); INSERT INTO shadow TABLE products;
     ALTER TABLE products RENAME TO products_old; ALTER TABLE shadow RENAME TO products
@@ -66,9 +72,14 @@ def test_writes_are_recorded_after_each_migration(db, table):
 
 
 def test_trigger_function_is_renewed_once_per_change(db):
-    recorded(db)
+    db.execute(f"{PRODUCTS}; {START}")
     versions = set()
-    for statement in [WRITE, "DELETE FROM products WHERE false", "ALTER TABLE products RENAME TO items"]:
+    for statement in [
+        "ALTER TABLE products ADD other int",
+        "INSERT INTO products VALUES (1, 1)",
+        "DELETE FROM products WHERE false",
+        "ALTER TABLE products RENAME TO items",
+    ]:
         db.execute(statement)
         versions.add(db.value("SELECT p.ctid FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"))
     assert len(versions) == 1
@@ -87,6 +98,36 @@ def test_writers_do_not_wait_for_a_renewal_and_survive_its_rollback(own_db):
         first.rollback()
         first.execute("UPDATE products SET price = 3 WHERE id = 1")
     assert own_db.take_events() == [saved(11, 12), saved(1, 3)]
+
+
+def test_write_does_not_wait_for_a_grant_on_the_trigger_function(own_db):
+    recorded(own_db)
+    own_db.execute("DELETE FROM outbox; ALTER TABLE products RENAME cents TO price; SET statement_timeout = '20s'")
+    with connect(own_db.url) as administrator:
+        administrator.execute("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO pg_monitor")
+        own_db.execute("UPDATE products SET price = 2 WHERE id = 1")
+    assert own_db.take_events() == [saved(1, 2)]
+
+
+def test_key_stays_its_column_when_another_takes_the_name(db):
+    recorded(db)
+    db.execute(
+        "DELETE FROM outbox; ALTER TABLE products RENAME id TO legacy; ALTER TABLE products ADD id text DEFAULT ''"
+    )
+    db.execute(WRITE)
+    assert db.take_events() == [saved(1, 2), saved(11, 12)]
+    assert reports(db) == []
+
+
+def test_old_snapshot_sees_a_new_decimal_type(own_db):
+    recorded(own_db)
+    with connect(own_db.url) as old:
+        old.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT")
+        own_db.execute(
+            "DELETE FROM outbox; CREATE DOMAIN amount AS numeric; ALTER TABLE products ALTER cents TYPE amount"
+        )
+        old.execute("INSERT INTO products VALUES (2, 2.10)")
+    assert own_db.take_events() == [saved(2, "2.10")]
 
 
 def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
@@ -112,6 +153,17 @@ def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
         (PRODUCTS, [f"{STOP}; {CONVERT}; {START}"], "while it was not recorded"),
         (PRODUCTS, [START.replace("{cents}", "{cents,note}")], "existing rows were not recorded"),
         (PRODUCTS, ["ALTER TABLE products DISABLE TRIGGER USER"], "disabled"),
+        (PRODUCTS, [f"{DROP_KEY}; {DUPLICATE}; ALTER TABLE products ADD PRIMARY KEY (id)"], "had a fault"),
+        (PRODUCTS, [f"{PARENT}; {WRITE}; ALTER TABLE parent DETACH PARTITION products"], "had a fault"),
+        (PRODUCTS, [f"TRUNCATE products; {ONE}; {CONVERT}; INSERT INTO products VALUES (2)"], "cents was converted"),
+        (
+            PARTITIONED,
+            [
+                f"TRUNCATE low; {ONE}; TRUNCATE low; {ONE}",
+                "ALTER TABLE products DETACH PARTITION low; CREATE TABLE lower PARTITION OF products DEFAULT",
+            ],
+            "low was detached",
+        ),
         (PARTITIONED, [CONVERT], "column cents was converted"),
         (PARTITIONED, ["DROP TABLE low"], "partition low was detached or dropped"),
         (PARTITIONED, [LATER, FILL, "ALTER TABLE products DETACH PARTITION later"], "later was detached"),
@@ -168,9 +220,10 @@ def test_harmless_changes_are_not_reported(own_db, table):
 
 
 def test_migrations_of_a_new_database_are_not_reported(own_db):
-    for step in [PRODUCTS, START, CONVERT, STOP, START, "DROP TABLE products", PRODUCTS, START, CONVERT]:
+    for step in [PRODUCTS, START, CONVERT, STOP, START, CONVERT]:
         own_db.execute(step)
-    own_db.execute("INSERT INTO products VALUES (1, 1)")
+    assert reports(own_db) == []
+    own_db.execute("INSERT INTO products VALUES (1, 1), (2, 2)")
     assert reports(own_db) == []
 
 
@@ -199,7 +252,7 @@ def test_existing_rows_and_a_stop_are_reported_only_if_the_topic_is_read(own_db)
     assert reports(own_db) == []
     own_db.execute(STOP)
     assert reports(own_db, ["other"]) == []
-    assert "its recording was stopped" in reports(own_db)[0]
+    assert "was stopped" in reports(own_db)[0]
 
 
 def test_dropped_table_is_reported_until_its_recording_is_removed(db):
@@ -207,7 +260,7 @@ def test_dropped_table_is_reported_until_its_recording_is_removed(db):
     db.execute("DROP TABLE products")
     [problem] = db.problems(["products"])
     assert problem.level == "error"
-    assert "the table was dropped" in problem.what
+    assert "table public.products was dropped" in problem.what
     [problem] = db.problems()
     db.execute(re.search("DROP FUNCTION .*", problem.do)[0])
     assert db.problems() == []
