@@ -348,10 +348,10 @@ DECLARE
     name text := {s}._outbox_recorder_name(p_definition ->> 'topic');
     recorder text := '{s}.' || name;
     -- _outbox_stop can leave markers behind.
-    attempt integer := (
+    generation integer := (
         SELECT coalesce(max(substring(stxname FROM '_([0-9]+)_[0-9]+$')::integer), 0) + 1 FROM pg_statistic_ext
         WHERE stxnamespace = '{s}'::regnamespace AND stxname ~ ('^' || name || '_[0-9]+_[0-9]+$'));
-    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || attempt);
+    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || generation);
     marked record;
     grantee text;
 BEGIN
@@ -957,8 +957,9 @@ BEGIN
     END LOOP;
     IF {s}._outbox_can_note() AND {s}._outbox_try_lock(p_definition ->> 'topic') THEN
         -- A partition keeps a file that this transaction has created, so its next write would not be observed.
-        PERFORM {s}._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => ARRAY(
-            SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
+        PERFORM {s}._outbox_observe(
+            p_definition ->> 'topic', '{}', p_truncated, pg_relation_size(p_truncated) > 0,
+            p_emptied => ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
     END IF;
 END
 $$

@@ -532,10 +532,10 @@ DECLARE
     name text := "public"._outbox_recorder_name(p_definition ->> 'topic');
     recorder text := '"public".' || name;
     -- _outbox_stop can leave markers behind.
-    attempt integer := (
+    generation integer := (
         SELECT coalesce(max(substring(stxname FROM '_([0-9]+)_[0-9]+$')::integer), 0) + 1 FROM pg_statistic_ext
         WHERE stxnamespace = '"public"'::regnamespace AND stxname ~ ('^' || name || '_[0-9]+_[0-9]+$'));
-    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || attempt);
+    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || generation);
     marked record;
     grantee text;
 BEGIN
@@ -972,7 +972,7 @@ BEGIN
 END
 $$;
 
--- Creates or replaces a recorder, with a copy of the steps for the table as it is now.
+-- Creates or replaces a recorder, with a copy of the steps for the table as it is now. psql's \sf shows the result.
 --
 -- PostgreSQL caches the plans of that copy. If the table has changed, the recorder executes new steps, which is slower
 -- but right, and then replaces itself. It also does that after a write to a file that is not in p_files. Each
@@ -1188,8 +1188,9 @@ BEGIN
     END LOOP;
     IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
         -- A partition keeps a file that this transaction has created, so its next write would not be observed.
-        PERFORM "public"._outbox_observe(p_definition ->> 'topic', p_filled => '{}', p_emptied => ARRAY(
-            SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
+        PERFORM "public"._outbox_observe(
+            p_definition ->> 'topic', '{}', p_truncated, pg_relation_size(p_truncated) > 0,
+            p_emptied => ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
     END IF;
 END
 $$;
@@ -1243,7 +1244,7 @@ CREATE TABLE outbox_recordings (
     stale        text,                            -- why the copies need `outbox record-rows`
     is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
-    stopped      text,                            -- _outbox_activity when a whole recording was stopped
+    stopped      text,                            -- _outbox_activity at the stop, unless there was a fault
     CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
 );
 

@@ -211,7 +211,7 @@ def test_harmless_changes_are_not_reported(own_db, table):
             "TRUNCATE low; DROP TABLE low",
             "TRUNCATE products; DROP TABLE later",
         ]
-        steps += [STANDALONE, ATTACH, FILL]
+        steps += [STANDALONE, ATTACH, FILL, "TRUNCATE products"]
     for step in steps:
         own_db.execute(step)
         assert reports(own_db) == [], step
