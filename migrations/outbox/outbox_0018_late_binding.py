@@ -441,7 +441,7 @@ BEGIN
         EXECUTE format('LOCK TABLE %s', recording.relation);
         PERFORM {s}._outbox_note_stop(recording.relation, p_topic);
     END IF;
-    -- A marker belongs to the role that last changed its column's type.
+    -- A marker can belong to the role that last changed its column's type.
     FOR marker IN
         SELECT stxname FROM pg_statistic_ext
         WHERE stxrelid = recording.relation AND starts_with(stxname, {s}._outbox_recorder_name(p_topic))

@@ -108,3 +108,21 @@ def test_restored_tables_are_still_recorded(restore, stack, empty_databases, own
     assert events_after(catalog, last_version) == []
     catalog.db.execute('DROP TABLE products, "Shop".stock')  # fails if a function still depends on them
     assert "table-unrecorded" not in catalog.problems()
+
+
+@pytest.mark.parametrize(("change", "is_reported"), [("varchar(20)", False), ("varchar(9) USING upper(name)", True)])
+def test_change_of_type_before_the_first_write_after_a_restore(
+    change, is_reported, stack, empty_databases, own_valkey, tmp_path
+):
+    redis_url = own_valkey().url
+    original, catalog = (stack.enter_context(Service(empty_databases(), redis_url)) for _ in range(2))
+    schema.upgrade(original.database_url, "outbox")
+    original.db.execute("""
+        CREATE TABLE products (id int PRIMARY KEY, name varchar(9));
+        SELECT outbox_record_changes('products', 'products', 'product', ARRAY['name']);
+        INSERT INTO products VALUES (1, 'tea')
+    """)
+    programs = client_programs(original.db)
+    restore_plain(SingleDatabase(original, programs, tmp_path), SingleDatabase(catalog, programs, tmp_path))
+    catalog.db.execute(f"ALTER TABLE products ALTER name TYPE {change}")
+    assert ("table-unrecorded" in catalog.problems()) == is_reported

@@ -299,7 +299,10 @@ def test_owner_can_call_again_after_another_role_has_changed_a_type(db, roles):
     owner, _ = roles
     db.execute(f"SET ROLE {owner}; {PRODUCTS}")
     db.record()
-    db.execute(f"RESET ROLE; ALTER TABLE products ALTER cents TYPE bigint; SET ROLE {owner}")
+    db.execute("RESET ROLE; ALTER TABLE products ALTER cents TYPE bigint")
+    # The change of type does this in some releases of PostgreSQL.
+    marker = db.value("SELECT stxname FROM pg_statistic_ext WHERE stxname ~ '_2$'")
+    db.execute(f"ALTER STATISTICS {marker} OWNER TO CURRENT_USER; SET ROLE {owner}")
     db.record(columns=["note AS cents"])
     db.execute("ALTER TABLE products RENAME note TO remark; INSERT INTO products VALUES (1, 1, 'a'); RESET ROLE")
     assert db.take_events() == [saved(1, "a")]
