@@ -1,9 +1,9 @@
 """Let recorded tables pass every migration, record a statement's rows at once, and convert the existing recordings.
 
-``schema.sql`` explains the functions. `outbox_rules` changes only so that a bulk insert needs constant memory.
+``recorded_tables.sql`` explains the functions. `outbox_rules` changes so that a bulk insert needs constant memory.
 
-A recording that cannot be converted keeps the objects of outbox_0016, and works as before
-until `outbox_record_changes` is called for it again.
+A recording that cannot be converted keeps the objects of outbox_0016, and works as before until
+`outbox_record_changes` is called for it again.
 """
 
 from alembic import op
@@ -508,7 +508,8 @@ BEGIN
         CONTINUE WHEN name IS NULL;
         -- COALESCE resolves a domain to its base type.
         EXECUTE format(
-            'SELECT * FROM {s}._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))', name)
+            'SELECT * FROM {s}._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))',
+            name)
         INTO form USING p_row;
         value := format('to_json(r.%I%s)', name, form.json_casts);
         columns := columns || name;
@@ -1098,29 +1099,29 @@ $$
 """,
     "_outbox_observe": r"""
 (
-    p_topic text, p_filled oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
+    p_topic text, p_with_rows oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
     p_emptied oid[] DEFAULT '{}'
 ) RETURNS oid[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known jsonb := (SELECT shape FROM {s}.outbox_recordings WHERE topic = p_topic FOR UPDATE);
     present jsonb := {s}._outbox_shape(p_topic);
     relation regclass := (present ->> 'table')::oid;
-    filled oid[] := p_filled;
+    with_rows oid[] := p_with_rows;
     reason text;
     parts jsonb;
 BEGIN
     IF present IS NULL THEN
         RETURN '{}';
     END IF;
-    IF filled IS NULL OR known IS NULL THEN
-        filled := ARRAY(SELECT m FROM {s}._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
+    IF with_rows IS NULL OR known IS NULL THEN
+        with_rows := ARRAY(SELECT m FROM {s}._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
     END IF;
     IF known IS NOT NULL THEN
         reason := {s}._outbox_staleness(known, present, p_written, p_had_rows);
     END IF;
     SELECT coalesce(jsonb_agg(part), '[]') INTO parts
     FROM {s}._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
-    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (filled)) AND member <> ALL (p_emptied)
+    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (with_rows)) AND member <> ALL (p_emptied)
         AND part IS NOT NULL;
     INSERT INTO {s}.outbox_recordings AS r (topic, name, shape)
     VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))

@@ -78,11 +78,11 @@ _UNCONVERTED_EXPRESSIONS: Final = """
 """
 
 #: Observing the table ends a repair if a migration has made the copies stale since it began.
-_NOTE_REPAIR: Final = "SELECT {schema}._outbox_observe({topic}); UPDATE {schema}.outbox_recordings SET "
-_BEGIN_REPAIR: Final = "is_repairing = true WHERE topic = {topic} RETURNING true"
-_ABANDON_REPAIR: Final = "is_repairing = false WHERE topic = {topic} RETURNING true"
+_OBSERVE: Final = "SELECT {schema}._outbox_observe({topic});"
+_SET_REPAIRING: Final = "UPDATE {schema}.outbox_recordings SET is_repairing = {is_repairing} WHERE topic = {topic}"
 _END_REPAIR: Final = """
-    stale = NULL, is_filled = true, is_repairing = false WHERE topic = {topic} AND is_repairing RETURNING true
+    UPDATE {schema}.outbox_recordings SET stale = NULL, is_filled = true, is_repairing = false
+    WHERE topic = {topic} AND is_repairing
 """
 
 #: The key's columns, and a search path with the schemas of their operator classes.
@@ -225,19 +225,19 @@ class ExistingRows:
 
     def begin_repair(self) -> None:
         """Note that every row is about to be recorded."""
-        self._note_repair(_BEGIN_REPAIR)
+        self._note_repair(_SET_REPAIRING, is_repairing=True)
 
     def abandon_repair(self) -> None:
         """Note that a row could not be recorded, so the copies stay stale."""
-        self._note_repair(_ABANDON_REPAIR)
+        self._note_repair(_SET_REPAIRING, is_repairing=False)
 
     def end_repair(self) -> None:
         """Note that the copies are no longer stale, unless a migration has made them so since the repair began."""
         self._note_repair(_END_REPAIR)
 
-    def _note_repair(self, assignments: LiteralString) -> None:
+    def _note_repair(self, statement: LiteralString, **values: Any) -> None:
         if self._execute("SELECT WHERE {schema}._outbox_can_note()"):
-            self._execute(_GIVE_WAY + _NOTE_REPAIR + assignments)
+            self._execute(_GIVE_WAY + _OBSERVE + statement, **values)
 
     def _record(self, statement: LiteralString, **values: Any) -> list[Any]:
         """Execute a statement with today's SQL for an event's key and payload, which a migration may change."""
@@ -264,7 +264,7 @@ class ExistingRows:
             cursor.execute(request.format(**self._names, **values))
             while cursor.nextset():
                 pass
-            return cursor.fetchall()
+            return cursor.fetchall() if cursor.description is not None else []
 
 
 def _as_texts(columns: Sequence[sql.Identifier]) -> sql.Composable:

@@ -1,4 +1,4 @@
-"""The tables that `outbox_record_changes` records or has recorded; see ``migrations/outbox/schema.sql``.
+"""The tables that `outbox_record_changes` records or has recorded; see ``migrations/outbox/recorded_tables.sql``.
 
 These queries need no privileges on those tables, and do not wait for their locks.
 """

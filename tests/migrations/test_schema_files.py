@@ -51,7 +51,9 @@ def shared_tables() -> str:
 
 
 def schema_file(branch: Branch) -> str:
-    return (ROOT / "migrations" / branch / "schema.sql").read_text()
+    """Return ``schema.sql`` and the files that continue it."""
+    files = sorted((ROOT / "migrations" / branch).glob("*.sql"), key=lambda file: file.name != "schema.sql")
+    return "\n".join(file.read_text() for file in files)
 
 
 def migrated_definitions(database: psycopg.Connection[Any], branch: Branch) -> Definitions:

@@ -1,0 +1,1261 @@
+-- The part of the producer's schema that records a table's changes. It continues schema.sql, whose header applies here.
+--
+-- outbox_record_changes gives a table a trigger function, the recorder, which inserts an event for each changed row.
+-- The recorder holds cached statements for the table's columns, and replaces itself when they change. A migration can
+-- change rows without firing it, so outbox_recordings keeps each table's last shape, from which that is reported.
+
+
+-- Definitions ---------------------------------------------------------------------------------------------------------
+
+-- A recording is identified by its topic. It is defined in the catalog, so that every kind of dump keeps it, and
+-- nothing in it prevents a change of the table. It has these objects:
+--
+-- * The recorder, a trigger function that runs as the role that started the recording. Its body contains the
+--   definition, a JSON object:
+--     topic, type   as in the call
+--     columns       the name and field of each column; the key's columns come first, and have no field
+--     names         the names that the table has had, oldest first
+--     marker        the prefix of the markers' names
+-- * Markers, which are empty statistics objects. Number 0 marks the table, and number N its Nth entry in columns. A
+--   marker follows a rename, is rebuilt by a change of type, and is dropped with what it marks. A clone's
+--   markers have other names.
+-- * The triggers; see _outbox_add_triggers.
+--
+-- A field is the column with the listed name, or else the marked column. For the key, the marked column comes first.
+
+CREATE FUNCTION _outbox_recorder_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
+$$;
+
+-- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped. The definition is
+-- the last quoted text in the body, because a column's name before it can contain the quote.
+CREATE FUNCTION _outbox_definitions(p_topic text DEFAULT NULL)
+RETURNS TABLE (recorder regproc, owner regrole, definition jsonb, relation regclass, marker oid)
+LANGUAGE sql STABLE AS $$
+    SELECT p.oid, proowner, definition, stxrelid, s.oid
+    FROM pg_proc p
+    CROSS JOIN CAST(split_part(prosrc, '$definition$', -2) AS jsonb) AS definition
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
+    WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_recording_'
+        AND (p_topic IS NULL OR proname = "public"._outbox_recorder_name(p_topic)::name)
+$$;
+
+-- Returns today's column for each entry of the definition, or NULLs if it was dropped. Takes no lock.
+--
+-- marker changes with each ALTER COLUMN TYPE. is_retyped says that this was the column's last change, and that it came
+-- after the table was marked or restored.
+CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb) RETURNS TABLE (
+    place bigint, field text, listed text, name text, attnum smallint, type text, marker oid, is_retyped boolean
+) LANGUAGE sql STABLE AS $$
+    SELECT place, entry ->> 'field', entry ->> 'name', attname, a.attnum,
+           replace(format_type(atttypid, NULL), 'character varying', 'text'),
+           -- A column that has taken the marked one's name has no marker. A change of type updates its catalog row.
+           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END,
+           a.xmin = s.xmin AND s.xmin <> (
+               SELECT xmin FROM pg_statistic_ext
+               WHERE stxrelid = p_table AND stxname = p_definition ->> 'marker' || '_0')
+    FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
+    LEFT JOIN pg_statistic_ext s ON stxnamespace = '"public"'::regnamespace
+        AND stxname = (p_definition ->> 'marker' || '_' || place)::name
+    LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
+    LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
+        CASE WHEN NOT entry ? 'field' THEN refobjsubid END,
+        (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
+$$;
+
+-- Returns the table and its partitions. Unlike pg_partition_tree, it takes no lock.
+CREATE FUNCTION _outbox_members(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
+    WITH RECURSIVE members (member) AS (
+        SELECT p_table::oid
+        UNION ALL
+        SELECT inhrelid FROM members JOIN pg_inherits ON inhparent = member JOIN pg_class c ON c.oid = inhrelid
+        WHERE relispartition
+    )
+    TABLE members
+$$;
+
+-- Returns whether a subscription writes to the table. A replica of the whole database receives the events as well.
+CREATE FUNCTION _outbox_is_subscribed(p_table regclass) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid IN (SELECT "public"._outbox_members(p_table)))
+        AND NOT EXISTS (
+            SELECT FROM pg_subscription_rel JOIN pg_class c ON c.oid = srrelid
+            WHERE relnamespace = '"public"'::regnamespace AND relname IN ('outbox', 'outbox_default'))
+$$;
+
+
+-- Starting and stopping -----------------------------------------------------------------------------------------------
+
+CREATE FUNCTION outbox_record_changes(p_table regclass, p_topic text, p_type text, p_columns text[])
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    earlier record;
+BEGIN
+    IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
+        RAISE null_value_not_allowed USING MESSAGE = 'the table, topic, type and columns must not be NULL';
+    END IF;
+    PERFORM "public".outbox_stop_recording(p_table);
+    -- The topic passes to this table if its own was dropped, or if this one has taken its name.
+    SELECT * INTO earlier FROM "public"._outbox_definitions(p_topic);
+    IF FOUND AND (earlier.relation IS NULL OR earlier.definition -> 'names' ? p_table::text) THEN
+        PERFORM "public"._outbox_stop(p_topic);
+    END IF;
+    PERFORM "public"._outbox_check_table(p_table, p_topic, p_type);
+    PERFORM "public"._outbox_start(p_table, jsonb_build_object(
+        'topic', p_topic,
+        'type', p_type,
+        'columns', "public"._outbox_list_key(p_table) || "public"._outbox_list_fields(p_table, p_columns),
+        'names', ARRAY[p_table::text]));
+END
+$$;
+
+COMMENT ON FUNCTION outbox_record_changes IS
+    'Record each change of a table as a versioned event, TYPE.saved or TYPE.deleted: table, topic, type, and the '
+    'columns of the payload. Another call replaces them. Record the existing rows with `outbox record-rows`.';
+
+-- With this search path, a regclass is printed with its schema, as in the definition.
+CREATE FUNCTION outbox_stop_recording(p_table regclass) RETURNS void LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    copied name;
+BEGIN
+    PERFORM "public"._outbox_stop(definition ->> 'topic') FROM "public"._outbox_definitions()
+    WHERE coalesce(relation = p_table, definition -> 'names' ->> -1 = p_table::text);
+    PERFORM "public"._outbox_stop_unconverted(p_table);
+    -- A clone has the triggers of its original.
+    FOR copied IN
+        SELECT tgname FROM pg_trigger JOIN "public"._outbox_definitions() ON recorder = tgfoid
+        WHERE tgrelid = p_table AND tgparentid = 0 AND tgname <> 'outbox_truncate_partition'
+    LOOP
+        EXECUTE format('DROP TRIGGER %I ON %s', copied, p_table);
+    END LOOP;
+END
+$$;
+
+COMMENT ON FUNCTION outbox_stop_recording IS 'Undo outbox_record_changes, if it was called for this table.';
+
+-- Raises the errors that would otherwise reach the application's next write, or make a copy wrong.
+CREATE FUNCTION _outbox_check_table(p_table regclass, p_topic text, p_type text)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    relation pg_class := (SELECT c FROM pg_class c WHERE oid = p_table);
+    same_topic regclass := (
+        SELECT d.relation FROM "public"._outbox_definitions(p_topic) d
+        UNION ALL  -- an unconverted recording has its topic in the first argument of its trigger
+        SELECT tgrelid FROM pg_trigger JOIN pg_proc p ON p.oid = tgfoid
+        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND tgparentid = 0
+            AND split_part(encode(tgargs, 'escape'), '\000', 1) = p_topic AND tgname = 'outbox_changes'
+        LIMIT 1);
+    reason text := CASE
+        WHEN relation.relkind NOT IN ('r', 'p') THEN 'it is not a table'
+        WHEN relation.relispartition THEN
+            format('it is a partition; record %s instead', pg_partition_root(p_table))
+        WHEN relation.relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE inhparent = p_table) THEN
+            'other tables inherit from it, and their changes do not fire its triggers'
+        WHEN relation.relpersistence <> 'p' THEN 'it is temporary or unlogged, so its rows can vanish unrecorded'
+        WHEN NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
+            'it has no primary key'
+        WHEN NOT pg_has_role(relation.relowner, 'USAGE') THEN format('role %I does not own it', current_user)
+        WHEN row_security_active(p_table) THEN format(
+            'row-level security hides rows from role %I; use a role that has BYPASSRLS', current_user)
+        WHEN length(p_topic) > 200 OR p_topic !~ '^[A-Za-z0-9][A-Za-z0-9._/-]*$' THEN format(
+            'topic %L must be 1 to 200 letters, digits and ._/- and begin with a letter or digit', p_topic)
+        WHEN starts_with(p_topic, 'queue/') THEN format('topic %L is a job queue', p_topic)
+        WHEN same_topic IS NOT NULL THEN format(
+            'table %s already uses topic %L, and their keys would collide; choose another topic',
+            same_topic, p_topic)
+        WHEN length(p_type) NOT BETWEEN 1 AND 192 THEN format('type %L must have 1 to 192 characters', p_type)
+        WHEN p_type ~ '[.](saved|deleted)$' THEN format('type %L must omit the suffix, which events add', p_type)
+        WHEN NOT has_schema_privilege('"public"'::regnamespace, 'CREATE') THEN format(
+            'role %I lacks CREATE on schema "public"', current_user)
+    END;
+BEGIN
+    IF reason IS NOT NULL THEN
+        RAISE invalid_parameter_value USING MESSAGE = format('cannot record table %s: %s', p_table, reason);
+    END IF;
+    BEGIN
+        PERFORM "public".outbox_record(p_topic, p_type, '{}', 'trial', "public"._outbox_next_version());
+        RAISE no_data_found;  -- rolls the event back
+    EXCEPTION
+        WHEN no_data_found THEN
+            RETURN;
+        WHEN insufficient_privilege THEN
+            RAISE insufficient_privilege USING MESSAGE = format(
+                'cannot record table %s: role %I cannot record events (%s); grant it the role outbox_writer',
+                p_table, current_user, SQLERRM);
+    END;
+END
+$$;
+
+-- Returns the definition's entries for the primary key.
+CREATE FUNCTION _outbox_list_key(p_table regclass) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    entries jsonb;
+    width integer;  -- in characters, with the punctuation of a composite key
+BEGIN
+    SELECT jsonb_agg(jsonb_build_object('name', attname) ORDER BY place),
+           sum(atttypmod - 4) FILTER (WHERE atttypid IN ('varchar'::regtype, 'bpchar'::regtype) AND atttypmod > 0)
+               + CASE WHEN count(*) > 1 THEN 3 * count(*) + 1 ELSE 0 END
+    INTO entries, width
+    FROM pg_constraint, unnest(conkey) WITH ORDINALITY AS key (attnum, place) JOIN pg_attribute USING (attnum)
+    WHERE conrelid = p_table AND contype = 'p' AND attrelid = p_table;
+    IF width > 200 THEN
+        RAISE WARNING 'the primary key of table % can have % characters, but an event''s key has at most 200',
+            p_table, width USING HINT = 'A write of a row with a longer key will fail.';
+    END IF;
+    RETURN entries;
+END
+$$;
+
+-- Returns the definition's entries for the call's columns.
+CREATE FUNCTION _outbox_list_fields(p_table regclass, p_columns text[]) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    listed text;
+    parts text[];
+    generated "char";
+    entries jsonb := '[]';
+BEGIN
+    FOREACH listed IN ARRAY p_columns LOOP
+        parts := regexp_match(listed, '^(.+) [Aa][Ss] (.+)$');
+        IF parts IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = p_table AND attname = listed) THEN
+            parts := ARRAY[listed, listed];
+        END IF;
+        SELECT attgenerated INTO generated FROM pg_attribute
+        WHERE attrelid = p_table AND attname = parts[1] AND attnum > 0 AND NOT attisdropped;
+        IF NOT FOUND THEN
+            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]);
+        END IF;
+        IF generated = 'v' THEN
+            RAISE feature_not_supported USING MESSAGE = format(
+                'cannot record the virtual column %L, which triggers cannot read; make it STORED', parts[1]);
+        END IF;
+        IF entries @> jsonb_build_array(jsonb_build_object('field', parts[2])) THEN
+            RAISE duplicate_column USING MESSAGE = format('the field %L is listed twice', parts[2]);
+        END IF;
+        entries := entries || jsonb_build_object('name', parts[1], 'field', parts[2]);
+    END LOOP;
+    RETURN entries;
+END
+$$;
+
+-- Creates a recording's objects. The definition has no marker yet.
+CREATE FUNCTION _outbox_start(p_table regclass, p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    name text := "public"._outbox_recorder_name(p_definition ->> 'topic');
+    recorder text := '"public".' || name;
+    -- _outbox_stop can leave markers behind.
+    generation integer := (
+        SELECT coalesce(max(substring(stxname FROM '_([0-9]+)_[0-9]+$')::integer), 0) + 1 FROM pg_statistic_ext
+        WHERE stxnamespace = '"public"'::regnamespace AND stxname ~ ('^' || name || '_[0-9]+_[0-9]+$'));
+    definition jsonb := p_definition || jsonb_build_object('marker', name || '_' || generation);
+    marked record;
+    grantee text;
+BEGIN
+    -- The triggers need this lock, and taking it in two steps could deadlock.
+    EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', p_table);
+    FOR marked IN
+        SELECT 0 AS place, 'true' AS expression
+        UNION ALL
+        SELECT place, quote_ident(listed) FROM "public"._outbox_columns(p_table, definition)
+    LOOP
+        EXECUTE format(
+            'CREATE STATISTICS "public".%1$I ON (%2$s IS NULL) FROM %3$s; '
+            'ALTER STATISTICS "public".%1$I SET STATISTICS 0',
+            definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
+    END LOOP;
+    EXECUTE format('SELECT "public"._outbox_write_recorder(NULL::%s, $1, $2, $3)', p_table)
+    USING p_table, definition, ARRAY[pg_relation_filenode(p_table)];
+    -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
+    FOR grantee IN
+        SELECT 'PUBLIC'
+        UNION
+        SELECT a.grantee::regrole::text FROM pg_proc p, aclexplode(proacl) a
+        WHERE p.oid = recorder::regproc AND a.grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', recorder, grantee);
+    END LOOP;
+    EXECUTE format(
+        'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
+    PERFORM "public"._outbox_add_triggers(p_table, recorder);
+    PERFORM "public"._outbox_note_start(p_table, definition ->> 'topic');
+END
+$$;
+
+-- The statement triggers record all of a statement's rows at once. The row trigger takes their place in these cases:
+--
+-- * A statement that names a partition or a parent does not fire the table's statement triggers.
+-- * A deferrable key orders two transactions with the same key only when it is checked.
+-- * Above READ COMMITTED, a row must be found by its location; see _outbox_steps.
+-- * A subscription fires only row triggers.
+CREATE FUNCTION _outbox_add_triggers(p_table regclass, p_recorder text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    row_trigger text := 'CREATE %s outbox_changes AFTER INSERT OR UPDATE OR DELETE ON %s %s EXECUTE FUNCTION %s()';
+    is_subscribed boolean := "public"._outbox_is_subscribed(p_table);
+    part regclass;
+    name name;
+BEGIN
+    IF (SELECT condeferrable FROM pg_constraint WHERE conrelid = p_table AND contype = 'p') THEN
+        EXECUTE format(row_trigger, 'CONSTRAINT TRIGGER', p_table, 'INITIALLY DEFERRED FOR EACH ROW', p_recorder);
+    ELSIF is_subscribed OR p_table IN (SELECT partrelid FROM pg_partitioned_table)
+        OR p_table IN (SELECT inhrelid FROM pg_inherits)
+    THEN
+        EXECUTE format(row_trigger, 'TRIGGER', p_table, 'FOR EACH ROW', p_recorder);
+    ELSE
+        EXECUTE format(row_trigger, 'TRIGGER', p_table,
+            $when$FOR EACH ROW WHEN (NOT starts_with(current_setting('transaction_isolation'), 'read'))$when$,
+            p_recorder);
+        EXECUTE format($triggers$
+            CREATE TRIGGER outbox_inserts AFTER INSERT ON %1$s
+                REFERENCING NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_updates AFTER UPDATE ON %1$s
+                REFERENCING OLD TABLE old_rows NEW TABLE new_rows EXECUTE FUNCTION %2$s();
+            CREATE TRIGGER outbox_deletes AFTER DELETE ON %1$s
+                REFERENCING OLD TABLE old_rows EXECUTE FUNCTION %2$s()
+        $triggers$, p_table, p_recorder);
+    END IF;
+    FOR part IN SELECT "public"._outbox_members(p_table) LOOP
+        name := CASE part WHEN p_table THEN 'outbox_truncate' ELSE 'outbox_truncate_partition' END;
+        EXECUTE format(
+            'CREATE OR REPLACE TRIGGER %s BEFORE TRUNCATE ON %s EXECUTE FUNCTION %s()', name, part, p_recorder);
+        IF is_subscribed THEN
+            EXECUTE format(
+                'ALTER TABLE %s ENABLE ALWAYS TRIGGER outbox_changes, ENABLE ALWAYS TRIGGER %s', part, name);
+        END IF;
+    END LOOP;
+END
+$$;
+
+-- Drops the objects of a topic's recording.
+CREATE FUNCTION _outbox_stop(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+    marker name;
+BEGIN
+    SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
+    IF NOT pg_has_role(recording.owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %s started recording table %s, so only that role can stop or change it',
+            recording.owner, coalesce(recording.relation::text, recording.definition -> 'names' ->> -1));
+    END IF;
+    IF recording.relation IS NOT NULL THEN
+        -- Writers lock a table before its partitions. The DROP would take the opposite order.
+        EXECUTE format('LOCK TABLE %s', recording.relation);
+        PERFORM "public"._outbox_note_stop(recording.relation, p_topic);
+    END IF;
+    -- A marker can belong to the role that last changed its column's type.
+    FOR marker IN
+        SELECT stxname FROM pg_statistic_ext
+        WHERE stxrelid = recording.relation AND starts_with(stxname, "public"._outbox_recorder_name(p_topic))
+            AND pg_has_role(stxowner, 'USAGE') AND stxnamespace = '"public"'::regnamespace
+    LOOP
+        EXECUTE format('DROP STATISTICS "public".%I', marker);
+    END LOOP;
+    EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
+END
+$$;
+
+-- Drops the objects of a recording that outbox_0016 made and that outbox_0018 could not convert. Its trigger function
+-- survives a CASCADE, and its comment names the table.
+CREATE FUNCTION _outbox_stop_unconverted(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recorder regprocedure;
+    owner regrole;
+BEGIN
+    FOR recorder, owner IN
+        SELECT oid, proowner FROM pg_proc p
+        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND coalesce(
+            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
+             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
+            obj_description(oid, 'pg_proc') = p_table::text)
+    LOOP
+        IF NOT pg_has_role(owner, 'USAGE') THEN
+            RAISE insufficient_privilege USING MESSAGE = format(
+                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
+        END IF;
+        EXECUTE format('LOCK TABLE %s', p_table);
+        EXECUTE format($drop$
+            DROP FUNCTION %1$s CASCADE;
+            DROP FUNCTION IF EXISTS "public"._outbox_current__call_outbox_stop_recording_first(%2$s),
+                "public"._outbox_key__call_outbox_stop_recording_first(%2$s),
+                "public"._outbox_payload__call_outbox_stop_recording_first(%2$s)
+        $drop$, recorder, p_table);
+    END LOOP;
+END
+$$;
+
+
+-- Writes --------------------------------------------------------------------------------------------------------------
+
+-- Invariant: a row's state is read, and its version is taken, while the row is locked. The highest version of a key
+-- therefore has its newest state.
+--
+-- A transaction's snapshot can be older than the table's last migration. These functions therefore take the columns'
+-- names and types from PostgreSQL's catalog cache, which is current, and not from pg_attribute.
+--
+-- p_row is a value of the table's row type, which can be NULL.
+
+-- Returns SQL for today's columns of a row r. The key is NULL if one of its columns was dropped.
+--
+-- Decimals become strings, because a JSON parser would round them to floats. A dropped field is left out.
+CREATE FUNCTION _outbox_expressions(
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    OUT key text, OUT payload text, OUT same_key text, OUT key_columns text[], OUT columns text[]
+) LANGUAGE plpgsql AS $$
+DECLARE
+    entry record;
+    name text;
+    form record;
+    value text;
+    key_values text[] := '{}';
+    has_plain_key boolean := true;
+    label text;
+    fields text := '';
+BEGIN
+    FOR entry IN
+        SELECT listed ->> 'name' AS name, listed ->> 'field' AS field, place
+        FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (listed, place)
+    LOOP
+        name := "public"._outbox_column_name(
+            p_table, entry.name, p_definition ->> 'marker' || '_' || entry.place, entry.field IS NULL);
+        IF name IS NULL AND entry.field IS NULL THEN
+            RETURN;
+        END IF;
+        CONTINUE WHEN name IS NULL;
+        -- COALESCE resolves a domain to its base type.
+        EXECUTE format(
+            'SELECT * FROM "public"._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))',
+            name)
+        INTO form USING p_row;
+        value := format('to_json(r.%I%s)', name, form.json_casts);
+        columns := columns || name;
+        IF entry.field IS NULL THEN
+            key_columns := key_columns || name;
+            key_values := key_values || value;
+            has_plain_key := has_plain_key AND form.is_plain;
+            same_key := concat_ws(' AND ', same_key, format(
+                'r.%1$I%2$s %3$s changed.c%4$s%2$s', name, form.key_cast, form.equals, entry.place));
+        ELSE
+            label := concat(CASE WHEN fields <> '' THEN ',' END, to_json(entry.field), ':');
+            fields := fields || format('%L, coalesce(%s::text, %L), ', label, value, 'null');
+        END IF;
+    END LOOP;
+    key := CASE
+        WHEN cardinality(key_values) > 1 THEN
+            format($composite$('[' || %s || ']')$composite$, array_to_string(key_values, $comma$ || ',' || $comma$))
+        WHEN has_plain_key THEN format('r.%I::text', key_columns[1])
+        ELSE format($single$(%s #>> '{}')$single$, key_values[1])
+    END || ' COLLATE "C"';
+    -- Other values that are equal can still be different keys, as with citext.
+    IF NOT has_plain_key THEN
+        same_key := format('%s AND %s = changed.key', same_key, key);
+    END IF;
+    payload := format($object$array_to_string(ARRAY['{', %s'}'], '')$object$, fields);
+END
+$$;
+
+-- Returns the name of an entry's column, or NULL if it was dropped.
+CREATE FUNCTION _outbox_column_name(p_table regclass, p_listed text, p_marker text, p_is_key boolean)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    expression text := (pg_get_statisticsobjdef_expressions("public"._outbox_find_marker(p_marker)))[1];
+    marked text := (parse_ident(ltrim(expression, '('), strict => false))[1];
+BEGIN
+    IF marked = p_listed OR p_is_key AND marked IS NOT NULL THEN
+        RETURN marked;
+    END IF;
+    PERFORM has_column_privilege(p_table, p_listed, 'SELECT');  -- fails if there is no such column
+    RETURN p_listed;
+EXCEPTION WHEN undefined_column THEN
+    RETURN marked;
+END
+$$;
+
+CREATE FUNCTION _outbox_find_marker(p_marker text) RETURNS oid LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (pg_get_object_address('statistics object', parse_ident('"public"') || p_marker, '{}')).objid;
+EXCEPTION WHEN undefined_object THEN
+    RETURN NULL;
+END
+$$;
+
+-- Returns the SQL that encodes and compares a type's values. An extension may keep its operator in its own schema, and
+-- a domain over an enum has none. Each value of a plain type has one text, which is also that of its JSON.
+CREATE FUNCTION _outbox_type_form(
+    p_type regtype, p_base regtype, OUT json_casts text, OUT key_cast text, OUT equals text, OUT is_plain boolean
+) LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    base pg_type;
+    brackets text := '';
+BEGIN
+    is_plain := p_base = ANY ('{smallint,integer,bigint,uuid}'::regtype[]);
+    SELECT * INTO base FROM pg_type WHERE oid = p_base;
+    WHILE base.typtype = 'd' OR base.typelem <> 0 LOOP
+        IF base.typtype = 'd' THEN
+            SELECT * INTO base FROM pg_type WHERE oid = base.typbasetype;
+        ELSE
+            brackets := '[]';
+            SELECT * INTO base FROM pg_type WHERE oid = base.typelem;
+        END IF;
+    END LOOP;
+    json_casts := CASE WHEN base.oid IN ('numeric'::regtype, 'money'::regtype)
+        THEN format('::numeric%1$s::text%1$s', brackets) END;
+    key_cast := CASE WHEN base.typtype = 'e' AND base.oid <> p_type THEN '::' || base.oid::regtype || brackets END;
+    SELECT format('OPERATOR(%s.=)', coalesce(min(opcnamespace::regnamespace::text), 'pg_catalog')) INTO equals
+    FROM pg_opclass JOIN pg_am m ON m.oid = opcmethod
+    WHERE amname = 'btree' AND opcdefault AND opcintype = base.oid AND brackets = '';
+END
+$$;
+
+-- Returns whether the current role can read all of the table's rows.
+CREATE FUNCTION _outbox_can_read(p_table regclass, p_schema text) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_table, 'SELECT') AND has_schema_privilege(p_schema, 'USAGE')
+        AND NOT row_security_active(p_table)
+$$;
+
+-- Returns whether the current role can insert events. It may have only an outbox_record that is SECURITY DEFINER.
+CREATE FUNCTION _outbox_can_insert() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_column_privilege('"public".outbox'::regclass, 'data', 'INSERT')
+$$;
+
+-- As in outbox_record.
+CREATE FUNCTION _outbox_payload_limit() RETURNS bigint LANGUAGE sql STABLE AS $$
+    SELECT coalesce(pg_size_bytes(nullif(current_setting('outbox.max_payload_bytes', true), '')), 1048576)
+$$;
+
+-- Raises the error for a row that exceeds a limit.
+CREATE FUNCTION _outbox_refuse(p_table text, p_key text, p_data bytea) RETURNS bytea LANGUAGE plpgsql AS $$
+BEGIN
+    IF length(p_key) NOT BETWEEN 1 AND 200 THEN
+        RAISE check_violation USING
+            MESSAGE = format(
+                'cannot record row %L of table %s: its key has %s characters, but the rule outbox_key_length allows '
+                '1 to 200', left(p_key, 200), p_table, length(p_key)),
+            CONSTRAINT = 'outbox_key_length', TABLE = 'outbox';
+    END IF;
+    RAISE check_violation USING
+        MESSAGE = format(
+            'cannot record row %L of table %s: the payload has %s bytes, more than the limit of %s',
+            p_key, p_table, octet_length(p_data), "public"._outbox_payload_limit()),
+        HINT = 'List fewer columns, or raise the limit with SET LOCAL outbox.max_payload_bytes.',
+        CONSTRAINT = 'outbox_payload_size', TABLE = 'outbox';
+END
+$$;
+
+-- Returns a statement that records an event for each row of p_rows, all with one version. The rows have distinct keys.
+-- p_payload is NULL for a deletion. No copy can have an invalid key, so its deletion is omitted. So is a row whose key
+-- is NULL, which a former key allows.
+CREATE FUNCTION _outbox_insert_events(p_table regclass, p_definition jsonb, p_rows text, p_payload text)
+RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT format(
+        CASE WHEN "public"._outbox_can_insert()
+            THEN $insert$INSERT INTO "public".outbox (topic, type, key, version, data, event_id)
+                SELECT %L, %s, key, %s, %s, "public"._outbox_new_id() %s$insert$
+            ELSE $call$SELECT "public".outbox_record(%L, %s, p_key => key, p_version => %s,
+                p_payload => convert_from(%s, 'UTF8')::json) %s$call$
+        END,
+        p_definition ->> 'topic',
+        format('CASE WHEN data IS NULL THEN %L ELSE %L END', type || '.deleted', type || '.saved'),
+        '(SELECT "public"._outbox_next_version())',
+        format($data$
+                    CASE WHEN NOT is_valid OR octet_length(data) > "public"._outbox_payload_limit()
+                        THEN "public"._outbox_refuse(%L, key, data) ELSE coalesce(data, '{}') END$data$, p_table),
+        format($source$
+                FROM (SELECT key, length(key) BETWEEN 1 AND 200 AS is_valid, convert_to(%s, 'UTF8') AS data
+                      FROM (%s) changed OFFSET 0) states
+                WHERE is_valid OR NOT is_valid AND data IS NOT NULL$source$, p_payload, p_rows))
+    FROM (SELECT p_definition ->> 'type' AS type) definition
+$$;
+
+-- Returns the steps that record changes of the table as it is now. A table that has lost a key column has none.
+--
+-- choices      for each level and operation of a trigger, a query without SELECT for the name of a statement, or NULL
+-- statements   the statements by name. For a row trigger, p_row_source defines old_rows and new_rows.
+-- columns      the columns that they read
+-- can_look_up  whether they read the table. Only then does each change of the table discard their plans.
+--
+-- A changed row is read again, because other triggers may have changed it since. The trigger's own row serves if the
+-- role cannot read the table, or if the key has lost its index.
+CREATE FUNCTION _outbox_steps(p_row anyelement, p_table regclass, p_definition jsonb, p_row_source text,
+    OUT choices jsonb, OUT statements jsonb, OUT columns text[], OUT can_look_up boolean
+) LANGUAGE plpgsql AS $$
+DECLARE
+    sql record := "public"._outbox_expressions(p_row, p_table, p_definition);
+    lookup text := format('SELECT %s FROM %s r WHERE %s', sql.payload, p_table, sql.same_key);
+    state text := format('(%s LIMIT 1)', lookup);
+    -- A key has two visible rows if another transaction has deleted the earlier one since the snapshot. At
+    -- SERIALIZABLE, a scan of the index would also make concurrent inserts of nearby keys fail.
+    located_state text := format('coalesce((%s AND r.ctid = changed.location), %s)', lookup, state);
+    own_payload text := 'NULL::text';
+    lists record;
+    old_rows text;
+    new_rows text;
+    changed_rows text;
+    record_old text;
+    record_new text;
+    record_located text;
+    new_row_choice text := $choice$CASE WHEN starts_with(current_setting('transaction_isolation'), 'read')
+                THEN 'new row' ELSE 'located row' END$choice$;
+BEGIN
+    IF sql.key IS NULL THEN
+        RETURN;
+    END IF;
+    columns := sql.columns;
+    can_look_up := "public"._outbox_can_read(p_table, (parse_ident(p_table::text))[1]) AND EXISTS (
+        SELECT FROM pg_constraint WHERE conrelid = p_table AND contype = 'p' AND sql.key_columns @> ARRAY(
+            SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, attnum)).object_names[3]
+            FROM unnest(conkey) AS attnum));
+    IF NOT can_look_up THEN
+        own_payload := sql.payload;
+        state := 'payload';
+        located_state := 'payload';
+    END IF;
+    SELECT string_agg(format('r.%I AS c%s', name, place), ', ') AS numbered,
+           string_agg(format('coalesce(n.c%1$s, o.c%1$s) AS c%1$s', place), ', ') FILTER (WHERE is_key) AS either_key,
+           format(image, string_agg('o.c' || place, ', '), string_agg('n.c' || place, ', ')) AS numbered_differ,
+           format(image, string_agg(before, ', '), string_agg(after, ', ')) AS rows_differ,
+           format(image, string_agg(before, ', ') FILTER (WHERE is_key), string_agg(after, ', ') FILTER (WHERE is_key))
+               AS keys_differ
+    INTO lists
+    FROM unnest(sql.columns) WITH ORDINALITY AS listed (name, place), LATERAL (
+        SELECT place <= cardinality(sql.key_columns) AS is_key, 'old.' || quoted AS before, 'new.' || quoted AS after,
+               'record_image_ne(ROW(%s), ROW(%s))' AS image
+        FROM concat('"', replace(name, '"', '""'), '"') AS quoted) parts  -- %I leaves PL/pgSQL's keywords unquoted
+    GROUP BY image;
+    old_rows := format('SELECT %s AS key, NULL::text AS payload, %s FROM old_rows r', sql.key, lists.numbered);
+    new_rows := format('%s AS key, %s AS payload, %s FROM new_rows r', sql.key, own_payload, lists.numbered);
+    -- Cascades can change a row several times in one statement.
+    changed_rows := format($changed$
+                SELECT DISTINCT ON (n.key IS NOT NULL, key) key, n.payload, %s
+                FROM (%s) o FULL JOIN (SELECT %s) n USING (key)
+                WHERE %s ORDER BY n.key IS NOT NULL, key$changed$,
+        lists.either_key, old_rows, new_rows, lists.numbered_differ);
+    record_old := "public"._outbox_insert_events(p_table, p_definition, old_rows, state);
+    record_new := "public"._outbox_insert_events(p_table, p_definition, 'SELECT ' || new_rows, state);
+    record_located := "public"._outbox_insert_events(
+        p_table, p_definition, 'SELECT r.ctid AS location, ' || new_rows, located_state);
+    statements := jsonb_build_object(
+        'old rows', record_old,
+        'new rows', record_new,
+        'changed rows', "public"._outbox_insert_events(p_table, p_definition, changed_rows, state),
+        'old row', p_row_source || record_old,
+        'new row', p_row_source || record_new,
+        'located row', p_row_source || record_located,
+        'both rows', concat(p_row_source, record_old, '; ', p_row_source, record_located));
+    choices := jsonb_build_object(
+        'STATEMENT INSERT', $choice$'new rows' FROM new_rows LIMIT 1$choice$,
+        'STATEMENT DELETE', $choice$'old rows' FROM old_rows LIMIT 1$choice$,
+        -- This cross join ends at once, because two rows differ in their keys. One row with the same key is simpler.
+        'STATEMENT UPDATE', format($choice$
+                CASE WHEN %s OR EXISTS (TABLE new_rows OFFSET 1) THEN 'changed rows' ELSE 'new rows' END
+                FROM old_rows old, new_rows new WHERE %s LIMIT 1$choice$, lists.keys_differ, lists.rows_differ),
+        'ROW INSERT', new_row_choice,
+        'ROW DELETE', $choice$'old row'$choice$,
+        'ROW UPDATE', format(
+            $choice$(CASE WHEN %s THEN 'both rows' WHEN %s THEN %s END)$choice$,
+            lists.keys_differ, lists.rows_differ, new_row_choice));
+END
+$$;
+
+-- Returns a hash of what a recorder's steps and the stored shape depend on: the places and types of the columns with
+-- these names, the primary key and its operators, and the markers. A row of NULLs lists the columns. Its binary form
+-- has a header of 4 bytes, and then 8 for each column, which begin with the type.
+--
+-- IMMUTABLE lets a recorder evaluate this only when it makes a plan. That is safe because its argument is a regclass
+-- constant: PostgreSQL discards such a plan at each change of the table.
+CREATE FUNCTION _outbox_signature(p_table regclass, p_names text[]) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    columns text;
+BEGIN
+    EXECUTE format($columns$
+        SELECT string_agg(concat(place, name, substr(encoded, 8 * place::integer - 3, 4)), ',' ORDER BY place)
+        FROM (SELECT to_json(r.*) AS names, record_send(r.*) AS encoded
+              FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r) nulls,
+             json_object_keys(names) WITH ORDINALITY AS columns (name, place)
+        WHERE name = ANY ($1)
+    $columns$, p_table)
+    INTO columns USING p_names;
+    RETURN hashtextextended(concat(
+        columns,
+        "public"._outbox_can_insert(),
+        -- OIDs from 16384 are those of types that a user can rename or move.
+        ARRAY(SELECT concat(attnum, CASE WHEN atttypid >= 16384 THEN "public"._outbox_type_form(atttypid, atttypid) END)
+              FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+              WHERE conrelid = p_table AND contype = 'p' ORDER BY attnum),
+        ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
+END
+$$;
+
+-- Creates or replaces a recorder, with a copy of the steps for the table as it is now. psql's \sf shows the result.
+--
+-- PostgreSQL caches the plans of that copy. If the table has changed, the recorder executes new steps, which is slower
+-- but right, and then replaces itself. It also does that after a write to a file that is not in p_files. Each
+-- transaction prepares each expression again, so the usual path has few.
+--
+-- The settings make keys and payloads independent of the writer's session; `outbox record-rows` copies them. A plan
+-- that was cached for one row of an empty table must also suit a bulk load, as index scans and sorts do.
+CREATE FUNCTION _outbox_write_recorder(p_row anyelement, p_table regclass, p_definition jsonb, p_files oid[])
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
+        'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid) ';
+    steps record := "public"._outbox_steps(p_row, p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid'));
+    names text[];
+    signature bigint;
+    cached text;
+BEGIN
+    IF steps.can_look_up AND "public"._outbox_can_insert() THEN
+        names := steps.columns || ARRAY(SELECT jsonb_array_elements(p_definition -> 'columns') ->> 'name');
+        EXECUTE 'SELECT "public"._outbox_signature($1, $2)' INTO signature USING p_table, names;
+        cached := format($cached$
+    IF root::text = %1$L AND "public"._outbox_can_read(root, %3$L) THEN
+        IF "public"._outbox_signature(%1$L, %7$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
+            CASE TG_LEVEL || ' ' || TG_OP%4$s
+            END CASE;
+            CASE choice%5$s
+            ELSE
+                RETURN NULL;
+            END CASE;
+            IF pg_relation_filenode(TG_RELID) = ANY (%6$L) THEN
+                RETURN NULL;
+            END IF;
+            GET DIAGNOSTICS inserted = ROW_COUNT;
+        END IF;
+    END IF;$cached$,
+            p_table,
+            signature,
+            (parse_ident(p_table::text))[1],
+            (SELECT string_agg(format(E'\n            WHEN %L THEN choice := %s;', key, value), '' ORDER BY key DESC)
+             FROM jsonb_each_text(steps.choices)),
+            (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), ''
+                               ORDER BY key <> 'new rows', key DESC)
+             FROM jsonb_each_text(steps.statements)),
+            p_files,
+            names);
+    END IF;
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION "public".%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex'
+        SET enable_seqscan = off SET enable_hashjoin = off SET jit = off
+        AS %L
+    $function$, "public"._outbox_recorder_name(p_definition ->> 'topic'), format($body$
+#variable_conflict use_column
+DECLARE
+    root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
+    choice text;  -- not NULL once an event is recorded
+    inserted bigint;
+BEGIN
+    IF NOT starts_with(current_setting('transaction_isolation'), 'read') THEN
+        IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' THEN
+            RETURN NULL;
+        END IF;
+    END IF;%2$s
+    DECLARE
+        definition jsonb := $definition$%1$s$definition$;
+        steps record;
+    BEGIN
+        IF choice IS NULL THEN
+            IF NOT "public"._outbox_is_marked(root, definition) THEN
+                PERFORM "public"._outbox_note_gap(definition) WHERE "public"._outbox_is_marked(TG_RELID, definition);
+                RETURN NULL;
+            END IF;
+            IF TG_OP = 'TRUNCATE' THEN
+                PERFORM "public"._outbox_truncate(NEW, root, definition, TG_RELID);
+                RETURN NULL;
+            END IF;
+            steps := "public"._outbox_steps(NEW, root, definition, %3$L);
+            IF steps.choices IS NOT NULL THEN
+                EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+                    steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
+                INTO choice USING OLD, NEW;
+            END IF;
+            IF choice IS NOT NULL THEN
+                EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
+                GET DIAGNOSTICS inserted = ROW_COUNT;
+            END IF;
+            IF steps.can_look_up IS NOT TRUE THEN
+                PERFORM "public"._outbox_note_gap(definition) WHERE choice IS NOT NULL OR steps.choices IS NULL;
+                RETURN NULL;
+            END IF;
+        END IF;
+        PERFORM "public"._outbox_renew(NEW, root, definition, CASE WHEN choice IS NOT NULL THEN TG_RELID END,
+            CASE TG_OP WHEN 'INSERT' THEN inserted END, NEW.ctid)
+        WHERE "public"._outbox_can_insert();
+    END;
+    RETURN NULL;
+END
+$body$,
+        replace(p_definition::text, '$', '\u0024'), cached, format(row_source, '($1)', '($2)', '$3')));
+END
+$$;
+
+-- Returns whether this is the recorded table, and not a clone or another table to which a role has attached the
+-- recorder.
+CREATE FUNCTION _outbox_is_marked(p_table regclass, p_definition jsonb) RETURNS boolean LANGUAGE sql AS $$
+    SELECT (right(marker, length(ending)) = ending) IS TRUE
+    FROM pg_get_statisticsobjdef("public"._outbox_find_marker(p_definition ->> 'marker' || '_0')) AS marker,
+         concat(' FROM ', p_table) AS ending
+$$;
+
+-- Returns whether this transaction may update the recorder and its state. Writers never wait for each other here.
+CREATE FUNCTION _outbox_try_lock(p_topic text) RETURNS boolean LANGUAGE sql AS $$
+    SELECT pg_try_advisory_xact_lock(hashtextextended('"public".outbox_recordings ' || p_topic, 0))
+$$;
+
+-- Replaces a recorder and observes its table, at the first write after a change of the table, and at the first write to
+-- a new file. That only saves time and informs a report, so it gives way to other transactions and fails no write.
+--
+-- p_written is the part whose rows the write has changed, if any. For an INSERT, p_inserted is the number of rows, and
+-- p_location is the ctid of a row trigger's row.
+CREATE FUNCTION _outbox_renew(
+    p_row anyelement, p_table regclass, p_definition jsonb,
+    p_written regclass DEFAULT NULL, p_inserted bigint DEFAULT NULL, p_location tid DEFAULT NULL
+) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
+DECLARE
+    topic text := p_definition ->> 'topic';
+    names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
+    had_rows boolean := true;
+    files oid[];
+BEGIN
+    IF NOT "public"._outbox_try_lock(topic) THEN
+        RETURN;
+    END IF;
+    IF p_inserted IS NOT NULL THEN
+        had_rows := "public"._outbox_had_rows(p_written, p_inserted, p_location);
+    END IF;
+    IF "public"._outbox_can_note() THEN
+        files := "public"._outbox_observe(topic, array_remove(ARRAY[p_written], NULL), p_written, had_rows);
+    ELSE
+        files := ARRAY(SELECT pg_relation_filenode(member) FROM "public"._outbox_members(p_table) AS member);
+    END IF;
+    PERFORM "public"._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names), files);
+EXCEPTION WHEN OTHERS THEN
+    RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
+END
+$$;
+
+-- Renews the recorders of the tables in the search path, for use after migrations. Otherwise each test that rolls back
+-- would renew them.
+CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    recording record;
+BEGIN
+    FOR recording IN
+        SELECT * FROM "public"._outbox_definitions() WHERE pg_table_is_visible(relation) AND pg_has_role(owner, 'USAGE')
+    LOOP
+        EXECUTE format('SELECT "public"._outbox_renew(NULL::%s, $1, $2)', recording.relation)
+        USING recording.relation, recording.definition;
+    END LOOP;
+END
+$$;
+
+-- Returns whether a part had rows before the current INSERT, which has added all its rows by now. See _outbox_renew.
+CREATE FUNCTION _outbox_had_rows(p_part regclass, p_inserted bigint, p_location tid)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    -- A row trigger fires first for the first row.
+    others text := CASE WHEN p_location IS NULL THEN 'OFFSET $1'
+        ELSE format('WHERE ctid < $2 OR xmin <> (SELECT xmin FROM %s WHERE ctid = $2)', p_part) END;
+    has_others boolean;
+BEGIN
+    -- At SERIALIZABLE, a scan would conflict with other inserts. An empty part's first row has the first location.
+    IF current_setting('transaction_isolation') = 'serializable' OR NOT has_table_privilege(p_part, 'SELECT') THEN
+        RETURN p_location IS DISTINCT FROM '(0,1)';
+    END IF;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s %s)', p_part, others) INTO has_others USING p_inserted, p_location;
+    RETURN has_others;
+END
+$$;
+
+-- Records the deletion of the rows of p_truncated, and of its partitions that have no TRUNCATE trigger of their own.
+CREATE FUNCTION _outbox_truncate(p_row anyelement, p_table regclass, p_definition jsonb, p_truncated regclass)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    key text := ("public"._outbox_expressions(p_row, p_table, p_definition)).key;
+    recorder regproc := '"public".' || "public"._outbox_recorder_name(p_definition ->> 'topic');
+    part regclass;
+    parts oid[] := ARRAY(
+        SELECT member FROM "public"._outbox_members(p_truncated) AS member
+        WHERE member = p_truncated OR NOT EXISTS (
+            SELECT FROM pg_trigger
+            WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
+BEGIN
+    IF key IS NULL THEN
+        PERFORM "public"._outbox_note_gap(p_definition);
+        RETURN;
+    END IF;
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        RAISE feature_not_supported USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s above READ COMMITTED, because it also removes rows that the '
+            'transaction cannot see; use DELETE, or begin with SET TRANSACTION ISOLATION LEVEL READ COMMITTED',
+            p_table);
+    END IF;
+    IF row_security_active(p_table) THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'cannot record a TRUNCATE of table %s, because row-level security hides rows from role %I; use DELETE',
+            p_table, current_user);
+    END IF;
+    FOREACH part IN ARRAY parts LOOP
+        EXECUTE "public"._outbox_insert_events(
+            p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
+    END LOOP;
+    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
+        -- A partition keeps a file that this transaction has created, so its next write would not be observed.
+        PERFORM "public"._outbox_observe(
+            p_definition ->> 'topic', '{}', p_truncated, pg_relation_size(p_truncated) > 0,
+            p_emptied => ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
+    END IF;
+END
+$$;
+
+CREATE SEQUENCE outbox_version;
+
+-- The sequence keeps versions increasing if the clock goes back. The clock keeps them increasing if the sequence goes
+-- back, as in a restore. Any role may take a version, but only this function may set the sequence.
+CREATE FUNCTION _outbox_next_version() RETURNS bigint
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    microseconds bigint := date_part('epoch', clock_timestamp()) * 1000000;
+    -- Other sessions cannot take a million versions between the nextval and the setval below.
+    lowest bigint := microseconds - 1000000;
+    version bigint := nextval('"public".outbox_version');
+BEGIN
+    IF version >= lowest THEN
+        RETURN version;
+    END IF;
+    BEGIN
+        PERFORM pg_advisory_xact_lock(hashtextextended('"public".outbox_version', 0));
+        PERFORM setval('"public".outbox_version', microseconds) WHERE nextval('"public".outbox_version') < lowest;
+        RAISE no_data_found;  -- the rollback releases the lock, and does not undo setval
+    EXCEPTION WHEN no_data_found THEN
+        RETURN nextval('"public".outbox_version');
+    END;
+END
+$$;
+
+-- As in outbox_record, the ID is a UUIDv7: the milliseconds, the version and the fraction of the millisecond (RFC 9562,
+-- method 3), and then the second half of a UUIDv4. Consumers take the order of a key's events from their IDs, so a
+-- random fraction would make two quick changes look like a reused version.
+--
+-- This is one expression, so that statements inline it. The time is counted in 4096ths of a millisecond.
+CREATE FUNCTION _outbox_new_id() RETURNS uuid LANGUAGE sql AS $$
+    SELECT (
+        overlay(lpad(to_hex((date_part('epoch', clock_timestamp()) * 4096000)::bigint), 15, '0')
+            PLACING '7' FROM 13 FOR 0)
+        || right(gen_random_uuid()::text, 18))::uuid
+$$;
+
+
+-- What a copy cannot follow -------------------------------------------------------------------------------------------
+
+-- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
+-- a change is found by comparison. No event depends on it: _outbox_observe adds a missing row.
+CREATE TABLE outbox_recordings (
+    topic        text    NOT NULL,
+    name         text    NOT NULL,                -- the table's
+    shape        jsonb   NOT NULL,                -- see _outbox_shape; without the partitions that have no rows
+    stale        text,                            -- why the copies need `outbox record-rows`
+    is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
+    is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
+    stopped      text,                            -- _outbox_activity at the stop, unless there was a fault
+    CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
+);
+
+CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
+$$;
+
+-- Describes a recorded table, or returns NULL if there is none. Waits for no lock.
+--
+-- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
+-- columns   see _outbox_columns
+-- parts     see _outbox_part
+CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    recording record;
+BEGIN
+    SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
+    IF recording.relation IS NULL THEN
+        RETURN NULL;
+    END IF;
+    RETURN jsonb_build_object(
+        'table', recording.relation::oid,
+        'type', recording.definition -> 'type',
+        'catalog', ARRAY[recording.recorder::oid, recording.marker],
+        'columns', (
+            SELECT jsonb_agg(c ORDER BY place)
+            FROM "public"._outbox_columns(recording.relation, recording.definition) c),
+        'parts', (
+            SELECT coalesce(jsonb_agg("public"._outbox_part(member, member = recording.relation)), '[]')
+            FROM "public"._outbox_members(recording.relation) AS member
+            JOIN pg_class c ON c.oid = member AND relkind = 'r'));
+END
+$$;
+
+-- Describes a part, which is a partition or an unpartitioned table.
+--
+-- link          changes when a partition is attached again
+-- is_attached   whether it can have existed before it became a partition
+-- is_guarded    whether it has a TRUNCATE trigger
+CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean) RETURNS jsonb LANGUAGE sql AS $$
+    SELECT jsonb_build_object('relation', oid, 'file', relfilenode) || CASE
+        WHEN p_is_root THEN '{"name": "", "link": 0}'
+        ELSE jsonb_build_object(
+            'name', relname,
+            'link', (SELECT oid FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_changes'),
+            -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
+            'is_attached', NOT EXISTS (
+                SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
+                WHERE attrelid = p_part AND own.attinhcount > 0 AND system.attname = 'ctid'
+                    AND own.xmin = system.xmin AND own.cmin = system.cmin),
+            'is_guarded', EXISTS (
+                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'))
+    END
+    FROM pg_class WHERE oid = p_part
+$$;
+
+-- Pairs the parts of two shapes.
+CREATE FUNCTION _outbox_pair_parts(p_known jsonb, p_shape jsonb)
+RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
+    WITH identity (attribute) AS (
+        SELECT CASE WHEN p_known -> 'catalog' = p_shape -> 'catalog' THEN 'link' ELSE 'name' END
+    )
+    SELECT earlier, part
+    FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
+    FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
+    USING (id)
+$$;
+
+-- Returns whether a part may have had rows before the current write, if any; see _outbox_staleness. The answer is NULL
+-- while another transaction is writing or altering the part.
+CREATE FUNCTION _outbox_may_have_rows(p_part jsonb, p_written oid, p_had_rows boolean)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    part oid := p_part ->> 'relation';
+BEGIN
+    IF part = p_written THEN
+        RETURN p_had_rows;
+    END IF;
+    PERFORM FROM pg_locks
+    WHERE relation = part AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
+        AND pid IS DISTINCT FROM pg_backend_pid();
+    RETURN CASE WHEN NOT FOUND THEN pg_relation_size(part) > 0 END;
+END
+$$;
+
+-- Returns why copies may differ from a table whose shape has changed, or NULL. During a write, p_written is its part,
+-- and p_had_rows says whether that had rows before.
+--
+-- A conversion both rebuilds the marker and rewrites the table. A longer varchar does only the first, and VACUUM FULL
+-- only the second. _outbox_renew keeps two such changes from adding up.
+CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    is_same_catalog boolean := p_known -> 'catalog' = p_shape -> 'catalog';
+    pair record;
+    is_rewritten boolean;
+    is_any_rewritten boolean := false;
+    converted text;
+BEGIN
+    FOR pair IN SELECT * FROM "public"._outbox_pair_parts(p_known, p_shape) LOOP
+        -- A restored table's file has the table's number.
+        is_rewritten := pair.part -> 'file' <> pair.earlier -> 'file'
+            AND (is_same_catalog OR pair.part -> 'file' <> pair.part -> 'relation');
+        is_any_rewritten := is_any_rewritten OR is_rewritten;
+        IF pair.part IS NULL THEN
+            RETURN format('its partition %I was detached or dropped', pair.earlier ->> 'name');
+        END IF;
+        -- The current write can have put the first rows into other partitions too.
+        IF pair.earlier IS NULL AND pair.part -> 'is_attached' = 'true'
+            AND (p_written IS NULL OR p_written = (pair.part ->> 'relation')::oid)
+            AND "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was attached with rows', pair.part ->> 'name');
+        END IF;
+        IF (is_rewritten AND pair.part -> 'is_guarded' = 'false') IS TRUE
+            AND NOT "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
+        THEN
+            RETURN format('its partition %I was emptied, and has no TRUNCATE trigger', pair.part ->> 'name');
+        END IF;
+    END LOOP;
+    SELECT now.name INTO converted
+    FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
+    JOIN jsonb_to_recordset(p_shape -> 'columns')
+        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place)
+    WHERE now.name IS NOT NULL AND CASE
+        WHEN NOT is_same_catalog THEN now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_any_rewritten
+        WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
+        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_any_rewritten)
+    END;
+    IF NOT FOUND THEN
+        RETURN NULL;
+    END IF;
+    PERFORM FROM "public"._outbox_pair_parts(p_known, p_shape)
+    WHERE earlier IS NOT NULL AND "public"._outbox_may_have_rows(part, p_written, p_had_rows) IS NOT FALSE LIMIT 1;
+    RETURN CASE WHEN FOUND THEN format('its column %I was converted or replaced', converted) END;
+END
+$$;
+
+-- Stores the table's shape, and what has made its copies stale since the stored one. Returns the files of the parts
+-- that may have rows.
+--
+-- p_with_rows are parts that have rows now; by default, all that have pages. See _outbox_staleness for the next two.
+CREATE FUNCTION _outbox_observe(
+    p_topic text, p_with_rows oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
+    p_emptied oid[] DEFAULT '{}'
+) RETURNS oid[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
+    present jsonb := "public"._outbox_shape(p_topic);
+    relation regclass := (present ->> 'table')::oid;
+    with_rows oid[] := p_with_rows;
+    reason text;
+    parts jsonb;
+BEGIN
+    IF present IS NULL THEN
+        RETURN '{}';
+    END IF;
+    IF with_rows IS NULL OR known IS NULL THEN
+        with_rows := ARRAY(SELECT m FROM "public"._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
+    END IF;
+    IF known IS NOT NULL THEN
+        reason := "public"._outbox_staleness(known, present, p_written, p_had_rows);
+    END IF;
+    SELECT coalesce(jsonb_agg(part), '[]') INTO parts
+    FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
+    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (with_rows)) AND member <> ALL (p_emptied)
+        AND part IS NOT NULL;
+    INSERT INTO "public".outbox_recordings AS r (topic, name, shape)
+    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))
+    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape,
+        stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
+    RETURN ARRAY(SELECT pg_relation_filenode((part ->> 'relation')::oid) FROM jsonb_array_elements(parts) AS part);
+END
+$$;
+
+-- Notes a write that was not recorded reliably, because the fault that caused it may be undone before it is reported.
+CREATE FUNCTION _outbox_note_gap(p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
+        UPDATE "public".outbox_recordings
+        SET stale = 'it was written while its recording had a fault', is_repairing = false
+        WHERE topic = p_definition ->> 'topic' AND (stale IS NULL OR is_repairing);
+    END IF;
+EXCEPTION WHEN serialization_failure THEN
+    RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
+END
+$$;
+
+-- Returns a text that stays the same until the transaction ends, or changes or rewrites the table's rows.
+CREATE FUNCTION _outbox_activity(p_table regclass) RETURNS text LANGUAGE sql AS $$
+    SELECT pg_current_xact_id() || string_agg(concat_ws(' ', '', member, pg_relation_filenode(member),
+        pg_stat_get_xact_tuples_inserted(member), pg_stat_get_xact_tuples_updated(member),
+        pg_stat_get_xact_tuples_deleted(member)), '' ORDER BY member)
+    FROM "public"._outbox_members(p_table) AS member WHERE current_setting('track_counts')::boolean
+$$;
+
+CREATE FUNCTION _outbox_note_stop(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    IF "public"._outbox_can_note() THEN
+        PERFORM "public"._outbox_observe(
+            p_topic, p_emptied => ARRAY(SELECT p_table WHERE pg_relation_size(p_table) = 0));
+        UPDATE "public".outbox_recordings
+        SET stopped = CASE WHEN "public"._outbox_fault(p_topic) IS NULL THEN "public"._outbox_activity(p_table) END
+        WHERE topic = p_topic;
+    END IF;
+END
+$$;
+
+-- Compares a new recording with the topic's earlier one. The copies stay right if that one was whole, this transaction
+-- has stopped it, and no row has changed since.
+CREATE FUNCTION _outbox_note_start(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    earlier record;
+    present jsonb := "public"._outbox_shape(p_topic);
+    has_rows boolean;
+    has_same_columns boolean;
+    has_new_field boolean;
+    reason text;
+BEGIN
+    IF NOT "public"._outbox_can_note() THEN
+        RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
+            current_user, p_table USING HINT = 'Grant it the role outbox_writer; see `outbox roles`.';
+        RETURN;
+    END IF;
+    DELETE FROM "public".outbox_recordings WHERE topic = p_topic RETURNING * INTO earlier;
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s)', p_table) INTO has_rows;
+    WITH was AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(earlier.shape -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    ), now AS (
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(present -> 'columns')
+            AS c (place integer, field text, attnum integer, type text)
+    )
+    SELECT bool_and(coalesce((was.attnum, was.type) = (now.attnum, now.type), starts_with(id, 'field'))),
+           bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
+    INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
+    reason := CASE
+        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape -> 'parts' <> '[]') THEN NULL
+        WHEN (earlier.stopped = "public"._outbox_activity(p_table)) IS NOT TRUE THEN
+            'it can have changed while it was not recorded'
+        WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
+    END;
+    PERFORM "public"._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
+    UPDATE "public".outbox_recordings
+    SET stale = coalesce(reason, earlier.stale),
+        is_filled = NOT has_rows
+            OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
+    WHERE topic = p_topic;
+END
+$$;
+
+-- Returns why changes of a recorded table can be missed, or NULL. Takes no lock.
+CREATE FUNCTION _outbox_fault(p_topic text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    recording record := "public"._outbox_definitions(p_topic);
+    root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
+    key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
+    row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
+    has_statement_triggers boolean := row_trigger.tgqual IS NOT NULL;
+    triggers record;
+BEGIN
+    SELECT count(*) FILTER (WHERE tgrelid = root.oid AND tgname <> 'outbox_truncate_partition') AS on_root,
+           bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
+           bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
+    INTO triggers FROM pg_trigger
+    WHERE tgfoid = recording.recorder AND tgrelid IN (SELECT "public"._outbox_members(root.oid));
+    RETURN CASE
+        WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
+            'one of its triggers was dropped'
+        WHEN triggers.is_disabled THEN 'its trigger is disabled'
+        WHEN key.condeferrable > row_trigger.tgdeferrable OR key.conkey IS DISTINCT FROM ARRAY(
+            SELECT attnum FROM "public"._outbox_columns(root.oid, recording.definition)
+            WHERE field IS NULL ORDER BY place)
+        THEN 'its primary key has changed'
+        WHEN NOT has_table_privilege(recording.owner, root.oid, 'SELECT')
+            OR NOT has_schema_privilege(recording.owner, root.relnamespace, 'USAGE')
+            OR root.relrowsecurity
+                AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
+                AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
+        THEN 'the role that records it cannot read all its rows'
+        WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
+            'it has become a partition or child of another table'
+        WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
+        WHEN (has_statement_triggers OR NOT triggers.is_always) AND "public"._outbox_is_subscribed(root.oid) THEN
+            'a subscription writes to it'
+    END;
+END
+$$;
+
+
+-- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
+GRANT EXECUTE ON FUNCTION
+    _outbox_recorder_name, _outbox_definitions, _outbox_columns, _outbox_members, _outbox_is_subscribed,
+    _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop,
+    _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form,
+    _outbox_can_read, _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps,
+    _outbox_signature, _outbox_write_recorder, _outbox_is_marked, _outbox_try_lock, _outbox_renew,
+    _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version, _outbox_new_id, _outbox_can_note,
+    _outbox_shape, _outbox_part, _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe,
+    _outbox_note_gap, _outbox_activity, _outbox_note_stop, _outbox_note_start, _outbox_fault
+TO PUBLIC;
