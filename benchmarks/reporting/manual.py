@@ -52,7 +52,7 @@ def markdown(results: dict[str, Any], suite: str) -> Iterator[str]:
         yield from _format(_three_way_table(shown, baseline="no relay", peer="control", ours="relay"))
     elif suite == "tables":
         yield from _recorded_tables(shown)
-        extent = f"{found['rounds']} rounds of the writes and one seed"
+        extent = f"{found['rounds']} rounds of the writes, on tables of {found['events']:,} rows, and one seed"
     elif suite == "recovery":
         yield from _format(_delay_table(shown))
     elif suite in _GROUPED:
@@ -124,17 +124,13 @@ def _three_way_table(variants: list[dict[str, Any]], *, baseline: str, peer: str
 
 
 def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
-    """Yield a table each for the one-row transactions, the bulk UPDATE and the seed."""
-    *transactions, without_trigger, with_trigger, seed = variants
+    """Yield a table each for the one-row transactions, the single statements and the seed."""
+    *writes, seed = variants
+    statements = [variant for variant in writes if variant["what"].startswith(("one-row ", "bulk "))]
+    transactions = [variant for variant in writes if variant not in statements]
     yield from _format(_three_way_table(transactions, baseline="no event", peer="`record`", ours="trigger"))
     yield ""
-    bulk = [[f"UPDATE of {with_trigger['events']:,} rows", "time", "time per row", "WAL per row", "time ÷ no event"]]
-    slowdown = _headline_ratio(spread([1 / ratio for ratio in with_trigger["ratio"]["rounds"]]))
-    for name, variant, ratio in [("no event", without_trigger, "1"), ("trigger", with_trigger, slowdown)]:
-        rate = variant["events_per_second"]["median"]
-        times = [f"{variant['events'] / rate:.2f} s", f"{1e6 / rate:.0f} µs"]
-        bulk.append([name, *times, f"{variant['wal_bytes']:,} B", ratio])
-    yield from _format(bulk)
+    yield from _format(_statement_table(statements))
     yield ""
     yield from _format(
         [
@@ -143,6 +139,17 @@ def _recorded_tables(variants: list[dict[str, Any]]) -> Iterator[str]:
             ["Duration of the command", f"{seed['command_seconds']:.0f} s"],
         ]
     )
+
+
+def _statement_table(variants: list[dict[str, Any]]) -> list[list[str]]:
+    """Return one row per statement. Each variant of the trigger follows its baseline."""
+    rows = [["", "CPU time per row", "baseline", "CPU time ÷ baseline"]]
+    for baseline, trigger in zip(variants[::2], variants[1::2], strict=True):
+        statement, _, baseline_name = baseline["what"].partition(": ")
+        microseconds = 1e6 / trigger["events_per_second"]["median"]
+        cost_ratio = spread([1 / ratio for ratio in trigger["ratio"]["rounds"]])
+        rows.append([statement, f"{microseconds:,.0f} µs", baseline_name, _headline_ratio(cost_ratio)])
+    return rows
 
 
 def _with_one_range(variant: dict[str, Any]) -> dict[str, Any]:

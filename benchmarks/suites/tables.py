@@ -2,7 +2,9 @@
 
 * One-row transactions record no event, increment a version and call `record`, or leave the event to the trigger. Each
   variant has its own table. They alternate in short slices, because COMMIT latency varies with other disk activity.
-* A bulk UPDATE changes every original row, without and with the trigger. No relay runs during these writes.
+  No relay runs during these writes.
+* Single statements are compared with a baseline while a relay runs; see `_COMPARISONS`. Their duration is the CPU time
+  of their PostgreSQL backend, which depends less on the machine's load than the elapsed time does.
 * The seed runs ``outbox record-rows`` through a relay and a worker into another database, and ends when the copy has
   the last row. It has no baseline and takes longer than the rest, so only the first round includes it.
 
@@ -17,10 +19,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
+import alembic.command
 import psycopg
 import redis
 import sqlalchemy
@@ -28,7 +31,7 @@ from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict
 
 from benchmarks.harness.environments import Unavailable, running
-from benchmarks.harness.measure import Bench, value
+from benchmarks.harness.measure import Bench, Measurement, value
 from benchmarks.harness.pipeline import poll_progress
 from benchmarks.harness.processes import cpu_seconds, memory_bytes
 from benchmarks.suites.outboxes import OURS
@@ -48,6 +51,21 @@ _STATEMENTS = {
 _NAMED_PARAMETERS = {name: f":{name}" for name in ("id", "name", "cents")}
 _CHECKSUM = "SELECT ARRAY[count(*), sum(hashtext((id, name, cents)::text))] FROM products"
 
+#: The schema revision of version 0.6.0.
+_OLD_REVISION = "outbox_0016"
+_BULK_SLICES = 2
+_PARTITIONS = 4
+_BULK_UPDATE = "UPDATE {table} SET cents = cents + 1"
+_BULK_UNLISTED = "UPDATE {table} SET views = views + 1"
+#: The least work that records the same events: one INSERT, with a constant version and IDs that need no random bytes.
+_DIRECT_INSERT = """
+    WITH changed AS (UPDATE {table} SET cents = cents + 1 RETURNING tableoid AS part, *)
+    INSERT INTO outbox (event_id, topic, type, key, version, data)
+    SELECT encode(oidsend(part) || int8send(id) || int4send(cents), 'hex')::uuid, 'direct', 'product.saved', id::text,
+        1, convert_to(json_build_object('name', name, 'cents', cents)::text, 'UTF8')
+    FROM changed
+"""
+
 _Connection = psycopg.Connection[Any]
 
 
@@ -66,8 +84,38 @@ _TRIGGER = _Variant("trigger", "recorded", "")
 _VARIANTS = (_NO_EVENT, _RECORD, _TRIGGER)
 
 
+@dataclass(frozen=True)
+class _Comparison:
+    """A statement on a recorded table.
+
+    Attributes:
+        statement: A one-row statement has the key as its parameter.
+        baseline: ``0.6.0`` runs the statement with that version's triggers, ``no event`` runs it on a table without
+            triggers, and ``direct insert`` runs `_DIRECT_INSERT` there.
+        events_per_row: How many events the trigger must record.
+    """
+
+    name: str
+    statement: str
+    baseline: Literal["0.6.0", "no event", "direct insert"]
+    is_partitioned: bool = False
+    events_per_row: int = 1
+
+
+_COMPARISONS = (
+    _Comparison("one-row UPDATE", f"{_BULK_UPDATE} WHERE id = %s", "0.6.0"),
+    _Comparison("one-row INSERT", "INSERT INTO {table} VALUES (-%s::bigint, repeat('x', 170), 0)", "0.6.0"),
+    _Comparison("one-row DELETE", "DELETE FROM {table} WHERE id = -%s::bigint", "0.6.0"),
+    _Comparison("one-row UPDATE of an unlisted column", f"{_BULK_UNLISTED} WHERE id = %s", "0.6.0", events_per_row=0),
+    _Comparison("one-row UPDATE, partitioned", f"{_BULK_UPDATE} WHERE id = %s", "0.6.0", is_partitioned=True),
+    _Comparison("bulk UPDATE", _BULK_UPDATE, "direct insert"),
+    _Comparison("bulk UPDATE of an unlisted column", _BULK_UNLISTED, "no event", events_per_row=0),
+    _Comparison("bulk UPDATE, partitioned", _BULK_UPDATE, "direct insert", is_partitioned=True),
+)
+
+
 def run(bench: Bench) -> None:
-    """Measure one round. The bulk UPDATE has `bench.events` rows, and the seed ten times as many.
+    """Measure one round. A bulk UPDATE has `bench.events` rows, and the seed ten times as many.
 
     Raises:
         Unavailable: A write recorded no event, or the seed failed.
@@ -78,31 +126,51 @@ def run(bench: Bench) -> None:
         db.execute("ALTER TABLE versioned ADD version bigint NOT NULL DEFAULT 1")
         _record_changes(db, _TRIGGER.table)
         writes = _measure_transactions(bench, url)
-        _measure_bulk_update(bench, db)
         recorded = dict(db.execute("SELECT topic, count(*) FROM outbox GROUP BY topic").fetchall())
-        if recorded != {_RECORD.table: writes, _TRIGGER.table: writes + bench.events}:
+        if recorded != {_RECORD.table: writes, _TRIGGER.table: writes}:
             raise Unavailable(f"expected one event per written row, found {recorded}")
+    _measure_statements(bench)
     if bench.round == 0:
         _measure_seed(bench, rows=10 * bench.events)
 
 
 @contextmanager
-def _database(bench: Bench, name: str, branch: schema.Branch) -> Iterator[tuple[str, _Connection]]:
+def _database(
+    bench: Bench, name: str, branch: schema.Branch, migrate: Callable[[str, schema.Branch], object] = schema.upgrade
+) -> Iterator[tuple[str, _Connection]]:
     """Create a database with the outbox's or the consumer's tables, and yield its URL and a connection."""
     server = conninfo_to_dict(bench.postgres)
     url = f"postgresql://{server['user']}@{server['host']}:{server['port']}/{name}"
     with psycopg.connect(bench.postgres, autocommit=True) as admin:
         admin.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
-        schema.upgrade(url, branch)
+        migrate(url, branch)
         with psycopg.connect(url, autocommit=True) as db:
             yield url, db
         # Otherwise autovacuum would visit it during a later measurement.
         admin.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
 
 
-def _create_table(db: _Connection, name: str, rows: int) -> None:
+def _migrate_to_old_revision(url: str, branch: schema.Branch) -> None:
+    """Install the schema of 0.6.0. Label it as current, because the relay refuses an older revision."""
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(url))
+    config = schema._config(branch, "public")
+    with engine.begin() as connection:
+        config.attributes["connection"] = connection
+        alembic.command.upgrade(config, _OLD_REVISION)
+        connection.exec_driver_sql("UPDATE outbox_schema_version SET version_num = %s", (schema.head(branch),))
+    engine.dispose()
+
+
+def _create_table(db: _Connection, name: str, rows: int, *, is_partitioned: bool = False) -> None:
     table = sql.Identifier(name)
-    db.execute(sql.SQL("CREATE TABLE {} (id bigint PRIMARY KEY, name text, cents int)").format(table))
+    create = sql.SQL("CREATE TABLE {} (id bigint PRIMARY KEY, name text, cents int, views int DEFAULT 0)").format(table)
+    if is_partitioned:
+        db.execute(create + sql.SQL(" PARTITION BY HASH (id)"))
+        partition = sql.SQL("CREATE TABLE {} PARTITION OF {} FOR VALUES WITH (MODULUS {}, REMAINDER {})")
+        for number in range(_PARTITIONS):
+            db.execute(partition.format(sql.Identifier(f"{name}_{number}"), table, _PARTITIONS, number))
+    else:
+        db.execute(create)
     if rows:
         fill = sql.SQL("INSERT INTO {} SELECT n, %s, -n FROM generate_series(1, %s) n").format(table)
         db.execute(fill, (_NAME, rows))
@@ -173,20 +241,13 @@ def _event(row: dict[str, Any], version: int) -> Event:
     return Event(topic=_RECORD.table, type="product.saved", key=str(row["id"]), version=version, payload=payload)
 
 
-def _measure_bulk_update(bench: Bench, db: _Connection) -> None:
-    for variant in bench.order((_NO_EVENT, _TRIGGER)):
-        update = sql.SQL("UPDATE {} SET cents = cents + 1 WHERE id <= %s").format(sql.Identifier(variant.table))
-        db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
-        with bench.measure(f"bulk UPDATE: {variant.name}", role=variant.role) as measurement:
-            measurement.events = db.execute(update, (bench.events,)).rowcount
-
-
 @dataclass
 class _Probe:
     """Times events on another topic, from the start of their transaction until they can be read from Redis."""
 
     db: _Connection
     client: redis.Redis
+    key_prefix: str
     delays_ms: list[float] = field(default_factory=list)
     last_entry: bytes = b"0"
 
@@ -195,12 +256,111 @@ class _Probe:
         started = time.perf_counter()
         with self.db.transaction():
             record(self.db, Event(topic="probes", type="probe.sent", payload={}))
-        streams: Any = self.client.xread({"seed:{probes}": self.last_entry}, block=_PROBE_TIMEOUT_MS)
+        streams: Any = self.client.xread({self.key_prefix + "{probes}": self.last_entry}, block=_PROBE_TIMEOUT_MS)
         if not streams:
             raise Unavailable("the relay did not publish a probe")
         self.delays_ms.append(1000 * (time.perf_counter() - started))
         [(_, [(self.last_entry, _)])] = streams
         time.sleep(_PROBE_INTERVAL_SECONDS)
+
+
+@dataclass(frozen=True)
+class _Side:
+    """One side of a comparison. `probe` belongs to the database in which the statement runs."""
+
+    label: str
+    role: str
+    probe: _Probe
+    statement: str
+    events_per_row: int
+
+
+def _measure_statements(bench: Bench) -> None:
+    with (
+        _database_with_relay(bench, "current", schema.upgrade) as current,
+        _database_with_relay(bench, "old", _migrate_to_old_revision) as old,
+    ):
+        _create_table(current.db, "plain", bench.events)
+        _create_table(current.db, "plain_partitioned", bench.events, is_partitioned=True)
+        for comparison in _COMPARISONS:
+            sides = bench.order(_sides(comparison, current, old))
+            if "%s" in comparison.statement:
+                _compare_one_row(bench, sides)
+            else:
+                _compare_bulk(bench, sides)
+
+
+@contextmanager
+def _database_with_relay(bench: Bench, name: str, migrate: Callable[[str, schema.Branch], object]) -> Iterator[_Probe]:
+    """Create a database with two recorded tables, and yield its probe once its relay is publishing."""
+    key_prefix = f"{name}:"
+    with (
+        _database(bench, name, "outbox", migrate) as (url, db),
+        redis.Redis.from_url(bench.valkey, socket_timeout=None) as client,
+        running("outbox relay", OURS.environment(url, bench.valkey, OUTBOX_KEY_PREFIX=key_prefix)),
+    ):
+        _create_table(db, "recorded", bench.events)
+        _create_table(db, "recorded_partitioned", bench.events, is_partitioned=True)
+        _record_changes(db, "recorded")
+        _record_changes(db, "recorded_partitioned")
+        probe = _Probe(db, client, key_prefix)
+        probe.send()
+        yield probe
+
+
+def _sides(comparison: _Comparison, current: _Probe, old: _Probe) -> tuple[_Side, _Side]:
+    """Return the baseline and the trigger."""
+    suffix = "_partitioned" if comparison.is_partitioned else ""
+    statement = comparison.statement.format(table=f"recorded{suffix}")
+    trigger = _Side(f"{comparison.name}: trigger", "", current, statement, comparison.events_per_row)
+    baseline = replace(trigger, label=f"{comparison.name}: {comparison.baseline}", role="baseline")
+    if comparison.baseline == "0.6.0":
+        return replace(baseline, probe=old), trigger
+    if comparison.baseline == "direct insert":
+        return replace(baseline, statement=_DIRECT_INSERT.format(table=f"plain{suffix}")), trigger
+    return replace(baseline, statement=comparison.statement.format(table=f"plain{suffix}")), trigger
+
+
+def _compare_one_row(bench: Bench, sides: list[_Side]) -> None:
+    count = max(2, bench.events // 20 // _SLICES)
+    with _checking_events(sides, rows=_WARMUP_TRANSACTIONS + count * _SLICES):
+        keys = {side.label: itertools.count(1) for side in sides}
+        for side in sides:
+            for key in itertools.islice(keys[side.label], _WARMUP_TRANSACTIONS):
+                side.probe.db.execute(side.statement, (key,))
+        for side in sides * _SLICES:
+            with _measure_backend(bench, side, flush=False) as measurement:
+                for key in itertools.islice(keys[side.label], count):
+                    measurement.events += side.probe.db.execute(side.statement, (key,)).rowcount
+
+
+def _compare_bulk(bench: Bench, sides: list[_Side]) -> None:
+    for side in sides * _BULK_SLICES:
+        side.probe.send()  # waits until the relay has published the previous statement's events
+        side.probe.db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
+        with _checking_events([side], rows=bench.events), _measure_backend(bench, side, flush=True) as measurement:
+            measurement.events = side.probe.db.execute(side.statement).rowcount
+
+
+@contextmanager
+def _measure_backend(bench: Bench, side: _Side, *, flush: bool) -> Iterator[Measurement]:
+    backend = side.probe.db.info.backend_pid
+    with bench.measure(side.label, role=side.role, flush=flush) as measurement:
+        before = cpu_seconds(backend)
+        yield measurement
+        measurement.seconds = cpu_seconds(backend) - before
+
+
+@contextmanager
+def _checking_events(sides: list[_Side], rows: int) -> Iterator[None]:
+    """Raise `Unavailable` unless the block records the events of `rows` rows in each side's database."""
+    count = "SELECT count(*) FROM outbox"
+    before = [value(side.probe.db, count) for side in sides]
+    yield
+    for side, earlier in zip(sides, before, strict=True):
+        recorded = value(side.probe.db, count) - earlier
+        if recorded != rows * side.events_per_row:
+            raise Unavailable(f"{side.label} recorded {recorded} events for {rows} rows")
 
 
 def _measure_seed(bench: Bench, rows: int) -> None:
@@ -223,7 +383,7 @@ def _measure_seed(bench: Bench, rows: int) -> None:
         if not list(poll_progress(last_key, 1)):
             raise Unavailable("the relay or the worker did not start")
 
-        probe = _Probe(catalog, client)
+        probe = _Probe(catalog, client, "seed:")
         with bench.measure("seed", role="alone") as measurement:
             before = {name: cpu_seconds(pid) for name, pid in processes.items()}
             measurement.details = _record_rows(producer, probe, rows)

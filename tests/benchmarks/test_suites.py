@@ -150,6 +150,12 @@ def test_bulk_memory_measures_each_write_without_and_with_a_relay(bench: Bench) 
     assert all(min(pair) > 0 for pair in kept.values())
 
 
+def test_bulk_memory_measures_the_peak_at_two_sizes(bench: Bench) -> None:
+    peaks = bulk_memory.measure_peaks(bench)
+    assert list(peaks) == [measurement.events for measurement in bench.measurements] == [200, 800]
+    assert min(peaks.values()) > 0
+
+
 def test_tables_compares_the_writes_and_seeds_a_copy(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tables, "_SLICES", 1)
     monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
