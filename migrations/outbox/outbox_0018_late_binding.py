@@ -152,8 +152,9 @@ LANGUAGE sql STABLE AS $$
     FROM pg_proc p
     CROSS JOIN CAST(split_part(prosrc, '$definition$', -2) AS jsonb) AS definition
     LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
-    WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_recording_'
-        AND (p_topic IS NULL OR proname = {s}._outbox_recorder_name(p_topic)::name)
+    WHERE pronamespace = '{s}'::regnamespace AND proname  -- a range, so that one plan suits both cases
+        BETWEEN coalesce({s}._outbox_recorder_name(p_topic), '_outbox_recording_0')::name
+        AND coalesce({s}._outbox_recorder_name(p_topic), '_outbox_recording_g')::name
 $$
 """,
     "_outbox_columns": r"""
@@ -166,9 +167,9 @@ $$
            CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END,
            a.xmin = s.xmin AND s.xmin <> (
                SELECT xmin FROM pg_statistic_ext
-               WHERE stxrelid = p_table AND stxname = p_definition ->> 'marker' || '_0')
+               WHERE stxrelid = p_table AND stxname = (p_definition ->> 'marker' || '_0')::name)
     FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
-    LEFT JOIN pg_statistic_ext s ON stxnamespace = '{s}'::regnamespace
+    LEFT JOIN pg_statistic_ext s ON stxrelid = p_table
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
     LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
     LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
@@ -980,7 +981,7 @@ $$
 """,
     "_outbox_shape": r"""
 (p_topic text) RETURNS jsonb
-LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     recording record;
 BEGIN
@@ -998,7 +999,7 @@ BEGIN
         'parts', (
             SELECT coalesce(jsonb_agg({s}._outbox_part(member, member = recording.relation)), '[]')
             FROM {s}._outbox_members(recording.relation) AS member
-            JOIN pg_class c ON c.oid = member AND relkind = 'r'));
+            WHERE (SELECT relkind FROM pg_class WHERE oid = member) = 'r'));
 END
 $$
 """,
@@ -1208,9 +1209,10 @@ END
 $$
 """,
     "_outbox_fault": r"""
-(p_topic text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+(p_topic text) RETURNS text
+LANGUAGE plpgsql STABLE SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    recording record := {s}._outbox_definitions(p_topic);
+    recording record := (SELECT d FROM {s}._outbox_definitions(p_topic) d);
     root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
     key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
     row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
@@ -1221,7 +1223,7 @@ BEGIN
            bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
            bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
     INTO triggers FROM pg_trigger
-    WHERE tgfoid = recording.recorder AND tgrelid IN (SELECT {s}._outbox_members(root.oid));
+    WHERE tgfoid = recording.recorder AND tgrelid = ANY (ARRAY(SELECT {s}._outbox_members(root.oid)));
     RETURN CASE
         WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
             'one of its triggers was dropped'

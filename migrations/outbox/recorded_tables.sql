@@ -36,8 +36,9 @@ LANGUAGE sql STABLE AS $$
     FROM pg_proc p
     CROSS JOIN CAST(split_part(prosrc, '$definition$', -2) AS jsonb) AS definition
     LEFT JOIN pg_statistic_ext s ON stxnamespace = pronamespace AND stxname = (definition ->> 'marker' || '_0')::name
-    WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_recording_'
-        AND (p_topic IS NULL OR proname = "public"._outbox_recorder_name(p_topic)::name)
+    WHERE pronamespace = '"public"'::regnamespace AND proname  -- a range, so that one plan suits both cases
+        BETWEEN coalesce("public"._outbox_recorder_name(p_topic), '_outbox_recording_0')::name
+        AND coalesce("public"._outbox_recorder_name(p_topic), '_outbox_recording_g')::name
 $$;
 
 -- Returns today's column for each entry of the definition, or NULLs if it was dropped. Takes no lock.
@@ -53,9 +54,9 @@ CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb) RETURNS TA
            CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END,
            a.xmin = s.xmin AND s.xmin <> (
                SELECT xmin FROM pg_statistic_ext
-               WHERE stxrelid = p_table AND stxname = p_definition ->> 'marker' || '_0')
+               WHERE stxrelid = p_table AND stxname = (p_definition ->> 'marker' || '_0')::name)
     FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
-    LEFT JOIN pg_statistic_ext s ON stxnamespace = '"public"'::regnamespace
+    LEFT JOIN pg_statistic_ext s ON stxrelid = p_table
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
     LEFT JOIN pg_depend ON (classid, objid) = (s.tableoid, s.oid) AND refobjsubid > 0
     LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
@@ -964,13 +965,14 @@ CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
 $$;
 
--- Describes a recorded table, or returns NULL if there is none. Waits for no lock.
+-- Describes a recorded table, or returns NULL if there is none. Takes no lock. The status calls this for every table,
+-- and planning would take most of that time.
 --
 -- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
 -- columns   see _outbox_columns
 -- parts     see _outbox_part
 CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
-LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     recording record;
 BEGIN
@@ -988,7 +990,7 @@ BEGIN
         'parts', (
             SELECT coalesce(jsonb_agg("public"._outbox_part(member, member = recording.relation)), '[]')
             FROM "public"._outbox_members(recording.relation) AS member
-            JOIN pg_class c ON c.oid = member AND relkind = 'r'));
+            WHERE (SELECT relkind FROM pg_class WHERE oid = member) = 'r'));
 END
 $$;
 
@@ -1210,9 +1212,10 @@ END
 $$;
 
 -- Returns why changes of a recorded table can be missed, or NULL. Takes no lock.
-CREATE FUNCTION _outbox_fault(p_topic text) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE FUNCTION _outbox_fault(p_topic text) RETURNS text
+LANGUAGE plpgsql STABLE SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    recording record := "public"._outbox_definitions(p_topic);
+    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
     root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
     key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
     row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
@@ -1223,7 +1226,7 @@ BEGIN
            bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
            bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
     INTO triggers FROM pg_trigger
-    WHERE tgfoid = recording.recorder AND tgrelid IN (SELECT "public"._outbox_members(root.oid));
+    WHERE tgfoid = recording.recorder AND tgrelid = ANY (ARRAY(SELECT "public"._outbox_members(root.oid)));
     RETURN CASE
         WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
             'one of its triggers was dropped'
