@@ -60,6 +60,7 @@ class SingleDatabase:
         return re.sub(r"(?m)^\\(un)?restrict .*", "", INHERITED_KEY.sub("", script))
 
     def psql(self, script, *options):
+        script = f"SET check_function_bodies = false;\n{script}"  # a later part of a dump lacks the header that sets it
         done = self.run("psql", "-qX", "-vON_ERROR_STOP=1", "-f-", *options, self.harness.database_url, input=script)
         assert done.returncode == 0, done.stderr
 
