@@ -1,4 +1,4 @@
-"""Deliver events to a consumer's handlers, repeatedly and in random order."""
+"""Deliver events to a consumer's handlers, repeatedly and out of order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from consumer.processing.decoding import decode as decode_item
 from consumer.processing.durability import Durability
 from consumer.processing.failures.policy import ProcessingLimits
 from consumer.processing.joined.adapters.sqlalchemy_engine import install_listeners
-from consumer.processing.outcomes import Outcome
+from consumer.processing.outcomes import Item, Outcome
 from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.testing.events import stream_fields
@@ -89,8 +89,9 @@ class Rehearsal:
 
         Args:
             times: Deliveries per event.
-            shuffled: Use a random order and random group sizes, except that `Order.KEY` events first arrive in the
-                order given for their key. Otherwise deliver one group in the given order.
+            shuffled: Interleave the keys at random, in groups of random sizes. The events of each key arrive in
+                reverse order, except that `Order.KEY` events keep the order given. If False, deliver one group in
+                the given order.
             seed: A seed printed by an earlier call, to reproduce its order.
             strict: Raise for handler errors and events that cannot be applied. If False, inspect the result instead.
             outbox: The value of `Envelope.outbox`.
@@ -149,13 +150,22 @@ class Rehearsal:
         return Delivery(qualified(topic, outbox), str(self._receipts), fields)
 
     def _shuffled(self, deliveries: Sequence[Delivery], rng: random.Random) -> list[Delivery]:
-        """Shuffle, then put the `Order.KEY` deliveries of each key back in order, in the places that they received."""
+        """Shuffle, then fill the places of each key in reverse order, but keep the order of `Order.KEY` deliveries.
+
+        A random order within a key would often be the given one, which a handler that ignores order passes.
+        """
         items = [decode_item(delivery, self._consumer, ProcessingLimits()) for delivery in deliveries]
         in_order: dict[OrderingKey, deque[Delivery]] = defaultdict(deque)
+        stacks: dict[OrderingKey, list[Item]] = defaultdict(list)
         for item in items:
             if key := item.ordering_key:
                 in_order[key].append(item.delivery)
+            if key := _topic_and_key(item):
+                stacks[key].append(item)
         rng.shuffle(items)
+        for place, item in enumerate(items):
+            if key := _topic_and_key(item):
+                items[place] = stacks[key].pop()
         return [in_order[key].popleft() if (key := item.ordering_key) else item.delivery for item in items]
 
     def _run_waiting(self, woken: Iterable[int], tried: Counter[int]) -> None:
@@ -184,3 +194,9 @@ class Rehearsal:
         self._reporter.add_to_result(items)
         if any(item.outcome is Outcome.LOCKED for item in items):
             raise AssertionError("the session's transactions fail, so the failure cannot be recorded; see the log")
+
+
+def _topic_and_key(item: Item) -> OrderingKey | None:
+    if item.event is None or item.event.key is None:
+        return None
+    return item.event.topic, item.event.key

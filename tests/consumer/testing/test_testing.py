@@ -41,6 +41,23 @@ def test_each_event_is_delivered_twice_and_applied_once(wallet: Consumer) -> Non
     assert result.deliveries == {"applied": 20, "duplicate": 20}
 
 
+@pytest.mark.parametrize("times", [1, 2])
+def test_shuffling_reverses_each_key_except_with_key_order(wallet: Consumer, times: int) -> None:
+    seen: list[Envelope] = []
+    wallet.on("credited")(lambda event, session: seen.append(event))
+    wallet.on("ordered", order=Order.KEY)(lambda event, session: seen.append(event))
+    types = {"a": ["credited"] * 3, "b": ["credited"] * 3, "c": ["ordered"] * 3, "d": ["ordered", "credited"]}
+    events = [event(type, n, key) for key in types for n, type in enumerate(types[key])]
+    interleavings = set()
+    for seed in range(4):
+        seen.clear()
+        Rehearsal(wallet).deliver(*events, times=times, seed=seed)
+        by_key = {key: [each.payload for each in seen if each.key == key] for key in types}
+        assert by_key == {"a": [2, 1, 0], "b": [2, 1, 0], "c": [0, 1, 2], "d": [1, 0]}
+        interleavings.add(tuple(each.key for each in seen))
+    assert len(interleavings) > 1
+
+
 @pytest.mark.long
 def test_order_is_random_and_reproducible_by_seed(wallet: Consumer, capsys: pytest.CaptureFixture[str]) -> None:
     seen: list[int] = []
