@@ -4,6 +4,7 @@
 
 import re
 import shlex
+from contextlib import closing
 
 import psycopg
 import pytest
@@ -98,6 +99,25 @@ def test_writers_do_not_wait_for_a_renewal_and_survive_its_rollback(own_db):
         first.rollback()
         first.execute("UPDATE products SET price = 3 WHERE id = 1")
     assert own_db.take_events() == [saved(11, 12), saved(1, 3)]
+
+
+def test_session_killed_during_a_renewal_loses_neither_later_writes_nor_the_report(own_db):
+    recorded(own_db)
+    own_db.record_rows()
+    own_db.execute(f"DELETE FROM outbox; {CONVERT}")
+    version = "SELECT p.xmin::text FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"
+    before = own_db.value(version)
+    with closing(connect(own_db.url)) as killed:
+        killed.execute("UPDATE products SET cents = 7 WHERE id = 1")
+        assert killed.value(version) != before
+        assert own_db.value("SELECT pg_terminate_backend(%s, 20000)", (killed.info.backend_pid,))
+    [report] = reports(own_db)
+    assert "column cents was converted" in report
+
+    own_db.execute("UPDATE products SET cents = 8 WHERE id = 1")
+    assert own_db.take_events() == [saved(1, 8)]
+    assert own_db.value(version) != before
+    assert reports(own_db) == [report]
 
 
 def test_write_does_not_wait_for_a_grant_on_the_trigger_function(own_db):
