@@ -10,6 +10,7 @@
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
 * `recorded_tables`, `existing_rows`: tables that record their own changes, and the rows that they had before.
+* `table_events`: reading recorded tables' events back in tests.
 * `events`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from outbox.envelope import Event
 from outbox.errors import SettingsError
 from outbox.postgres import drivers
+from outbox.testing.table_events import TableEvents
 from outbox.testing.trackers import (
     DjangoTracker,
     ServerTracker,
@@ -36,11 +37,11 @@ def capture(database_url: str | None = None) -> Iterator[CapturedEvents]:
     that the test rolls back afterwards, as ``TestCase`` does.
 
     Args:
-        database_url: Required only for bare psycopg 3, psycopg2 and asyncpg connections. They do not report their
-            commits, so the result is read from this database.
+        database_url: The database from which to read the events of recorded tables, and the commits of bare
+            psycopg 3, psycopg2 and asyncpg connections. Django needs no URL.
     """
     with ExitStack() as cleanup:
-        interceptor = Capture(database_url, cleanup)
+        interceptor = Capture(database_url, cleanup, TableEvents(database_url, cleanup))
         drivers.interceptors.append(interceptor)
         cleanup.callback(drivers.interceptors.remove, interceptor)
         try:
@@ -62,13 +63,13 @@ class CapturedEvents(Sequence[Event]):
     def __getitem__(self, index: slice) -> list[Event]: ...
 
     def __getitem__(self, index: int | slice) -> Event | list[Event]:
-        return self._source.events("committed")[index]
+        return self._source.result()[index]
 
     def __iter__(self) -> Iterator[Event]:
-        return iter(self._source.events("committed"))
+        return iter(self._source.result())
 
     def __len__(self) -> int:
-        return len(self._source.events("committed"))
+        return len(self._source.result())
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, list | tuple | CapturedEvents) else NotImplemented
@@ -80,8 +81,10 @@ class CapturedEvents(Sequence[Event]):
 class Capture:
     """Follows events until their transactions end. It is the `drivers.Interceptor` of a `capture` block."""
 
-    def __init__(self, database_url: str | None, cleanup: ExitStack) -> None:
-        self._database_url, self._cleanup = database_url, cleanup
+    def __init__(self, database_url: str | None, cleanup: ExitStack, tables: TableEvents | None = None) -> None:
+        self._database_url = database_url
+        self._cleanup = cleanup
+        self._tables = tables
         self._lock = threading.RLock()
         self._writes: list[Write] = []
         self._trackers: dict[object, Tracker] = {}  # by connection, or by URL
@@ -111,6 +114,13 @@ class Capture:
             self._refresh()
             return [event for write in self._writes if write.state == state for event in write.events]
 
+    def result(self) -> list[Event]:
+        """Return the committed events, including those of recorded tables."""
+        recorded = self.events("committed")
+        if self._tables is None:
+            return recorded
+        return self._tables.merged_with(recorded)
+
     def has_open_writes(self) -> bool:
         with self._lock:
             self._refresh()
@@ -121,6 +131,8 @@ class Capture:
         with self._lock:
             self._refresh()
             self._trackers.clear()
+        if self._tables is not None:
+            self._tables.freeze()
 
     def _after_commit(self, session: Session) -> None:
         for tracker in self._sqlalchemy_trackers():

@@ -147,7 +147,8 @@ class DjangoTracker:
         def committed() -> None:
             self._committed.add(write)
 
-        connection, depth = self._connection, self._test_depth()
+        connection = self._connection
+        depth = django_test_depth(connection)
         connection.on_commit(committed)
         if not depth:  # run first, because an exception in a callback cancels the later ones
             connection.run_on_commit.insert(0, connection.run_on_commit.pop())
@@ -155,7 +156,8 @@ class DjangoTracker:
         self._callbacks[write] = committed, connection.savepoint_ids[:depth] if is_in_own_block else []
 
     def refresh(self) -> None:
-        connection, depth = self._connection, self._test_depth()
+        connection = self._connection
+        depth = django_test_depth(connection)
         waiting = {entry[1] for entry in connection.run_on_commit}
         for write, (callback, savepoints) in self._callbacks.items():
             if write in self._committed:
@@ -165,9 +167,10 @@ class DjangoTracker:
             elif depth and (not savepoints or connection.savepoint_ids[:depth] != savepoints):
                 write.state = "committed"  # a TestCase never commits, so the callback will not run
 
-    def _test_depth(self) -> int:
-        """Return the number of atomic blocks that belong to a TestCase. Django has no public way to identify them."""
-        return sum(getattr(block, "_from_testcase", False) for block in self._connection.atomic_blocks)
+
+def django_test_depth(connection: Any) -> int:
+    """Return the number of atomic blocks that belong to a TestCase. Django has no public way to identify them."""
+    return sum(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
 _TRANSACTION_CONTROL = re.compile(
