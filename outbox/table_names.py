@@ -3,8 +3,9 @@
 import re
 
 MANAGED_TABLES = re.compile(
-    r"outbox(_batch|_stream|_epoch|_group|_pause|_lease|_delayed|_name|_recordings|_default|_schema_version|_\d+_\d+)?"
+    r"outbox(_batch|_stream|_epoch|_group|_pause|_lease|_delayed|_name|_default|_schema_version|_\d+_\d+)?"
+    r"|outbox_(recordings|snapshots)"
     r"|consumer_(schema_version|retention|checkpoints|positions|gaps|pauses|key_backlog|workers|lanes|outboxes)"
-    r"|consumer_(schedules|unique_calls)"
+    r"|consumer_(schedules|unique_calls|copies)"
     r"|entity_versions|dead_letters|failure_history|message_failures|processed_messages(_default|_\d+_\d+)?"
 )

@@ -270,7 +270,25 @@ def metadata(schema: str = "public") -> MetaData:
         Column("is_filled", Boolean, nullable=False, server_default=text("true"), doc="every row was recorded"),
         Column("is_repairing", Boolean, nullable=False, server_default=text("false"), doc="a repair has begun"),
         Column("stopped", Text, doc="identifies the transaction that stopped the recording, and its writes"),
+        Column("repaired", BigInteger, nullable=False, server_default=text("0"), doc="a version after the last repair"),
         info={"doc": "The last known state of each recorded table, by which stale copies are found."},
+    )
+    Table(
+        "outbox_snapshots",
+        meta,
+        Column("topic", Text, primary_key=True, doc="the recorded table's topic"),
+        Column("floor", BigInteger, primary_key=True, doc="every change with a lower version is in the snapshot"),
+        Column("position", BigInteger, primary_key=True, doc="the number of entries in the earlier pages"),
+        Column("entries", Integer, nullable=False, doc="the number of entries in the page"),
+        Column("data", LargeBinary, nullable=False, doc="the entries"),
+        Column(
+            "read_at",
+            DateTime(timezone=True),
+            nullable=False,
+            server_default=text("clock_timestamp()"),
+            doc="when the page was stored or last read",
+        ),
+        info={"doc": "The pages of the snapshots that kept copies are reading."},
     )
     return meta
 

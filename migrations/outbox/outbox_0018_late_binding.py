@@ -1,9 +1,9 @@
-"""Let recorded tables pass every migration, record a statement's rows at once, and convert the existing recordings.
+"""Let recorded tables pass migrations, record a statement's rows at once, and be read in snapshots.
 
 ``recorded_tables.sql`` explains the functions. `outbox_rules` changes so that a bulk insert needs constant memory.
 
-A recording that cannot be converted keeps the objects of outbox_0016, and works as before until
-`outbox_record_changes` is called for it again.
+The existing recordings are converted. One that cannot be converted keeps the objects of outbox_0016, and works as
+before until `outbox_record_changes` is called for it again.
 """
 
 from alembic import op
@@ -13,7 +13,7 @@ down_revision = "outbox_0017"
 branch_labels = None
 depends_on = None
 
-TABLE = """
+TABLES = """
     CREATE TABLE IF NOT EXISTS {s}.outbox_recordings (
         topic        text    NOT NULL PRIMARY KEY,
         name         text    NOT NULL,
@@ -21,11 +21,23 @@ TABLE = """
         stale        text,
         is_filled    boolean NOT NULL DEFAULT true,
         is_repairing boolean NOT NULL DEFAULT false,
-        stopped      text
-    )
+        stopped      text,
+        repaired     bigint  NOT NULL DEFAULT 0
+    );
+    CREATE TABLE IF NOT EXISTS {s}.outbox_snapshots (
+        topic    text        NOT NULL,
+        floor    bigint      NOT NULL,
+        position bigint      NOT NULL,
+        entries  integer     NOT NULL,
+        data     bytea       NOT NULL,
+        read_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+        CONSTRAINT outbox_snapshots_pkey PRIMARY KEY (topic, floor, position)
+    );
+    ALTER TABLE {s}.outbox_snapshots ALTER data SET STORAGE EXTERNAL
 """
 
-#: Existing roles keep working: those that read the outbox read the new table, and those that record events write it.
+#: Existing roles keep working: those that read the outbox read outbox_recordings, and those that record events write
+#: it. Those that seal batches take snapshots.
 COPY_GRANTS = """
     DO $copy_grants$
     DECLARE
@@ -40,6 +52,14 @@ COPY_GRANTS = """
                 AND grantee <> (SELECT relowner FROM pg_class WHERE oid = '{s}.outbox_recordings'::regclass)
         LOOP
             EXECUTE format('GRANT %s ON {s}.outbox_recordings TO %s', granted.allowed, granted.grantee);
+        END LOOP;
+        FOR granted IN
+            SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS grantee
+            FROM pg_class c, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+            WHERE c.oid = '{s}.outbox_batch'::regclass AND privilege_type = 'INSERT'
+                AND grantee <> (SELECT relowner FROM pg_class WHERE oid = '{s}.outbox_snapshots'::regclass)
+        LOOP
+            EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON {s}.outbox_snapshots TO %s', granted.grantee);
         END LOOP;
     END
     $copy_grants$
@@ -132,6 +152,7 @@ DROP_RECORDERS = """
                     'table %s is recorded; call outbox_stop_recording first', recording.relation);
             END IF;
             EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);
+            EXECUTE format('DROP FUNCTION IF EXISTS {s}.%I', {s}._outbox_reader_name(recording.definition ->> 'topic'));
         END LOOP;
     END
     $drop_recorders$
@@ -142,6 +163,11 @@ FUNCTIONS = {
     "_outbox_recorder_name": r"""
 (p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
+$$
+""",
+    "_outbox_reader_name": r"""
+(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT replace({s}._outbox_recorder_name(p_topic), 'recording', 'reading')
 $$
 """,
     "_outbox_definitions": r"""
@@ -382,6 +408,7 @@ BEGIN
     EXECUTE format(
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
     PERFORM {s}._outbox_add_triggers(p_table, recorder);
+    PERFORM {s}._outbox_write_reader(definition ->> 'topic');
     PERFORM {s}._outbox_note_start(p_table, definition ->> 'topic');
 END
 $$
@@ -451,6 +478,7 @@ BEGIN
         EXECUTE format('DROP STATISTICS {s}.%I', marker);
     END LOOP;
     EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
+    EXECUTE format('DROP FUNCTION IF EXISTS {s}.%I', {s}._outbox_reader_name(p_topic));
 END
 $$
 """,
@@ -974,6 +1002,43 @@ $$
         || right(gen_random_uuid()::text, 18))::uuid
 $$
 """,
+    "_outbox_write_reader": r"""
+(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION {s}.%1$I(p_limit bigint) RETURNS TABLE (key text, payload text)
+        LANGUAGE plpgsql STABLE SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
+        AS $body$ BEGIN RETURN QUERY EXECUTE {s}._outbox_read_query(%2$L) USING p_limit; END $body$;
+        GRANT EXECUTE ON FUNCTION {s}.%1$I TO PUBLIC
+    $function$, {s}._outbox_reader_name(p_topic), p_topic);
+END
+$$
+""",
+    "_outbox_read_query": r"""
+(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    recording record := (SELECT d FROM {s}._outbox_definitions(p_topic) d);
+    sql record;
+BEGIN
+    IF NOT has_table_privilege(caller, '{s}.outbox_snapshots', 'INSERT') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %I cannot take snapshots; grant it the role outbox_relay', caller);
+    END IF;
+    IF recording.relation IS NULL THEN
+        RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
+    END IF;
+    EXECUTE format('SELECT * FROM {s}._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
+    INTO sql USING recording.relation, recording.definition;
+    IF sql.key IS NULL THEN
+        RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
+    END IF;
+    RETURN format('SELECT %s, %s FROM %s r LIMIT $1', sql.key, sql.payload, recording.relation);
+END
+$$
+""",
     "_outbox_can_note": r"""
 () RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT has_table_privilege('{s}.outbox_recordings', 'UPDATE')
@@ -1201,7 +1266,7 @@ BEGIN
     END;
     PERFORM {s}._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
     UPDATE {s}.outbox_recordings
-    SET stale = coalesce(reason, earlier.stale),
+    SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
         is_filled = NOT has_rows
             OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
     WHERE topic = p_topic;
@@ -1238,6 +1303,7 @@ BEGIN
                 AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
                 AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
         THEN 'the role that records it cannot read all its rows'
+        WHEN root.relpersistence <> 'p' THEN 'it is unlogged, so its rows can vanish in a crash'
         WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
             'it has become a partition or child of another table'
         WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
@@ -1295,7 +1361,7 @@ def upgrade(schema: str) -> None:
     functions = [f"CREATE OR REPLACE FUNCTION {{s}}.{name}{text}" for name, text in FUNCTIONS.items()]
     # Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
     private = ", ".join(f"{{s}}.{name}" for name in FUNCTIONS if name.startswith("_"))
-    for statement in (TABLE, COPY_GRANTS, *functions, f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC", CONVERT):
+    for statement in (TABLES, COPY_GRANTS, *functions, f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC", CONVERT):
         op.execute(statement.replace("{s}", schema))
 
 
@@ -1303,5 +1369,5 @@ def downgrade(schema: str) -> None:
     op.execute(DROP_RECORDERS.replace("{s}", schema))
     for name in sorted(FUNCTIONS.keys() - {"outbox_rules"}):
         op.execute(f"DROP FUNCTION {schema}.{name}")
-    op.execute(f"DROP TABLE {schema}.outbox_recordings")
+    op.execute(f"DROP TABLE {schema}.outbox_recordings, {schema}.outbox_snapshots")
     op.get_context().script.get_revision("outbox_0016").module.upgrade(schema)

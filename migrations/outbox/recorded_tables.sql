@@ -20,11 +20,16 @@
 --   marker follows a rename, is rebuilt by a change of type, and is dropped with what it marks. A clone's
 --   markers have other names.
 -- * The triggers; see _outbox_add_triggers.
+-- * The reader, through which a relay takes snapshots; see _outbox_write_reader.
 --
 -- A field is the column with the listed name, or else the marked column. For the key, the marked column comes first.
 
 CREATE FUNCTION _outbox_recorder_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT '_outbox_recording_' || left(encode(sha256(convert_to(p_topic, 'UTF8')), 'hex'), 16)
+$$;
+
+CREATE FUNCTION _outbox_reader_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT replace("public"._outbox_recorder_name(p_topic), 'recording', 'reading')
 $$;
 
 -- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped. The definition is
@@ -277,6 +282,7 @@ BEGIN
     EXECUTE format(
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
     PERFORM "public"._outbox_add_triggers(p_table, recorder);
+    PERFORM "public"._outbox_write_reader(definition ->> 'topic');
     PERFORM "public"._outbox_note_start(p_table, definition ->> 'topic');
 END
 $$;
@@ -351,6 +357,7 @@ BEGIN
         EXECUTE format('DROP STATISTICS "public".%I', marker);
     END LOOP;
     EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
+    EXECUTE format('DROP FUNCTION IF EXISTS "public".%I', "public"._outbox_reader_name(p_topic));
 END
 $$;
 
@@ -946,6 +953,64 @@ CREATE FUNCTION _outbox_new_id() RETURNS uuid LANGUAGE sql AS $$
 $$;
 
 
+-- Snapshots -----------------------------------------------------------------------------------------------------------
+
+-- The pages of the snapshots that kept copies are reading; see outbox/store/snapshots.py. A relay inserts all pages of
+-- a snapshot in one statement, and deletes them when nobody reads them. Any snapshot may be deleted at any time.
+CREATE TABLE outbox_snapshots (
+    topic    text        NOT NULL,
+    floor    bigint      NOT NULL,  -- every change with a lower version is in the snapshot
+    position bigint      NOT NULL,  -- the number of entries in the earlier pages
+    entries  integer     NOT NULL,
+    data     bytea       NOT NULL,
+    read_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
+    CONSTRAINT outbox_snapshots_pkey PRIMARY KEY (topic, floor, position)
+);
+
+-- The pages are short-lived, so compressing them is not worth the time.
+ALTER TABLE outbox_snapshots ALTER data SET STORAGE EXTERNAL;
+
+-- Creates a reader, which returns the key and payload of up to p_limit rows. It runs as the role that started the
+-- recording, so that a relay needs no privilege on the table, and sees only the listed columns.
+--
+-- It is STABLE, so it shares the calling statement's snapshot. The settings give the recorder's keys and payloads.
+CREATE FUNCTION _outbox_write_reader(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION "public".%1$I(p_limit bigint) RETURNS TABLE (key text, payload text)
+        LANGUAGE plpgsql STABLE SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
+        AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_read_query(%2$L) USING p_limit; END $body$;
+        GRANT EXECUTE ON FUNCTION "public".%1$I TO PUBLIC
+    $function$, "public"._outbox_reader_name(p_topic), p_topic);
+END
+$$;
+
+-- Returns a reader's query, if the session's role may take snapshots. Here, current_user is the reader's owner.
+CREATE FUNCTION _outbox_read_query(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
+    sql record;
+BEGIN
+    IF NOT has_table_privilege(caller, '"public".outbox_snapshots', 'INSERT') THEN
+        RAISE insufficient_privilege USING MESSAGE = format(
+            'role %I cannot take snapshots; grant it the role outbox_relay', caller);
+    END IF;
+    IF recording.relation IS NULL THEN
+        RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
+    END IF;
+    EXECUTE format('SELECT * FROM "public"._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
+    INTO sql USING recording.relation, recording.definition;
+    IF sql.key IS NULL THEN
+        RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
+    END IF;
+    RETURN format('SELECT %s, %s FROM %s r LIMIT $1', sql.key, sql.payload, recording.relation);
+END
+$$;
+
+
 -- What a copy cannot follow -------------------------------------------------------------------------------------------
 
 -- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
@@ -958,6 +1023,7 @@ CREATE TABLE outbox_recordings (
     is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
     stopped      text,                            -- _outbox_activity at the stop, unless there was a fault
+    repaired     bigint  NOT NULL DEFAULT 0,      -- a version from the end of the last `outbox record-rows`
     CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
 );
 
@@ -1204,7 +1270,7 @@ BEGIN
     END;
     PERFORM "public"._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
     UPDATE "public".outbox_recordings
-    SET stale = coalesce(reason, earlier.stale),
+    SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
         is_filled = NOT has_rows
             OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
     WHERE topic = p_topic;
@@ -1241,6 +1307,7 @@ BEGIN
                 AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
                 AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
         THEN 'the role that records it cannot read all its rows'
+        WHEN root.relpersistence <> 'p' THEN 'it is unlogged, so its rows can vanish in a crash'
         WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
             'it has become a partition or child of another table'
         WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
@@ -1253,12 +1320,13 @@ $$;
 
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
-    _outbox_recorder_name, _outbox_definitions, _outbox_columns, _outbox_members, _outbox_is_subscribed,
-    _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop,
-    _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form,
-    _outbox_can_read, _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps,
-    _outbox_signature, _outbox_write_recorder, _outbox_is_marked, _outbox_try_lock, _outbox_renew,
-    _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version, _outbox_new_id, _outbox_can_note,
-    _outbox_shape, _outbox_part, _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe,
-    _outbox_note_gap, _outbox_activity, _outbox_note_stop, _outbox_note_start, _outbox_fault
+    _outbox_recorder_name, _outbox_reader_name, _outbox_definitions, _outbox_columns, _outbox_members,
+    _outbox_is_subscribed, _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start,
+    _outbox_add_triggers, _outbox_stop, _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name,
+    _outbox_find_marker, _outbox_type_form, _outbox_can_read, _outbox_can_insert, _outbox_payload_limit, _outbox_refuse,
+    _outbox_insert_events, _outbox_steps, _outbox_signature, _outbox_write_recorder, _outbox_is_marked,
+    _outbox_try_lock, _outbox_renew, _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version,
+    _outbox_new_id, _outbox_write_reader, _outbox_read_query, _outbox_can_note, _outbox_shape, _outbox_part,
+    _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe, _outbox_note_gap, _outbox_activity,
+    _outbox_note_stop, _outbox_note_start, _outbox_fault
 TO PUBLIC;

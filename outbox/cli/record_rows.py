@@ -18,6 +18,14 @@ if TYPE_CHECKING:
     from outbox.operations.record_rows import Progress, RowRecorder
     from outbox.store.existing_rows import ExistingRows
 
+_CANNOT_NOTE = (
+    "warning: this role cannot write to outbox_recordings, so kept copies do not resync and any report of stale "
+    "copies remains; grant it the role outbox_writer"
+)
+_AFTER_REPAIR = (
+    "kept copies now resync, but handlers get no event for the rows that the table has lost; see docs/how-to/rebuild.md"
+)
+
 
 def record_rows(
     table: Annotated[
@@ -32,6 +40,8 @@ def record_rows(
     schema: Schema = None,
 ) -> None:
     """Record each existing row of a table with a new version, to fill or repair the copies of it.
+
+    Every kept copy then resyncs, which also removes the rows that the table has lost.
 
     The application can keep writing. Prints the number of rows and prompts for confirmation. Waits while the relay is
     behind or has paused the topic. If interrupted, prints the command to resume.
@@ -55,8 +65,10 @@ def record_rows(
             typer.echo(f"each row gets a version above {rows.next_version()}")
         recorder = RowRecorder(store, connection, rows, rate, stopping)
         _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
-        if rows.table.stale:
-            typer.echo("copies keep any rows that the table has lost; to remove them, see docs/how-to/rebuild.md")
+        if not rows.can_note_repair():
+            typer.echo(_CANNOT_NOTE, err=True)
+        elif rows.table.stale:
+            typer.echo(_AFTER_REPAIR)
 
 
 def _count(rows: ExistingRows, after: Sequence[str] | None) -> int:

@@ -45,6 +45,8 @@ MAINTENANCE: Final[Privileges] = {
 }
 #: For the report of stale copies, which the relay's metrics include.
 _REPORTING: Final[Privileges] = {"outbox_recordings": "SELECT"}
+#: Additional privileges for kept copies. INSERT also lets the role read the listed columns of recorded tables.
+SNAPSHOTS: Final[Privileges] = {**_REPORTING, "outbox_snapshots": "SELECT, INSERT, UPDATE, DELETE"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +85,7 @@ ROLES: Final[Mapping[str, Role]] = {
     "writer": Role("records events", {"outbox": _RECORDING, "outbox_recordings": "SELECT, INSERT, UPDATE, DELETE"}),
     "relay": Role(
         "runs `outbox relay`",
-        merge_privileges({**PUBLISHING, **LEASING, **_REPORTING}, merge_privileges(MAINTENANCE, DELAYING)),
+        merge_privileges({**PUBLISHING, **LEASING, **SNAPSHOTS}, merge_privileges(MAINTENANCE, DELAYING)),
         owns="outbox",
         triggers="outbox_rules",
         sees_sessions=True,

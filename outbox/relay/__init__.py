@@ -8,6 +8,7 @@ batch number stands by and retries later.
 * `sleep`: the pause between iterations, and waking at commit.
 * `epochs`, `recovery`: republishing, failovers, restores, moves and copies.
 * `registration`: the outbox's name, and its entries in the registry.
+* `snapshots`: describing recorded tables, and serving their rows to kept copies.
 * `backpressure`, `memory_limits`: pausing and resuming streams.
 * `inspection`, `trimming`: recording group progress and trimming streams.
 * `delayed_jobs`: keeping long-delayed jobs outside the outbox.

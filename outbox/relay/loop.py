@@ -32,6 +32,8 @@ from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, da
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import EncodedBatch, Sealer
 from outbox.relay.sleep import Activity, Pause, Sleeper, coalesce
+from outbox.relay.snapshots.describer import Describer
+from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams
 from outbox.retry import is_database_unavailable, retry_until_done
 from outbox.settings import RelaySettings
@@ -91,7 +93,9 @@ class Relay:
             catch_up=self._catch_up,
             delayed=delayed,
         )
-        self._backfills = BackfillServer(context, streams, epochs, delayed)
+        self._snapshots = SnapshotServer(context, epochs)
+        self._describer = Describer(context, streams, epochs, self._snapshots)
+        self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
@@ -173,6 +177,7 @@ class Relay:
     def close(self) -> None:
         """Close the connections."""
         self._seal_thread.shutdown(wait=True)
+        self._snapshots.close()
         self._sleeper.close()
         self._context.disconnect()
         self._context.transport.close()
@@ -235,6 +240,8 @@ class Relay:
 
     def _iterate(self, counts: Counts) -> None:
         self._load()
+        if self._context.is_lease_lost:
+            self._describer.repeat()
         self._backpressure.write_pauses(self._context.connect())
         if self._context.marker_check.is_due():
             self._context.marker_check.reset(self._context.settings.check_seconds)
@@ -249,6 +256,7 @@ class Relay:
             self._inspector.run(counts)
         self._drain(counts)  # after the inspection, because the jobs that this session releases send no notification
         self._backpressure.write_pauses(self._context.connect())
+        self._describer.run_due()
         self._registrar.run_due()
         self._backfills.run_due()
         self._maintenance.run_due()
@@ -319,6 +327,7 @@ class Relay:
         self._streams.load(connection)
         self._context.transport.confirm(list(self._streams))  # must precede trusting the markers and publishing
         self._context.marker_check.trigger()
+        self._describer.repeat()
         self._loaded = True
 
 

@@ -21,7 +21,7 @@ from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
 from outbox.store import Connection, Group, Store
 from outbox.telemetry.repeats import Throttle
-from outbox.transport import Transport, is_queue, topic_of
+from outbox.transport import Transport, is_queue, streams_of, topic_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.naming import Namespace
 from outbox.transport.redis.outboxes import OutboxRegistry
@@ -84,7 +84,8 @@ class Registrar:
         connection = self._context.connect()
         lanes = self._context.settings.lanes
         self._verify_claim(connection)
-        streams = [name for name in {*self._streams, *self._streams.declared} if namespace.is_named(name)]
+        recorded = [name for topic in self._streams.recorded_topics for name in streams_of(topic, lanes.get(topic, 1))]
+        streams = [name for name in {*self._streams, *self._streams.declared, *recorded} if namespace.is_named(name)]
         with suppress(NodeUnavailable):  # the node of the reports; the next registration reads them again
             self._declare_consumers(connection, streams)
         topics = {topic: lanes.get(topic, 1) for topic in map(topic_of, streams)}

@@ -68,12 +68,14 @@ class Streams(dict[str, Stream]):
 
     Attributes:
         declared: The progress of each stream's groups, including streams without retained batches.
+        recorded_topics: The topics of recorded tables, which may have no stream yet. `Describer` sets them.
     """
 
     def __init__(self, context: RelayContext) -> None:
         super().__init__()
         self._context = context
         self.declared: dict[str, dict[str, int]] = {}
+        self.recorded_topics: set[str] = set()
 
     def load(self, connection: Connection) -> None:
         """Load sealed and acknowledged batches, and discard cached markers.

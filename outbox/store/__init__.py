@@ -11,6 +11,7 @@
 * `partitions`, `retention`: creating partitions and removing expired rows.
 * `recorded_tables`, `existing_rows`: tables that record their own changes, and the rows that they had before.
 * `table_events`: reading recorded tables' events back in tests.
+* `snapshots`: recorded tables' rows, as pages for kept copies.
 * `events`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.
 * `statements`: statement composition.

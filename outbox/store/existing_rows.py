@@ -18,7 +18,7 @@ from psycopg import sql
 
 from outbox.errors import SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
-from outbox.store.recorded_tables import RecordedTable
+from outbox.store.recorded_tables import RecordedTable, open_writers
 from outbox.store.statements import Connection
 
 #: The values of a row's primary key, as text.
@@ -82,7 +82,8 @@ _OBSERVE: Final = "SELECT {schema}._outbox_observe({topic});"
 _SET_REPAIRING: Final = "UPDATE {schema}.outbox_recordings SET is_repairing = {is_repairing} WHERE topic = {topic}"
 _END_REPAIR: Final = """
     UPDATE {schema}.outbox_recordings SET stale = NULL, is_filled = true, is_repairing = false
-    WHERE topic = {topic} AND is_repairing
+    WHERE topic = {topic} AND is_repairing;
+    UPDATE {schema}.outbox_recordings SET repaired = {next_version}() WHERE topic = {topic}
 """
 
 #: The key's columns, and a search path with the schemas of their operator classes.
@@ -100,14 +101,6 @@ _ACCESS: Final = """
     SELECT has_table_privilege(oid, 'SELECT') AND has_any_column_privilege(oid, 'UPDATE'), row_security_active(oid),
            has_column_privilege(%(outbox)s, 'data', 'INSERT') AND has_table_privilege(%(outbox)s, 'SELECT')
     FROM pg_catalog.pg_class WHERE oid = %(table)s
-"""
-
-#: The transactions that hold a write lock on the table or a partition, including prepared ones.
-_WRITERS: Final = """
-    WITH locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
-    SELECT DISTINCT own.transactionid::text FROM locks own JOIN locks written USING (virtualtransaction)
-    WHERE own.locktype = 'transactionid' AND written.mode = 'RowExclusiveLock' AND written.relation = ANY (%s::oid[])
-        AND written.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
 """
 
 
@@ -204,7 +197,7 @@ class ExistingRows:
 
     def writers(self) -> set[str]:
         """Return the IDs of the open transactions that have written to the table."""
-        return {xid for (xid,) in self._connection.execute(_WRITERS, (self.table.members,))}
+        return open_writers(self._connection, self.table)
 
     def record_page(self, after: PrimaryKey | None, up_to: PrimaryKey, limit: int) -> Page:
         """Record up to `limit` rows in key order. Waits for no row."""
@@ -232,11 +225,15 @@ class ExistingRows:
         self._note_repair(_SET_REPAIRING, is_repairing=False)
 
     def end_repair(self) -> None:
-        """Note that the copies are no longer stale, unless a migration has made them so since the repair began."""
+        """Make kept copies resync, and clear the report unless a migration has made copies stale during the repair."""
         self._note_repair(_END_REPAIR)
 
+    def can_note_repair(self) -> bool:
+        """Return whether the role may write ``outbox_recordings``. Otherwise, the three methods above do nothing."""
+        return bool(self._execute("SELECT WHERE {schema}._outbox_can_note()"))
+
     def _note_repair(self, statement: LiteralString, **values: Any) -> None:
-        if self._execute("SELECT WHERE {schema}._outbox_can_note()"):
+        if self.can_note_repair():
             self._execute(_GIVE_WAY + _OBSERVE + statement, **values)
 
     def _record(self, statement: LiteralString, **values: Any) -> list[Any]:

@@ -15,9 +15,10 @@ from psycopg import sql
 _KINDS: Final = """
     SELECT EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_'),
            EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_changes_'),
-           (SELECT has_table_privilege(oid, 'SELECT') AND pg_relation_size(oid) > 0 FROM pg_catalog.pg_class
-            WHERE relnamespace = n.oid AND relname = 'outbox_recordings')
-    FROM pg_catalog.pg_namespace n WHERE nspname = {schema_name} AND has_schema_privilege(n.oid, 'USAGE')
+           pg_relation_size(state.oid) > 0, has_table_privilege(state.oid, 'SELECT')
+    FROM pg_catalog.pg_namespace n
+    LEFT JOIN pg_catalog.pg_class state ON relnamespace = n.oid AND relname = 'outbox_recordings'
+    WHERE nspname = {schema_name} AND has_schema_privilege(n.oid, 'USAGE')
 """
 
 #: A successor is an unrecorded table that has one of the recorded table's names.
@@ -71,6 +72,14 @@ _UNCONVERTED: Final = r"""
             name = obj_description(p.oid, 'pg_proc'))
 """
 
+#: The transactions that hold a write lock on the table or a partition, including prepared ones.
+_WRITERS: Final = """
+    WITH locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
+    SELECT DISTINCT own.transactionid::text FROM locks own JOIN locks written USING (virtualtransaction)
+    WHERE own.locktype = 'transactionid' AND written.mode = 'RowExclusiveLock' AND written.relation = ANY (%s::oid[])
+        AND written.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class RecordedTable:
@@ -87,6 +96,7 @@ class RecordedTable:
         dropped: A listed column that was dropped, if that is the fault.
         stale: Why its copies can differ from it until `outbox record-rows` has finished, or None.
         is_filled: False while some rows were never recorded with all of today's fields.
+        is_state_hidden: The role cannot read ``outbox_recordings``, so `stale` and `is_filled` are unknown.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
     """
 
@@ -101,12 +111,19 @@ class RecordedTable:
     dropped: str | None = None
     stale: str | None = None
     is_filled: bool = True
+    is_state_hidden: bool = False
     new_partitions: Sequence[str] = ()
 
     @property
     def is_recorded(self) -> bool:
         """Whether the table and its recording still exist."""
         return self.oid is not None
+
+    @property
+    def reader(self) -> str:
+        """The qualified name of the function through which a relay reads the table. Requires `recorder`."""
+        schema, _, topic_hash = (self.recorder or "").rpartition("._outbox_recording_")
+        return f"{schema}._outbox_reading_{topic_hash}"
 
     @property
     def is_unconverted(self) -> bool:
@@ -126,13 +143,20 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
             cursor.execute(statement.as_string(None))
             return list(cursor.fetchall())
 
-    [(has_defined, has_unconverted, has_remembered)] = rows(_KINDS) or [(False, False, False)]
+    [(has_defined, has_unconverted, has_state, can_read_state)] = rows(_KINDS) or [(False, False, False, False)]
     tables = [*_defined(rows(_DEFINED))] if has_defined else []
     if has_unconverted:
         tables += _unconverted(rows(_UNCONVERTED))
-    if has_remembered:
+    if has_state and can_read_state:
         tables = [*_remembered(rows(_REMEMBERED), tables)]
+    elif has_state:
+        tables = [replace(table, is_state_hidden=True) for table in tables]
     return sorted(tables, key=lambda table: (table.name, table.is_recorded))
+
+
+def open_writers(connection: Any, table: RecordedTable) -> set[str]:
+    """Return the IDs of the open transactions that have written to the table."""
+    return {xid for (xid,) in connection.execute(_WRITERS, (table.members,))}
 
 
 def renew_recorders(connection: Any, schema: str) -> None:

@@ -6,6 +6,7 @@
 * `redis`: connections, cluster routing, scripts and ACL rules.
 * `losses`: the record of each outbox's latest data loss in Redis.
 * `reports`, `outcomes`, `workers`: consumers' status reports, their events' outcomes, and the list of running workers.
+* `copies`: the state of kept copies in those reports.
 * `presence`: the subscriptions by which workers detect each other's death.
 * `memory`: an in-process implementation for tests.
 """

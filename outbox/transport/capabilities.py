@@ -23,6 +23,7 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.checkpoints import CheckpointStore
     from outbox.transport.redis.lease import Leases
     from outbox.transport.redis.outboxes import OutboxRegistry
+    from outbox.transport.redis.snapshots import SnapshotChannel
     from outbox.transport.redis.usage import MemoryUsage
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
@@ -54,6 +55,8 @@ class Capabilities:
         discard_unread: Empties a stream that has this marker and no group, and returns the number of entries.
         losses: Stores each outbox's latest data loss in Redis.
         presence: Takes a consumer's name and a worker's token. Lets workers detect each other's death at once.
+        snapshots: Carries the snapshots of recorded tables. A transport that offers it offers `backfills` and
+            `outboxes` too.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -73,6 +76,7 @@ class Capabilities:
     discard_unread: Callable[[str, Marker], int] | None = None
     losses: LossRecords | None = None
     presence: Callable[[str, uuid.UUID], Presence] | None = None
+    snapshots: SnapshotChannel | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

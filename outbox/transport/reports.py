@@ -22,6 +22,7 @@ import msgspec
 from outbox.defaults import SUMMARY_ROWS as SUMMARY_ROWS
 from outbox.errors import AccessDenied, WrongKeyType
 from outbox.text.counts import LowerBound
+from outbox.transport.copies import CopySummary
 from outbox.transport.outcomes import Outcomes
 from outbox.transport.redis.servers import Servers, run_command
 
@@ -208,6 +209,7 @@ class ConsumerStatus:
         is_name_shared: Workers on different databases read different topics under its name.
         handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
             listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
+        copies: Its kept copies.
     """
 
     name: str
@@ -228,6 +230,7 @@ class ConsumerStatus:
     is_name_shared: bool = False
     handled_types: list[str] | None = None
     ignored_types: list[str] | None = None
+    copies: list[CopySummary] = field(default_factory=list)
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
@@ -284,6 +287,7 @@ class ConsumerReports:
         handled_types: Iterable[str] = (),
         ignored_types: Iterable[str] = (),
         outcomes: Outcomes | None = None,
+        copies: Sequence[CopySummary] = (),
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -301,6 +305,7 @@ class ConsumerReports:
                 "handled_types": sorted(handled_types),
                 "ignored_types": sorted(ignored_types),
                 "outcomes": msgspec.to_builtins(outcomes),
+                "copies": [asdict(each) for each in copies],
             }
         )
         run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
@@ -446,6 +451,7 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         reused_versions=reused_versions,
         handled_types=_optional_names(report.get("handled_types")),
         ignored_types=_optional_names(report.get("ignored_types")),
+        copies=msgspec.convert(report.get("copies", []), list[CopySummary]),
     )
 
 

@@ -23,7 +23,8 @@ def tables(url: str) -> dict[str, set[str]]:
 
 OUTBOX = {
     "outbox", "outbox_default", "outbox_batch", "outbox_stream", "outbox_epoch", "outbox_events", "outbox_group",
-    "outbox_pause", "outbox_lease", "outbox_delayed", "outbox_name", "outbox_recordings", "outbox_schema_version",
+    "outbox_pause", "outbox_lease", "outbox_delayed", "outbox_name", "outbox_recordings", "outbox_snapshots",
+    "outbox_schema_version",
 }  # fmt: skip
 
 

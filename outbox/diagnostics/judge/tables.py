@@ -42,6 +42,9 @@ def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
     if is_read and not table.is_filled:
         what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
         return warning("table-unrecorded", f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
+    if table.is_state_hidden:
+        what = f"copies of table {table.name} were not checked, because this role cannot read outbox_recordings"
+        return warning("table-unrecorded", what, "Apply the output of `outbox roles`, or grant SELECT on that table.")
     if table.is_unconverted:
         what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
         return warning(
@@ -58,7 +61,8 @@ def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
             "table-unrecorded",
             f"recorded table {table.name} was dropped, and any copies keep its rows",
             f"If another table replaces it, call outbox_record_changes for that one with topic {table.topic}. "
-            f"Otherwise, {_REMOVE_CONSUMERS}, and run this in a migration: DROP FUNCTION {table.recorder}",
+            f"Otherwise, {_REMOVE_CONSUMERS}, and run this in a migration: "
+            f"DROP FUNCTION {table.recorder}, {table.reader}",
         )
     if is_read:
         return error(
@@ -79,7 +83,7 @@ def _call(table: RecordedTable) -> str:
 
 
 def _repair(table: RecordedTable) -> str:
-    return f"run `{_record_rows(table)}`, and remove the missed deletions from its copies (docs/how-to/rebuild.md)"
+    return f"run `{_record_rows(table)}`; tables that handlers derive keep missed deletions (docs/how-to/rebuild.md)"
 
 
 def _record_rows(table: RecordedTable) -> str:

@@ -17,6 +17,7 @@ from outbox.relay.delayed_jobs import DelayedJobs
 from outbox.relay.epochs import EpochTracker
 from outbox.relay.recovery.backfill_range import BackfillRange
 from outbox.relay.recovery.replay_writer import ReplayWriter
+from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams, is_other_outbox
 from outbox.scheduler import Timer
 from outbox.store import Row
@@ -25,6 +26,7 @@ from outbox.telemetry.repeats import Throttle
 from outbox.transport import is_queue, replay_stream, topic_of
 from outbox.transport.capabilities import capabilities_of, memory_share_of
 from outbox.transport.redis.backfill import BackfillChannel, BackfillReply, BackfillRequest
+from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
 
 _log = Logger("outbox.relay")
 
@@ -42,9 +44,17 @@ _REMIND_SECONDS = 60.0
 
 
 class BackfillServer:
-    """Polls for backfill requests and replies to them."""
+    """Polls for requests, replies to those for backfills, and passes those for snapshots on."""
 
-    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, delayed: DelayedJobs) -> None:
+    def __init__(
+        self,
+        context: RelayContext,
+        streams: Streams,
+        epochs: EpochTracker,
+        delayed: DelayedJobs,
+        snapshots: SnapshotServer,
+    ) -> None:
+        self._snapshots = snapshots
         self._context = context
         self._streams = streams
         self._epochs = epochs
@@ -80,7 +90,7 @@ class BackfillServer:
             try:
                 self._serve(self._channel, consumer, stream, requests[consumer, stream])
             except TransportError as error:  # the consumer repeats its request
-                self._log_failure(consumer, stream, error)
+                self._log_failure(consumer.removesuffix(SNAPSHOT_SUFFIX), stream, error)
             self._context.heartbeat.record_progress()
         self._active_poll.reset(_POLL_SECONDS)
 
@@ -89,18 +99,35 @@ class BackfillServer:
         if self._full_poll.is_due():
             self._full_poll.reset(self._context.settings.check_seconds)
             self._served_at = {key: at for key, at in self._served_at.items() if at > since}
-            return sorted({*self._streams, *self._streams.declared})
+            return sorted({*self._streams, *self._streams.declared, *self._streams.recorded_topics})
         if self._active_poll.is_due():
             return sorted({stream for (_, stream), at in self._served_at.items() if at > since})
         return []
 
-    def _serve(self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest) -> None:
-        if is_other_outbox(self._context.transport.owners([stream])[stream], self._epochs.identity):
-            return
-        if not channel.take(consumer, stream) or channel.reply_to(consumer, stream, request.id):
-            return
+    def _serve(
+        self, channel: BackfillChannel, field: str, stream: str, request: BackfillRequest | SnapshotRequest
+    ) -> None:
+        if isinstance(request, SnapshotRequest):
+            if self._snapshots.is_own(stream) and self._take(channel, field, stream):
+                self._snapshots.serve(field.removesuffix(SNAPSHOT_SUFFIX), stream, request)
+        elif self._is_own(stream) and self._take(channel, field, stream):
+            self._backfill(channel, field, stream, request)
+
+    def _is_own(self, stream: str) -> bool:
+        if stream not in self._streams and stream not in self._streams.declared:
+            return False
+        return not is_other_outbox(self._context.transport.owners([stream])[stream], self._epochs.identity)
+
+    def _take(self, channel: BackfillChannel, field: str, stream: str) -> bool:
+        if not channel.take(field, stream):
+            return False
         self._context.pace.wake()
-        self._served_at[consumer, stream] = clock.monotonic()
+        self._served_at[field, stream] = clock.monotonic()
+        return True
+
+    def _backfill(self, channel: BackfillChannel, consumer: str, stream: str, request: BackfillRequest) -> None:
+        if channel.reply_to(consumer, stream, request.id):
+            return
         span = BackfillRange.resolve(self._context, self._streams, self._epochs, consumer, stream, request)
         if span is None:
             return
@@ -179,7 +206,7 @@ class BackfillServer:
     def _log_failure(self, consumer: str, stream: str, error: TransportError) -> None:
         if error.code != "BUSY" and self._failure_log.allows():
             _log.warning(
-                "cannot backfill stream %s for consumer %s: %s",
+                "cannot answer a request for stream %s of consumer %s: %s",
                 stream,
                 consumer,
                 error,

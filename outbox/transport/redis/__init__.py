@@ -6,7 +6,8 @@
 * `scripts`, `replies`: script execution and reply parsing.
 * `usage`: the memory usage of servers, streams and queues.
 * `lease`: the publisher lease.
-* `outboxes`: the registry of named outboxes.
+* `outboxes`: the registry of named outboxes and of recorded tables.
 * `checkpoints`, `backfill`: consumers' checkpoints and their requests for old events.
+* `snapshots`: kept copies' requests for the rows of recorded tables.
 * `acl`: least-privilege users.
 """

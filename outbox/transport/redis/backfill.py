@@ -1,6 +1,7 @@
 """The messages through which a consumer requests old events from the relay.
 
-* ``{stream}:backfill`` holds one request per consumer. The relay deletes a request before it serves it.
+* ``{stream}:backfill`` holds one request per consumer. The relay deletes a request before it serves it. The hash
+  also holds those of `outbox.transport.redis.snapshots`, so that one poll finds both kinds.
 * ``{topic:@consumer}:backfill:consumer`` holds one reply per local stream name. It shares a hash slot with the replay
   stream, so a failover reverts both together. For a queue, the key is ``{queue/name}:backfill:consumer``.
 
@@ -11,17 +12,18 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 
 from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport.naming import CONSUMER_NAME, replay_stream_of, unqualified
+from outbox.transport.redis.replies import decode_message, hash_items
 from outbox.transport.redis.servers import Servers, run_command
+from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
 from outbox.transport.types import or_raise
 
-T = TypeVar("T")
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
@@ -102,7 +104,7 @@ class BackfillChannel:
     def reply_to(self, consumer: str, stream: str, request: uuid.UUID) -> BackfillReply | None:
         """Return the reply to a request, if there is one."""
         (found,) = self._run(b"HMGET", self._replies_key(consumer, stream), unqualified(stream))
-        reply = _decode(found, BackfillReply)
+        reply = decode_message(found, BackfillReply)
         return reply if reply and reply.id == request else None
 
     def delete_reply(self, consumer: str, stream: str) -> None:
@@ -110,23 +112,28 @@ class BackfillChannel:
 
     # --- the relay's side ---
 
-    def requests(self, streams: Sequence[str]) -> dict[tuple[str, str], BackfillRequest]:
-        """Return the requests by consumer and stream, in one round trip. Unreadable streams are omitted."""
+    def requests(self, streams: Sequence[str]) -> dict[tuple[str, str], BackfillRequest | SnapshotRequest]:
+        """Return the requests by field and stream, in one round trip. Unreadable streams are omitted."""
         keys = [self._requests_key(stream) for stream in streams]
         replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
-        found = {}
+        found: dict[tuple[str, str], BackfillRequest | SnapshotRequest] = {}
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
                 continue
-            for name, value in reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True):
-                consumer = name.decode(errors="replace")
-                if CONSUMER_NAME.fullmatch(consumer) and (request := _decode(value, BackfillRequest)):
-                    found[consumer, stream] = request
+            for name, value in hash_items(reply):
+                field = name.decode(errors="replace")
+                request: BackfillRequest | SnapshotRequest | None
+                if field.endswith(SNAPSHOT_SUFFIX):
+                    request = decode_message(value, SnapshotRequest)
+                else:
+                    request = decode_message(value, BackfillRequest)
+                if request and CONSUMER_NAME.fullmatch(field.removesuffix(SNAPSHOT_SUFFIX)):
+                    found[field, stream] = request
         return found
 
-    def take(self, consumer: str, stream: str) -> bool:
+    def take(self, field: str, stream: str) -> bool:
         """Delete a request. Return False if another relay was first."""
-        return bool(self._run(b"HDEL", self._requests_key(stream), consumer))
+        return bool(self._run(b"HDEL", self._requests_key(stream), field))
 
     def reply(self, consumer: str, stream: str, reply: BackfillReply) -> None:
         self._run(b"HSET", self._replies_key(consumer, stream), stream, msgspec.msgpack.encode(reply))
@@ -146,10 +153,3 @@ class BackfillChannel:
 
     def _run(self, command: bytes, key: str, *arguments: Any) -> Any:
         return run_command(self._servers, key, (command, key, *arguments))
-
-
-def _decode(data: bytes | None, kind: type[T]) -> T | None:
-    try:
-        return msgspec.msgpack.decode(data, type=kind) if data else None
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None

@@ -1,7 +1,8 @@
-"""The registry of named outboxes.
+"""The registry of named outboxes and of recorded tables.
 
 * ``{topic}:outboxes`` has one field per outbox of a topic or queue: its lane count, a space, and the Redis time of its
   last registration in seconds, or ``retired``. The unnamed outbox appears only when retired, with an empty name.
+  The field ``NAME recording`` describes the outbox's recorded table, if the topic has one.
 * ``{:lease:name=NAME}`` holds the identity of the outbox that has a name.
 
 Redis may lose both. Relays write them again, and consumers store what they have found.
@@ -10,13 +11,17 @@ Redis may lose both. Relays write them again, and consumers store what they have
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
+
+import msgspec
 
 from outbox.envelope.validation import OUTBOX_NAME_PATTERN
 from outbox.errors import TransportError
 from outbox.transport.redis.lease import LEASE_PREFIX
+from outbox.transport.redis.replies import hash_items
 from outbox.transport.redis.servers import Servers, run_command
 
 #: An outbox must stay registered while Redis is full.
@@ -31,6 +36,7 @@ if ARGV[2] == 'force' or redis.call('EXISTS', KEYS[1]) == 0 then redis.call('HSE
 return redis.call('HMGET', KEYS[1], 'outbox')[1]
 """
 _ENTRY = re.compile(rf"({OUTBOX_NAME_PATTERN}|)=([1-9]\d{{0,3}}) (\d{{1,12}}|retired)", re.ASCII)
+_RECORDING = re.compile(rf"({OUTBOX_NAME_PATTERN}|) recording", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,31 @@ class Registration:
     registered_at: int | None
 
 
+class Recording(msgspec.Struct, frozen=True):
+    """A relay's description of a recorded table.
+
+    Attributes:
+        type: The name for the event types.
+        key: The columns of the primary key.
+        fields: The fields of the payloads.
+        epoch: The outbox's epoch, which changes if its database may have lost commits.
+        repaired: Increases with each run of `outbox record-rows`.
+    """
+
+    type: str
+    key: list[str]
+    fields: list[str]
+    epoch: int
+    repaired: int
+
+
+class Listing(NamedTuple):
+    """The registry's entries for one topic, by outbox."""
+
+    registrations: dict[str, Registration]
+    recordings: dict[str, Recording]
+
+
 class OutboxRegistry:
     """Reads and writes the registry. Every method may raise `TransportError`."""
 
@@ -52,7 +83,14 @@ class OutboxRegistry:
         self._servers, self._prefix = servers, prefix
 
     def read(self, topics: Sequence[str]) -> dict[str, dict[str, Registration] | TransportError]:
-        """Return each topic's outboxes by name, in one round trip. Malformed entries are ignored."""
+        """Return each topic's `Listing.registrations`."""
+        return {
+            topic: listing if isinstance(listing, TransportError) else listing.registrations
+            for topic, listing in self.listings(topics).items()
+        }
+
+    def listings(self, topics: Sequence[str]) -> dict[str, Listing | TransportError]:
+        """Return each topic's entries, in one round trip. Malformed ones are ignored."""
         keys = list(map(self._key, topics))
         replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
         return {
@@ -66,6 +104,14 @@ class OutboxRegistry:
         calls = [(key, (b"EVAL", _REGISTER, 1, key, name, lanes[topic])) for topic, key in keys.items()]
         replies = zip(keys, self._servers.run(calls) if calls else [], strict=True)
         return {topic: reply for topic, reply in replies if isinstance(reply, TransportError)}
+
+    def describe(self, name: str, topic: str, recording: Recording | None) -> None:
+        """Store or remove the description of an outbox's recorded table."""
+        key = self._key(topic)
+        if recording is None:
+            run_command(self._servers, key, (b"HDEL", key, f"{name} recording"))
+        else:
+            run_command(self._servers, key, (b"HSET", key, f"{name} recording", msgspec.json.encode(recording)))
 
     def retire(self, name: str, topic: str) -> None:
         """Tell a topic's consumers to stop reading an outbox, until it registers again."""
@@ -90,13 +136,13 @@ class OutboxRegistry:
         return f"{self._prefix}{{{LEASE_PREFIX}name={name}}}"
 
 
-def _parse(reply: Any) -> dict[str, Registration]:
-    pairs: Iterable[tuple[bytes, bytes]] = (
-        reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)  # RESP3, RESP2
-    )
-    entries = (_ENTRY.fullmatch((name + b"=" + value).decode(errors="replace")) for name, value in pairs)
-    return {
-        entry[1]: Registration(int(entry[2]), None if entry[3] == "retired" else int(entry[3]))
-        for entry in entries
-        if entry
-    }
+def _parse(reply: Any) -> Listing:
+    listing = Listing({}, {})
+    for field, value in hash_items(reply):
+        if entry := _ENTRY.fullmatch((field + b"=" + value).decode(errors="replace")):
+            registered_at = None if entry[3] == "retired" else int(entry[3])
+            listing.registrations[entry[1]] = Registration(int(entry[2]), registered_at)
+        elif entry := _RECORDING.fullmatch(field.decode(errors="replace")):
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                listing.recordings[entry[1]] = msgspec.json.decode(value, type=Recording)
+    return listing

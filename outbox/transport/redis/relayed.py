@@ -34,6 +34,7 @@ from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, m
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Command, Server, run_command
+from outbox.transport.redis.snapshots import SnapshotChannel
 from outbox.transport.redis.usage import MemoryUsage
 from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait, or_raise
 
@@ -60,6 +61,7 @@ class RelayedTransport:
         self.leases = Leases(self._script)
         self._pieces = PiecePublisher(lambda stream, arguments: self._script(self._PUBLISH, [(stream, arguments)])[0])
         self.backfills = BackfillChannel(self._servers, self._key)
+        self.snapshots = SnapshotChannel(self._servers, self._key)
         self.checkpoints = CheckpointStore(self._servers, prefix)
         self.outboxes = OutboxRegistry(self._servers, prefix)
         self._usage = MemoryUsage(self._servers, self._script, self._key)
@@ -91,6 +93,7 @@ class RelayedTransport:
             checkpoints=self.checkpoints,
             look=self.look,
             backfills=self.backfills,
+            snapshots=self.snapshots,
             leases=self.leases,
             outboxes=self.outboxes,
             select_namespace=self.select_namespace,

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportError
 from outbox.transport.redis.servers import REFUSAL, Server, run_command
+
+_T = TypeVar("_T")
 
 
 def is_too_old(version: str) -> bool:
@@ -50,3 +54,18 @@ def raise_unless_recoverable(replies: Iterable[Any]) -> None:
             isinstance(reply, TransportError) and not isinstance(reply, GroupLost | StreamUnusable)
         ):
             raise reply
+
+
+def hash_items(reply: Any) -> Iterable[tuple[bytes, bytes]]:
+    """Return the fields and values in the reply to HGETALL, which is a map in RESP3 and a list in RESP2."""
+    if isinstance(reply, dict):
+        return reply.items()
+    return zip(reply[::2], reply[1::2], strict=True)
+
+
+def decode_message(data: bytes | None, kind: type[_T]) -> _T | None:
+    """Decode a request or a reply from MessagePack. Return None if it is missing or malformed."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind) if data else None
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None

@@ -260,4 +260,4 @@ def test_status_and_doctor_report_only_a_broken_recording(own_db, redis_url, pre
 def test_repair_of_stale_copies_points_to_the_missed_deletions(products):
     assert "has lost" not in command(products, "products", "--yes").stdout
     products.execute("ALTER TABLE products ALTER id TYPE int USING id + 100")
-    assert "copies keep any rows that the table has lost" in command(products, "products", "--yes").stdout
+    assert "handlers get no event for the rows that the table has lost" in command(products, "products", "--yes").stdout

@@ -1,0 +1,6 @@
+"""The producer's half of kept copies.
+
+* `describer`: tells consumers which topics have a recorded table.
+* `server`: answers their requests for pages.
+* `scanner`: takes the snapshots, beside the relay's loop.
+"""

@@ -1,0 +1,92 @@
+"""Keep the descriptions of recorded tables in the registry, where workers read them at no further cost."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import psycopg
+
+from outbox.errors import StreamUnusable
+from outbox.loggers import Logger
+from outbox.relay.context import RelayContext
+from outbox.relay.epochs import EpochTracker
+from outbox.relay.snapshots.server import SnapshotServer
+from outbox.relay.streams import Streams
+from outbox.scheduler import Timer
+from outbox.store.snapshots import Snapshots
+from outbox.telemetry.repeats import Throttle
+from outbox.text.formatting import one_line
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.redis.outboxes import OutboxRegistry, Recording
+
+_log = Logger("outbox.relay")
+
+#: Interval between reads of the catalog. It triples while the relay rests.
+_READ_SECONDS: Final = 5.0
+#: Interval for storing unchanged descriptions again, in case one node of a cluster has lost them.
+_REPEAT_SECONDS: Final = 60.0
+#: A snapshot is deleted when no copy has read it for this long.
+_UNREAD_SECONDS: Final = 600.0
+_REMIND_SECONDS: Final = 3600.0
+
+
+class Describer:
+    """Owns `Streams.recorded_topics` and this outbox's descriptions. It also deletes unread snapshots."""
+
+    def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, server: SnapshotServer) -> None:
+        self._context = context
+        self._streams = streams
+        self._epochs = epochs
+        self._server = server
+        self._snapshots = Snapshots(context.store.schema)
+        self._timer = context.pace.timer(3)
+        self._repetition = Timer()
+        self._described: dict[str, Recording] = {}
+        self._failure_log = Throttle(_REMIND_SECONDS)
+
+    def repeat(self) -> None:
+        """Store every description again. Call it when Redis may have lost them."""
+        self._timer.trigger()
+        self._repetition.trigger()
+
+    def run_due(self) -> None:
+        """Store the descriptions that have changed. A failure here does not hold up publishing."""
+        capabilities = capabilities_of(self._context.transport) if self._timer.is_due() else None
+        if not (capabilities and capabilities.snapshots and capabilities.outboxes):
+            return
+        self._timer.reset(_READ_SECONDS)
+        try:
+            self._describe(capabilities.outboxes)
+        except psycopg.ProgrammingError as error:
+            self._log_failure(error)
+
+    def _describe(self, registry: OutboxRegistry) -> None:
+        connection = self._context.connect()
+        recordings, has_snapshots = self._snapshots.describe(connection, self._epochs.current)
+        self._streams.recorded_topics = set(recordings)
+        is_repeating = self._repetition.is_due()
+        for topic in sorted({*recordings, *self._described}):
+            if is_repeating or recordings.get(topic) != self._described.get(topic):
+                self._store(registry, topic, recordings.get(topic))
+        self._described = recordings
+        if is_repeating:
+            self._repetition.reset(_REPEAT_SECONDS)
+        if is_repeating and has_snapshots:
+            self._snapshots.delete_unread(connection, _UNREAD_SECONDS)
+
+    def _store(self, registry: OutboxRegistry, topic: str, recording: Recording | None) -> None:
+        namespace = self._context.namespace
+        name = namespace.outbox if namespace.is_named(topic) else None
+        try:
+            if self._server.is_own(topic):
+                registry.describe(name or "", topic, recording)
+        except StreamUnusable as error:
+            self._log_failure(error)
+
+    def _log_failure(self, error: Exception) -> None:
+        if self._failure_log.allows():
+            _log.warning(
+                "cannot describe the recorded tables, so kept copies are not filled; run `outbox doctor`: %s",
+                one_line(error),
+                extra={"action": "description_failed"},
+            )

@@ -1,0 +1,94 @@
+"""Take one snapshot at a time, in a thread and on a connection of its own.
+
+Invariant: a scan is followed by a rest of `REST_FACTOR` times its duration, even if it fails. Whatever consumers
+request, a relay therefore scans for at most a fifth of the time.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from typing import Final
+
+import psycopg
+
+from outbox import clock
+from outbox.loggers import Logger
+from outbox.postgres import connections, watchdog
+from outbox.relay.context import RelayContext
+from outbox.scheduler import Timer
+from outbox.store import Connection
+from outbox.store.recorded_tables import RecordedTable
+from outbox.store.snapshots import Snapshots, Unreadable
+from outbox.text.exceptions import SafeError
+
+_log = Logger("outbox.relay")
+
+REST_FACTOR: Final = 4
+_CANCEL_SECONDS: Final = 2.0
+
+
+class Scanner:
+    """Runs the scans. Only the relay's own thread calls its methods.
+
+    Attributes:
+        failures: By topic, why its last scan failed.
+    """
+
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self._thread: threading.Thread | None = None
+        self._connection: Connection | None = None
+        self._rest = Timer()
+        self.failures: dict[str, str] = {}
+
+    @property
+    def is_scanning(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    @property
+    def is_ready(self) -> bool:
+        return not self.is_scanning and self._rest.is_due()
+
+    def start(self, table: RecordedTable, floor: int) -> None:
+        """Begin a scan. Requires `is_ready`."""
+        self._thread = threading.Thread(target=self._scan, args=(table, floor), name="outbox-snapshot", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Cancel any scan. Its snapshot is rolled back."""
+        if self._thread and self.is_scanning:
+            if connection := self._connection:
+                with suppress(psycopg.Error):
+                    connection.cancel_safe(timeout=_CANCEL_SECONDS)
+            self._thread.join(_CANCEL_SECONDS)
+
+    def _scan(self, table: RecordedTable, floor: int) -> None:
+        started = clock.monotonic()
+        try:
+            pages = self._take(table, floor)
+        except (psycopg.Error, Unreadable) as error:
+            self._record_failure(table, error)
+        else:
+            self.failures.pop(table.topic, None)
+            if pages is not None:
+                seconds = clock.monotonic() - started
+                extra = {"action": "snapshot_taken", "topic": table.topic}
+                _log.info("took a snapshot of table %s in %.1f s (pages: %d)", table.name, seconds, pages, extra=extra)
+        finally:
+            self._connection = None
+            self._rest.reset(REST_FACTOR * (clock.monotonic() - started))
+
+    def _take(self, table: RecordedTable, floor: int) -> int | None:
+        url = self._context.settings.database_url.get_secret_value()
+        with connections.connect(url, "outbox snapshot", autocommit=True) as connection:
+            self._connection = connection
+            watchdog.watch(connection, url=url)
+            return Snapshots(self._context.store.schema).take(connection, table, floor)
+
+    def _record_failure(self, table: RecordedTable, error: Exception) -> None:
+        reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
+        if reason != self.failures.get(table.topic) and not self._context.stopping.is_set():
+            extra = {"action": "snapshot_failed", "topic": table.topic}
+            _log.warning("cannot take a snapshot of table %s: %s", table.name, reason, extra=extra)
+        self.failures[table.topic] = reason

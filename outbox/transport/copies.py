@@ -1,0 +1,94 @@
+"""A kept copy's state, as a consumer's report and the status show it. It contains no values of rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+
+#: Why a resync runs: the copy is new or has gained a column; `consumer resync`; `outbox record-rows`; the source's
+#: database was restored or failed over; or the previous resync could not store a row.
+Cause = Literal["fill", "command", "record-rows", "restore", "retry"]
+
+
+@dataclass(frozen=True, slots=True)
+class Differences:
+    """The rows in which a copy differed from a snapshot of its source.
+
+    Attributes:
+        missing, extra, different: The rows that were inserted, deleted and updated to correct it.
+        behind: The rows that were changed because their latest event had not been applied yet. They were not wrong.
+        kept: The rows that the source lacks, and that were left for `consumer resync` to delete.
+        rejected: The rows that the copy could not store or delete.
+        rejected_key: The key of the first of them.
+    """
+
+    missing: int = 0
+    extra: int = 0
+    different: int = 0
+    behind: int = 0
+    kept: int = 0
+    rejected: int = 0
+    rejected_key: str | None = None
+
+    @property
+    def wrong(self) -> int:
+        """The number of rows that were wrong, whether or not they were corrected."""
+        return self.missing + self.extra + self.different + self.kept + self.rejected
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """A resync that has finished.
+
+    Attributes:
+        finished_at: In Unix seconds, by the clock of the consumer's database.
+        outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
+    """
+
+    cause: Cause
+    finished_at: float
+    differences: Differences
+    outboxes: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A resync that has not finished.
+
+    Attributes:
+        done, total: Entries of the snapshot. `total` is None until its first page has arrived.
+        delay: What it waits for, if anything.
+        is_stalled: No relay answers, the relay refuses, or a statement keeps failing. `delay` says which.
+    """
+
+    cause: Cause
+    done: int = 0
+    total: int | None = None
+    delay: str | None = None
+    is_stalled: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class CopySummary:
+    """A kept copy. One whose topic has several outboxes has a summary for each.
+
+    Attributes:
+        outbox: None for the unnamed outbox, and while no outbox is known.
+        fields: The source's fields that it uses.
+        absent: Its columns whose fields the source does not publish. They keep their values.
+        is_described: Whether a relay has described the source. Until then, it cannot be filled.
+        mismatch: Why its definition or its table does not fit the source, or None.
+        is_filled: Whether a resync has finished since it was created or gained a column.
+    """
+
+    table: str
+    topic: str
+    type: str
+    outbox: str | None = None
+    fields: list[str] = field(default_factory=list)
+    absent: list[str] = field(default_factory=list)
+    is_described: bool = True
+    mismatch: str | None = None
+    is_filled: bool = False
+    last: Comparison | None = None
+    progress: Progress | None = None

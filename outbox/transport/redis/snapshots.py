@@ -1,0 +1,103 @@
+"""The messages through which a kept copy reads a snapshot of its source, one page at a time.
+
+* The request is the field ``CONSUMER snapshot`` of ``{topic}:backfill``, where the relay finds it with those for
+  backfills. Earlier releases ignore that field.
+* ``{topic}:snapshot`` holds one reply per consumer, so Redis needs room for one page per copy.
+
+Any message may be lost. The consumer repeats a request until it has the reply.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Callable
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from outbox.transport.redis.replies import decode_message
+from outbox.transport.redis.servers import Servers, run_command
+
+SNAPSHOT_SUFFIX: Final = " snapshot"
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class SnapshotRequest(msgspec.Struct, frozen=True):
+    """A request for a page.
+
+    Attributes:
+        floor: The lowest acceptable floor. If it is 0, the reply states one that only new snapshots have.
+        position: An entry of the snapshot with exactly that floor. Any other snapshot is served from its beginning.
+    """
+
+    id: uuid.UUID
+    floor: _Number = 0
+    position: _Number = 0
+
+
+class SnapshotPage(msgspec.Struct, frozen=True):
+    """Consecutive entries of a snapshot.
+
+    Attributes:
+        floor: Every change with a lower version is in the snapshot. It also identifies the snapshot.
+        position: The number of entries before the page.
+        total: The number of entries in the snapshot.
+        data: Each entry's key, version and payload in UTF-8, each followed by a zero byte. The version is that of the
+            key's latest event, and is empty if the outbox has none. The payload is empty if that event is a deletion.
+    """
+
+    floor: _Number
+    position: _Number
+    total: _Number
+    data: bytes
+
+
+class SnapshotReply(msgspec.Struct, frozen=True):
+    """The relay's reply to the request with the same `id`.
+
+    Attributes:
+        floor: Without a page, the floor to request next, unless the request had one.
+        delay: Without a page, why there is none yet.
+        is_refused: The delay lasts until the producer's team acts.
+    """
+
+    id: uuid.UUID
+    page: SnapshotPage | None = None
+    floor: _Number = 0
+    delay: str = ""
+    is_refused: bool = False
+
+
+class SnapshotChannel:
+    """Stores requests and replies. Every method may raise `TransportError`.
+
+    A `source` is a topic, which a consumer qualifies with the outbox's name.
+    """
+
+    def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
+        self._servers = servers
+        self._key_of = key_of
+
+    def send(self, consumer: str, source: str, request: SnapshotRequest) -> None:
+        """Store a request, replacing the consumer's previous one."""
+        key = f"{self._key_of(source)}:backfill"
+        self._run(b"HSET", key, consumer + SNAPSHOT_SUFFIX, msgspec.msgpack.encode(request))
+
+    def reply(self, consumer: str, source: str, reply: SnapshotReply) -> None:
+        self._run(b"HSET", self._replies_key(source), consumer, msgspec.msgpack.encode(reply))
+
+    def take_reply(self, consumer: str, source: str, request: uuid.UUID) -> SnapshotReply | None:
+        """Delete and return the reply to a request, if there is one."""
+        (found,) = self._run(b"HMGET", self._replies_key(source), consumer)
+        reply = decode_message(found, SnapshotReply)
+        if reply is None or reply.id != request:
+            return None
+        self._run(b"HDEL", self._replies_key(source), consumer)
+        return reply
+
+    def _replies_key(self, source: str) -> str:
+        return f"{self._key_of(source)}:snapshot"
+
+    def _run(self, command: bytes, key: str, *arguments: Any) -> Any:
+        return run_command(self._servers, key, (command, key, *arguments))
