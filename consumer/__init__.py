@@ -4,6 +4,7 @@ Applications declare `handlers`. `runtime` starts each `worker`, which reads del
 `ledger` has the SQL for deduplication, retries and dead letters. `operations`, `cli` and `dashboard` are for operators.
 `django` and `flask` integrate those frameworks, `background` runs inside an application, and `testing` needs no server.
 
+`copies` keeps tables equal to recorded ones.
 `idempotency` deduplicates requests and webhooks. `settings` and `tables` define the configuration and the schema.
 `schedules` computes the ticks of periodic jobs. `extension` serves the `outbox` commands.
 `dead_letters`, `jobs` and `reconcile` re-export public operations.

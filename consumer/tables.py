@@ -455,4 +455,21 @@ def metadata(schema: str = "public") -> MetaData:
         ),
         info={"doc": "The calls of tasks with `unique`, kept until their jobs are due and finished."},
     )
+    Table(
+        "consumer_copies",
+        meta,
+        Column("consumer", Text, primary_key=True, doc="the consumer"),
+        Column("topic", Text, primary_key=True, doc="the topic of the copy's source"),
+        Column("outbox", Text, primary_key=True, doc="the outbox's name; empty for the unnamed outbox"),
+        Column("settings", JSONB, nullable=False, doc="the table, its fields and the description of the source"),
+        Column("complete", ARRAY(Text), nullable=False, server_default=text("'{}'"), doc="the filled columns"),
+        Column("floor", BigInteger, nullable=False, server_default=text("0"), doc="lower versions are superseded"),
+        Column("resync", JSONB, doc="the resync in progress"),
+        Column("begun_at", time, doc="when that resync chose its snapshot"),
+        Column("claimed_until", time, doc="when another process may take it over"),
+        Column("outcome", JSONB, doc="the outcome of the last resync that finished"),
+        Column("compared_at", time, doc="when it finished"),
+        Column("failing_since", time, doc="the first of the consecutive resyncs that could not store a row"),
+        info={"doc": "The state of each kept copy."},
+    )
     return meta

@@ -1,6 +1,6 @@
 """Assemble the ``consumer`` command from its command groups."""
 
-from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, services, setup, waiting
+from consumer.cli import dead_letters, gaps, jobs, monitoring, pauses, recovery, resync, services, setup, waiting
 from outbox.cli.commands import create_app, run_app
 
 app = create_app(
@@ -13,7 +13,7 @@ app = create_app(
         "Services": (services.run,),
         "Control": (pauses.pause, pauses.resume, waiting.retry, waiting.give_up),
         "Monitoring": (monitoring.status, waiting.waiting, monitoring.doctor),
-        "Recovery": (recovery.reconcile, recovery.adopt, recovery.forget),
+        "Recovery": (resync.resync, recovery.reconcile, recovery.adopt, recovery.forget),
     },
 )
 app.add_typer(gaps.app, rich_help_panel="Recovery")

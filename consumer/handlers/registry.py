@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar, overload
 
+from consumer.copies.definition import KeptCopy
 from consumer.handlers.arguments import Arguments
 from consumer.handlers.celery_names import explaining_options
 from consumer.handlers.dead_callback import DeadCallback
@@ -101,13 +102,14 @@ class Consumer:
         self.handler_table = HandlerTable(name)  # internal
         self.dead_callback: DeadCallback | None = None
         self.schedules: list[Schedule] = []
+        self.copies: list[KeptCopy] = []  # internal
 
     @explaining_options
     def on(
         self,
         type: str,
         *,
-        order: Order = Order.ANY,
+        order: Order | None = None,
         across_types: bool | None = None,
         raw: bool = False,
         retry: Retry | None = None,
@@ -128,7 +130,8 @@ class Consumer:
 
         Args:
             type: The exact event type, or ``"*"`` for every type that has no handler of its own and is not ignored.
-            order: See `Order`.
+            order: See `Order`. The default is `Order.ANY`, but a worker warns if a handler of a recorded table's events
+                leaves it out.
             across_types: For `Order.LATEST`. The handlers that set it to True share one version per key, so that a late
                 update cannot undo a deletion. Otherwise each type has its own version, which suits independent fields.
                 A worker warns if several types have that order and one of them omits this option.
@@ -149,7 +152,7 @@ class Consumer:
         self,
         type: str,
         *,
-        order: Order = Order.ANY,
+        order: Order | None = None,
         across_types: bool | None = None,
         raw: bool = False,
         retry: Retry | None = None,
@@ -167,6 +170,33 @@ class Consumer:
         if order in (Order.KEY, Order.NEXT):
             raise SettingsError(f"consumer {self.name}: on_batch does not support {order}; use on")
         return self._register("on_batch", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
+
+    def keep_copy(self, table: object, *, topic: str, type: str, columns: Iterable[str] | None = None) -> None:
+        """Keep a table equal to a recorded table, which may be in another service's database.
+
+        A worker fills the copy, and then applies each change. ``consumer resync`` compares the two and corrects the
+        copy. Rows are matched by primary key, which has the same columns as the source's, in the same order.
+
+        Args:
+            table: A name as in SQL, a SQLAlchemy table or mapped class, or a Django model.
+            topic, type: As in the producer's call of ``outbox_record_changes``.
+            columns: The columns to copy, each as ``"name"`` or ``"field AS column"``. The others keep their own values.
+                By default, every column is copied from the field of the same name.
+
+        Raises:
+            SettingsError: An argument is invalid, the consumer does not read the topic, or it already has a handler for
+                the table's events. A worker checks the table when it starts.
+        """
+        try:
+            copy = KeptCopy.of(table, topic, type, columns)
+            copy.check_beside(self.topics, self.copies, self.types)
+        except SettingsError as error:
+            raise SettingsError(f"consumer {self.name}: keep_copy: {error}") from None
+        for each in copy.types:
+            check_type(self.name, each)
+        self.copies.append(copy)
+        for each in copy.types:
+            self.handler_table.handlers[each] = Registered(self.keep_copy, batch=True, retry=self.retry, copy=copy)
 
     @explaining_options
     def job(
@@ -412,7 +442,7 @@ class Consumer:
         retry: Retry | None,
         timeout_seconds: float | None,
         *,
-        order: Order = Order.ANY,
+        order: Order | None = None,
         across_types: bool | None = None,
         raw: bool = False,
         transaction: bool | None = True,
@@ -421,6 +451,8 @@ class Consumer:
         check_called(self.name, method, type)
         check_type(self.name, type)
         check_method(self.name, method, has_queues=self.has_queues)
+        is_order_stated = order is not None
+        order = Order.ANY if order is None else order
         check_order(self.name, order, across_types)
         if timeout_seconds is not None:
             check_timeout(self.name, timeout_seconds)
@@ -432,6 +464,7 @@ class Consumer:
             handler = Registered(
                 function,
                 order=order,
+                is_order_stated=is_order_stated,
                 across_types=across_types,
                 raw=raw,
                 batch=method == "on_batch",

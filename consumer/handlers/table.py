@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
+from consumer.copies.definition import KeptCopy
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.parameter_order import check_parameter_order
 from consumer.handlers.payload_digests import payload_digests
@@ -37,6 +38,8 @@ class Registered:
         around: The consumer's wrapper.
         across_types: See `Consumer.on`. None if it was not stated.
         order_advice: A sentence, if the function's parameters seem to be in the wrong order.
+        is_order_stated: False if `order` is only the default.
+        copy: The kept copy whose changes it applies. The engines then call no code of the application.
     """
 
     function: Callable[..., object]
@@ -53,6 +56,8 @@ class Registered:
     takes_session: bool = True
     across_types: bool | None = None
     order_advice: str | None = None
+    is_order_stated: bool = True
+    copy: KeptCopy | None = None
 
     def call(self, argument: object, session: object) -> object:
         """Call `function`. The engines use `arguments` instead, which saves this frame."""
@@ -167,6 +172,13 @@ class HandlerTable:
         if handler := self.find(type):
             return handler.order
         return Order.NEXT if type in self.steps else Order.ANY
+
+    def unordered_types(self, types: Iterable[str]) -> list[str]:
+        """Return those of a recorded table's types whose handlers state no order, or one that its versions lack."""
+        handlers = {type: handler for type in types if (handler := self.find(type))}
+        return [
+            type for type, handler in handlers.items() if handler.order is Order.NEXT or not handler.is_order_stated
+        ]
 
     def types_with_unstated_scope(self) -> list[str]:
         """Return the `Order.LATEST` types that omit ``across_types``, if there are several types that could share."""

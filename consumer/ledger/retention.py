@@ -67,6 +67,7 @@ class Retention(ConsumerQueries):
         has_on_dead: bool | None = None,
         schedules: Sequence[str] = (),
         start_times: Mapping[str, int | None] | None = None,
+        copied_topics: Sequence[str] = (),
     ) -> list[str]:
         """Record this consumer's retention requirements; see `needed_since`.
 
@@ -81,6 +82,7 @@ class Retention(ConsumerQueries):
             schedules: The types of its periodic jobs. Other schedules are marked as removed, and deleted once no
                 release has advanced them for a day.
             start_times: Stored with the topics that are new; see `start_times`.
+            copied_topics: Those of its kept copies. Other copies miss events, so their state is deleted.
 
         Returns:
             The topics that are new to this consumer.
@@ -92,6 +94,8 @@ class Retention(ConsumerQueries):
             ), unscheduled AS (
                 DELETE FROM {consumer_schedules} WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[])
                 AND checked_until < clock_timestamp() - interval '1 day'
+            ), unkept AS (
+                DELETE FROM {consumer_copies} WHERE consumer = %(consumer)s AND topic <> ALL (%(copied)s::text[])
             ), removed AS (
                 UPDATE {consumer_schedules} SET definition = ''
                 WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[]) AND definition <> ''
@@ -126,6 +130,7 @@ class Retention(ConsumerQueries):
                 "retention": retention_seconds,
                 "has_on_dead": has_on_dead,
                 "schedules": list(schedules),
+                "copied": list(copied_topics),
                 "start_times": json.dumps(start_times or {}),
                 "topics": list(oldest),
                 "since": [since for since, _ in oldest.values()],
@@ -153,9 +158,13 @@ class Retention(ConsumerQueries):
             The number of consumer_retention rows deleted and, if any remain, the seconds since it was active.
         """
         delete = """
-            DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND NOT EXISTS (
+            WITH active AS (
                 SELECT FROM {consumer_retention} WHERE consumer = %(consumer)s
-                AND seen_at >= clock_timestamp() - make_interval(secs => %(unseen)s))
+                AND seen_at >= clock_timestamp() - make_interval(secs => %(unseen)s)
+            ), unkept AS (
+                DELETE FROM {consumer_copies} WHERE consumer = %(consumer)s AND NOT EXISTS (TABLE active)
+            )
+            DELETE FROM {consumer_retention} WHERE consumer = %(consumer)s AND NOT EXISTS (TABLE active)
         """
         last_active = """
             SELECT extract(epoch FROM clock_timestamp() - max(seen_at))::float8

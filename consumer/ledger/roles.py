@@ -25,6 +25,7 @@ CONSUMING: Final[Privileges] = {
     "consumer_outboxes": "SELECT, INSERT, UPDATE",
     "consumer_schedules": "SELECT, INSERT, UPDATE, DELETE",
     "consumer_unique_calls": "SELECT, INSERT, UPDATE, DELETE",
+    "consumer_copies": "SELECT, INSERT, UPDATE, DELETE",
 }
 #: The part of those that is used in a handler's transaction, and so by the application's role with ``database=``.
 HANDLING: Final[Privileges] = {
@@ -34,6 +35,8 @@ HANDLING: Final[Privileges] = {
         for table in ("entity_versions", "message_failures", "dead_letters", "consumer_key_backlog")
     },
 }
+#: What the application's role needs in addition if the consumer keeps a copy.
+COPYING: Final[Privileges] = {"consumer_copies": "SELECT, UPDATE"}
 #: Additional privileges for retention cleanup.
 MAINTENANCE: Final[Privileges] = {
     "processed_messages_default": "SELECT, UPDATE, DELETE",
@@ -52,6 +55,7 @@ _OPERATING: Final[Privileges] = {
     **merge_privileges(_REMOVING, {"dead_letters": "INSERT"}),
     "entity_versions": "UPDATE",
     "consumer_retention": "DELETE",
+    "consumer_copies": "DELETE",
     "consumer_checkpoints": "INSERT, UPDATE, DELETE",
     "consumer_positions": "INSERT, UPDATE, DELETE",
     "consumer_gaps": "INSERT, UPDATE, DELETE",

@@ -54,6 +54,7 @@ TABLES = (
     "consumer_outboxes",
     "consumer_schedules",
     "consumer_unique_calls",
+    "consumer_copies",
 )
 
 

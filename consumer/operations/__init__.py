@@ -6,6 +6,7 @@
 * `reconcile`: compare an outbox with a ledger. `lost_versions` repairs the versions that lost events have set.
   `unrestorable` finds the events that a repair cannot apply again.
 * `publishers`: find the outboxes that publish a consumer's topics, and decide whether a given outbox does.
+* `resync`: compare kept copies with their sources.
 * `pauses`: pause and resume a consumer.
 * `doctor`: diagnose a consumer's servers and tables. `startup` does so for a process, and logs its handlers.
 * `checkpoint_checks`, `connection_checks`: detect a restore or copy, and too few connections.

@@ -63,8 +63,9 @@ def plan(items: Sequence[Item]) -> list[Unit]:
         if not batches and item.is_single:  # the common case
             units.append([item])
             continue
-        # Versions are compared per type, so an ordered catch-all handler gets one type at a time.
-        batch_id = id(item.handler), event.type if item.entity else ""
+        # Versions are compared per type, so an ordered catch-all handler gets one type at a time. A kept copy gets
+        # both of its types together.
+        batch_id = id(item.handler and (item.handler.copy or item.handler)), event.type if item.entity else ""
         if event.key is not None and batch_of_key.get(event.key, batch_id) != batch_id:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:

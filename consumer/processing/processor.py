@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Final
 
+import psycopg
 import sqlalchemy
 
 from consumer.handlers import Consumer
-from consumer.ledger import Ledger
+from consumer.ledger import Connection, Ledger
 from consumer.ledger.session import current_schema
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, LockWait
@@ -20,6 +21,7 @@ from consumer.processing.containment.child_processes import exit_after, exit_now
 from consumer.processing.decoding import decode
 from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.processing.durability import Durability
+from consumer.processing.failures.errors import unavailable
 from consumer.processing.failures.login import LoginCheck
 from consumer.processing.failures.policy import ProcessDied, ProcessingLimits
 from consumer.processing.failures.reporting import Reporter
@@ -36,6 +38,7 @@ from consumer.processing.recovery import Recovery
 from consumer.processing.runner import Callbacks, Steps, UnitRunner
 from consumer.processing.transactions import Transactions
 from outbox.errors import DatabaseUnavailable, HandlerTimeout
+from outbox.retry import is_database_unavailable
 from outbox.transport import Delivery
 from outbox.transport.workers import WorkerRegistry
 
@@ -250,12 +253,32 @@ class Processor:
         if isinstance(transactions := self._transactions, JoinedTransactions):
             with closing(transactions), self.gateway.autocommit() as raw:
                 transactions.connect()
-                check_database(self._consumer.name, transactions.raw, raw, self._ledger.schema)
+                check_database(self._consumer, transactions.raw, raw, self._ledger.schema)
                 application_schema = current_schema(transactions.raw)
                 JoinCheck(self._consumer, database, transactions).run()
                 if application_schema != current_schema(raw):
                     self._on_other_schema(application_schema)
         self._is_checked = True
+
+    @contextmanager
+    def transaction(self) -> Iterator[Connection]:
+        """Yield a connection on which handlers would run, in a READ COMMITTED transaction that commits durably.
+
+        Raises:
+            DatabaseUnavailable: There is no connection, or it was lost. The transaction may have committed.
+            psycopg.Error: A statement failed, and the transaction was rolled back.
+        """
+        transactions = self._transactions
+        with closing(transactions):
+            try:
+                transactions.begin_own()
+                yield transactions.raw
+                transactions.commit((), durable=True, following=None)
+            except psycopg.Error as error:
+                if transactions.is_connected and not is_database_unavailable(error):
+                    raise
+                transactions.disconnect()
+                raise unavailable(error) from error
 
     def close(self) -> None:
         """Close the idle connections that were opened for the consumer's ``database``."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Protocol
 
 from consumer.handlers import Registered
@@ -24,7 +25,7 @@ from consumer.ledger.processed import Insert
 from consumer.ledger.session import limit_statements
 from consumer.processing.containment import timeouts
 from consumer.processing.failures.errors import unavailable
-from consumer.processing.outcomes import JobResult
+from consumer.processing.outcomes import NO_RESULT, JobResult
 from consumer.processing.planning import Unit
 from outbox.envelope import Envelope
 from outbox.errors import DatabaseUnavailable
@@ -54,6 +55,22 @@ class Invocation(Protocol):
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the hooks that follow the transaction (none if its outcome is unknown), and return their errors."""
+
+
+@dataclass(frozen=True, slots=True)
+class CopyInvocation:
+    """The `Invocation` of a kept copy, whose statements need neither a session nor a particular driver."""
+
+    apply: Callable[[Sequence[Envelope]], None]
+    escaped = False
+    has_after_commit_hooks = False
+
+    def call(self, events: Sequence[Envelope], overdue: Callable[[], object], *, is_job: bool = False) -> JobResult:
+        self.apply(events)
+        return NO_RESULT
+
+    def close(self, *, committed: bool | None) -> list[Exception]:
+        return []
 
 
 class Transactions(ABC):
@@ -90,6 +107,14 @@ class Transactions(ABC):
         Raises:
             DatabaseUnavailable: No connection can be had, or `abort` was called.
         """
+
+    def begin_own(self) -> None:
+        """Begin a transaction that has no unit, for statements on `raw` that write to the application's tables.
+
+        Raises:
+            DatabaseUnavailable: See `begin`.
+        """
+        raise NotImplementedError
 
     @abstractmethod
     def invocation(self, handler: Registered) -> Invocation:

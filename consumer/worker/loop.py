@@ -29,6 +29,7 @@ from consumer.worker.acknowledgement_delay import AcknowledgementDelay
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.connections import create_engine, create_processor, create_transport
 from consumer.worker.context import WorkerContext
+from consumer.worker.copies import CopyKeeper
 from consumer.worker.crashes.expiry import EarlyExpiry
 from consumer.worker.crashes.peers import PeerWatch
 from consumer.worker.crashes.recovery import CrashRecovery
@@ -36,6 +37,7 @@ from consumer.worker.deliveries import FETCHED, FINISHED, RUNNING, UNSTARTED, De
 from consumer.worker.fetching.fetcher import Fetcher
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.maintenance import INTERVAL_SECONDS, Maintenance
+from consumer.worker.order_guard import OrderGuard
 from consumer.worker.outboxes import POLL_SECONDS, OutboxTracker
 from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.pausing.status_report import StatusReporter
@@ -161,7 +163,9 @@ class Worker:
         self._deliveries = deliveries = Deliveries(context, self._checkpointer, processor.barrier)
         self._lanes = lanes = LaneOwnership(context, subscription) if consumer.has_key_order else None
         self._outboxes = outboxes = OutboxTracker(context, subscription, self._streams_changed)
-        self._limits = limits = FailureLimits(context, poller, StatusReporter(context, outboxes))
+        self._copies = copies = CopyKeeper(context, outboxes, processor.transaction)
+        self._order_guard = OrderGuard(consumer, outboxes)
+        self._limits = limits = FailureLimits(context, poller, StatusReporter(context, outboxes, copies))
         self._lost_events = lost = LostEventTracker(context, subscription)
         self._fetcher = Fetcher(
             context,
@@ -174,6 +178,7 @@ class Worker:
             lanes,
             poller=poller,
             start_times=start_times,
+            copies=copies,
             suspects=suspects,
         )
         self._renewal = Renewal(context, deliveries, self._checkpointer, lanes, progress.is_stalled)
@@ -207,6 +212,8 @@ class Worker:
         log_unpublished = partial(log_unpublished_topics, self._consumer, self._subscription, self._transport)
         every(WATCH_SECONDS, log_unpublished).reset(WATCH_SECONDS)
         every(0, self._processor.check_database)
+        every(0, self._copies.check_tables)
+        every(POLL_SECONDS, self._order_guard.check)
         every(0, self.started.set)
         every(takeover / 2, self._rest)
         self._next_verification = every(takeover / CHECKS_PER_TAKEOVER, self._verify_checkpoints, paced(36))
@@ -335,6 +342,7 @@ class Worker:
             self._deliveries.acknowledge()
         self._release(*State)
         self._checkpointer.mark_stopped()
+        self._copies.release()
         self._subscription.remove_workers([self._name])
 
     def _release(self, *states: State) -> None:

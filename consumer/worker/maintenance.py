@@ -146,7 +146,10 @@ class Maintenance:
             has_on_dead = self._consumer.observes_dead_letters
             schedules = [schedule.type for schedule in self._consumer.schedules]
             start_times = self._start_times.propose(raw)
-            new = self._ledger.retention.register(raw, days * DAY_SECONDS, oldest, has_on_dead, schedules, start_times)
+            copied_topics = [copy.topic for copy in self._consumer.copies]
+            new = self._ledger.retention.register(
+                raw, days * DAY_SECONDS, oldest, has_on_dead, schedules, start_times, copied_topics
+            )
             self._start_times.load(raw)
             if not self._consumer.has_queues and self._consumer.start is None:
                 self._log_new_topics(new)

@@ -25,7 +25,7 @@ from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import StreamInfo
-from outbox.transport.redis.outboxes import Registration
+from outbox.transport.redis.outboxes import Recording, Registration
 from outbox.transport.reports import AbsentOutbox
 
 _log = Logger("consumer.worker")
@@ -46,6 +46,10 @@ class OutboxTracker:
 
     Args:
         on_change: Called after the subscription's streams have changed.
+
+    Attributes:
+        recordings: By topic and outbox, the recorded tables that the registry last described. Only outboxes that the
+            worker reads are included, so a snapshot of theirs precedes no event that it could miss.
     """
 
     def __init__(self, context: WorkerContext, subscription: Subscription, on_change: Callable[[], None]) -> None:
@@ -60,6 +64,7 @@ class OutboxTracker:
         self._retiring: set[_Key] = set()  # retired according to the registry
         self._signs: dict[_Key, tuple[int | None, float]] = {}  # the latest sign of a relay, and when it was first seen
         self._absent: set[_Key] = set()
+        self.recordings: dict[str, dict[str, Recording]] = {}
         self._load_timer = Timer()
         self._absence_log = Throttle(_REMIND_SECONDS)
         self._denial_log = Throttle()
@@ -84,14 +89,21 @@ class OutboxTracker:
             return
         if self._load_timer.is_due():
             self._load()
-        for topic, entries in self._registry.read(self._consumer.topics).items():
-            if isinstance(entries, NodeUnavailable):  # relays cannot register either
+        for topic, listing in self._registry.listings(self._consumer.topics).items():
+            if isinstance(listing, NodeUnavailable):  # relays cannot register either
                 self._restart_watch(topic)
-            elif isinstance(entries, TransportError):
-                self._log_unreadable(topic, entries)
+            elif isinstance(listing, TransportError):
+                self._log_unreadable(topic, listing)
             else:
-                self._update(topic, entries)
+                self._update(topic, listing.registrations)
+                read = {"", *(outbox.name for outbox in self._active(topic))}
+                self.recordings[topic] = {name: each for name, each in listing.recordings.items() if name in read}
         self._subscribe()
+
+    def retired(self, topic: str) -> set[str]:
+        """Return the names of a topic's retired outboxes."""
+        known = [key for key, outbox in self._known.items() if outbox.retired]
+        return {name for its_topic, name in (*known, *self._retiring) if its_topic == topic}
 
     def drop_retired(self) -> None:
         """Stop reading the retired outboxes. Call after the checkpoints were verified.

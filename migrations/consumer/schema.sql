@@ -281,6 +281,41 @@ CREATE TABLE consumer_lanes (
 );
 
 
+-- Kept copies ---------------------------------------------------------------------------------------------------------
+
+-- The state of each kept copy, per outbox that records its source. Its rows' versions are in entity_versions.
+--
+-- Invariants:
+-- * resync advances in the transaction that applies the entries, and only from the value that its runner last stored.
+-- * A column is listed in complete from the start of the resync that fills it, until a write leaves it out.
+-- * A missing row is harmless: the copy is then filled again.
+CREATE TABLE consumer_copies (
+    consumer      text    NOT NULL,
+    topic         text    NOT NULL,
+    outbox        text    NOT NULL,  -- empty for the unnamed outbox, and while no outbox is known
+    settings      jsonb   NOT NULL,  -- the table, its fields and the relay's description of the source
+    complete      text[]  NOT NULL DEFAULT '{}',  -- the columns that need no filling
+    floor         bigint  NOT NULL DEFAULT 0,     -- a snapshot has superseded the events with lower versions
+    resync        jsonb,             -- the resync in progress
+    begun_at      timestamptz,       -- when that resync chose its snapshot
+    claimed_until timestamptz,       -- when another process may take it over
+    outcome       jsonb,             -- of the last resync that finished
+    compared_at   timestamptz,       -- when it finished
+    failing_since timestamptz,       -- the first of the consecutive resyncs that could not store a row
+    CONSTRAINT consumer_copies_pkey PRIMARY KEY (consumer, topic, outbox)
+);
+
+-- Returns a value of a copy's primary key as JSON. The settings make that independent of the session.
+CREATE FUNCTION _consumer_key(anyelement) RETURNS json LANGUAGE sql STABLE
+SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+SET extra_float_digits = 1 SET bytea_output = 'hex' AS $$
+    SELECT pg_catalog.to_json($1)
+$$;
+
+-- Default privileges may withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION _consumer_key TO PUBLIC;
+
+
 -- Restores and copies -------------------------------------------------------------------------------------------------
 
 -- Checkpoints that Redis also stores. A database that lacks one was restored or is a copy.
@@ -391,4 +426,4 @@ CREATE TABLE consumer_schema_version (
     CONSTRAINT consumer_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO consumer_schema_version VALUES ('consumer_0019');
+INSERT INTO consumer_schema_version VALUES ('consumer_0020');

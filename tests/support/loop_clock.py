@@ -25,7 +25,9 @@ STOPPED_IN = ("tests/consumer/", "tests/outbox/", "tests/support/")
 #: The modules that decide when a loop's work is due, or when its time slice ends. None of them may wait in a loop until
 #: a deadline, which a stopped clock would never reach.
 TIMER_MODULES = (
+    "consumer.copies",
     "consumer.processing.durability",
+    "consumer.worker.copies",
     "consumer.worker.crashes.peers",
     "consumer.worker.fetching.fetcher",
     "consumer.worker.fetching.reclaim",
@@ -42,6 +44,7 @@ TIMER_MODULES = (
     "outbox.relay.recovery.backfill",
     "outbox.relay.recovery.backfill_range",
     "outbox.relay.recovery.catch_up",
+    "outbox.relay.snapshots",
     "outbox.scheduler",
     "outbox.transport.queue.registry",
     "outbox.transport.queue.transport",

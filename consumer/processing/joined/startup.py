@@ -7,9 +7,9 @@ from typing import Any
 
 from psycopg import sql
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, Registered
 from consumer.ledger import Connection
-from consumer.ledger.roles import HANDLING
+from consumer.ledger.roles import COPYING, HANDLING
 from consumer.ledger.session import describe
 from consumer.processing.joined.adapters.sqlalchemy_engine import EngineDatabase
 from consumer.processing.joined.database import Database
@@ -51,7 +51,8 @@ def default_settings(consumers: Iterable[Consumer]) -> dict[str, Any]:
 
 def check_handlers(consumer: Consumer, database: Database) -> None:
     """Raise SettingsError unless the handlers can use the database."""
-    unfit = [each.function for each in consumer.transactional_functions if each.asynchronous != database.is_async]
+    own = [each for each in consumer.transactional_functions if not (isinstance(each, Registered) and each.copy)]
+    unfit = [each.function for each in own if each.asynchronous != database.is_async]
     if not unfit or database.serves_async_handlers:
         return
     names = ", ".join(getattr(function, "__qualname__", repr(function)) for function in unfit)
@@ -64,13 +65,14 @@ def check_handlers(consumer: Consumer, database: Database) -> None:
     )
 
 
-def check_database(name: str, theirs: Connection, ours: Connection, schema: str) -> None:
+def check_database(consumer: Consumer, theirs: Connection, ours: Connection, schema: str) -> None:
     """Check that the application's connection reaches the ledger that the consumer's own connection does.
 
     Raises:
         SettingsError: It reaches another database, or its role lacks a privilege.
         DatabaseUnavailable: The server restarted or failed over during the check.
     """
+    name = consumer.name
     before = describe(ours)
     application = describe(theirs)
     if describe(ours).identity != before.identity:
@@ -82,12 +84,13 @@ def check_database(name: str, theirs: Connection, ours: Connection, schema: str)
             "`consumer migrate`. In tests, bind a sessionmaker to the outbox_engine fixture, or connect an engine to "
             "that fixture's URL with a do_connect listener"
         )
-    if missing := missing_privileges(theirs, schema, HANDLING):
+    needed = {**HANDLING, **COPYING} if consumer.copies else HANDLING
+    if missing := missing_privileges(theirs, schema, needed):
         role = sql.Identifier(application.role).as_string(None)
         grants = [f"GRANT USAGE ON SCHEMA {sql.Identifier(schema).as_string(None)} TO {role};"]
         grants += [
             f"GRANT {privileges} ON {sql.Identifier(schema, table).as_string(None)} TO {role};"
-            for table, privileges in HANDLING.items()
+            for table, privileges in needed.items()
             if any(each.endswith(f" on {table}") for each in missing)
         ]
         raise SettingsError(

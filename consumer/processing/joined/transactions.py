@@ -12,11 +12,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
 import psycopg
 import sqlalchemy
 
+from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
 from consumer.ledger.catalog import Catalog, read_catalog
@@ -35,7 +37,7 @@ from consumer.processing.joined.loan import Loan
 from consumer.processing.joined.savepoints import FIRST_SAVEPOINT
 from consumer.processing.outcomes import READY
 from consumer.processing.planning import Unit, has_handler
-from consumer.processing.transactions import Transactions, first_statement, statement_limit
+from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres.isolation import READ_COMMITTED
@@ -124,6 +126,12 @@ class JoinedTransactions(Transactions):
         self._first_savepoints = int(begun is not None)
         return begun.inserted if begun else None
 
+    def begin_own(self) -> None:
+        self._can_chain = False
+        self.connect()
+        self._query(READ_COMMITTED)
+        self._require_transaction()
+
     def _begin_unchained(self, unit: Unit) -> _Begun | None:
         """Send in a round trip of its own what the previous commit would otherwise have carried."""
         driver = self._driver
@@ -182,9 +190,12 @@ class JoinedTransactions(Transactions):
         self._is_open = True
         self._is_chained = False
 
-    def invocation(self, handler: Registered) -> JoinedInvocation:
+    def invocation(self, handler: Registered) -> Invocation:
         driver = self._driver
         assert driver is not None
+        if handler.copy:
+            driver.is_reused = True
+            return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
         if clock.monotonic() - self._catalog_read_at >= _CATALOG_SECONDS:
             self._catalog = read_catalog(self.raw)
             self._catalog_read_at = clock.monotonic()

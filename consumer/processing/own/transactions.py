@@ -9,12 +9,14 @@ from __future__ import annotations
 import select
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import psycopg
 import sqlalchemy
 from psycopg.pq import PollingStatus, TransactionStatus
 from psycopg.pq.abc import PGcancelConn, PGresult
 
+from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import InsertResult, Ledger
 from consumer.ledger.processed import Insert
@@ -28,10 +30,11 @@ from consumer.processing.own.engine_settings import EngineSettings, read_engine_
 from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.planning import Unit, has_handler
 from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Statement, begin_statement
-from consumer.processing.transactions import Transactions, first_statement, statement_limit
+from consumer.processing.transactions import CopyInvocation, Invocation, Transactions, first_statement, statement_limit
 from outbox import clock
 from outbox.postgres import watchdog
 from outbox.postgres.connections import shut_down
+from outbox.postgres.isolation import READ_COMMITTED
 
 _ASYNCHRONOUS_COMMIT = Statement(b"SET LOCAL synchronous_commit = off")
 #: The position of the ledger insert among the statements of `_opening`, after BEGIN.
@@ -110,12 +113,22 @@ class OwnTransactions(Transactions):
             return InsertResult.DUPLICATE
         return InsertResult(int(reply.get_value(0, 0) or b""))
 
-    def invocation(self, handler: Registered) -> OwnInvocation:
+    def begin_own(self) -> None:
+        self._connect()
+        execute(self.raw, READ_COMMITTED)
+        self._apply_settings()
+
+    def _apply_settings(self) -> None:
+        if self._settings.local:
+            set_local(self.raw, **self._settings.local)
+
+    def invocation(self, handler: Registered) -> Invocation:
         connection = self._connection
         assert connection is not None
         self._info[_USED] = True
-        if self._settings.local:
-            set_local(self.raw, **self._settings.local)
+        self._apply_settings()
+        if handler.copy:
+            return CopyInvocation(partial(apply_changes, handler.copy, self._ledger, self.raw))
         if self._settings.local or not self._has_statement_limit:
             for limit in statement_limit(handler):
                 execute(self.raw, limit)

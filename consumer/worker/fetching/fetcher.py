@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
+from consumer.worker.copies import CopyKeeper
 from consumer.worker.deliveries import BLOCKED, FETCHED, RUNNING, SUSPECT, Deliveries, leased
 from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
@@ -48,6 +49,7 @@ class Fetcher:
         *,
         poller: Poller,
         start_times: StartTimes,
+        copies: CopyKeeper,
         suspects: bool,
     ) -> None:
         self._settings = context.settings
@@ -62,6 +64,7 @@ class Fetcher:
         self._gaps = gaps
         self._lost_events = lost_events
         self._start_times = start_times
+        self._copies = copies
         self._locked = LockedKeys(context, deliveries)
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, poller, sizer, suspects)
@@ -144,6 +147,7 @@ class Fetcher:
         if self._sequencer:
             self._sequencer.run_due()
         self._gaps.run_due()
+        self._copies.run_due()
         if self._sequencer and self._sequencer.awaits_isolation and not self._limits.too_many_retries:
             return self._sequencer.reclaim()
         if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
@@ -248,6 +252,7 @@ class Fetcher:
         if not self._subscription.is_open:
             return []
         due = min(self._poller.due_at, self._retries.due_at, self._ticker.due_at, self._deliveries.due_at)
+        due = min(due, self._copies.due_at)
         if self._pace.is_resting:  # the other checks can wait for the read, unless a lane's lease would expire
             due = min(due, clock.monotonic() + self._settings.claim_seconds / 4)
         else:

@@ -7,6 +7,7 @@ from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
 from consumer.ledger.operator.outcome_reports import OutcomeSnapshot, read_outcomes
 from consumer.worker.context import WorkerContext
+from consumer.worker.copies import CopyKeeper
 from consumer.worker.outboxes import OutboxTracker
 from outbox.errors import AccessDenied, TransportError, WrongKeyType
 from outbox.loggers import Logger
@@ -24,7 +25,8 @@ _RETRY_SECONDS = 30.0
 class StatusReporter:
     """Writes the consumer's report. A Redis failure never interrupts processing."""
 
-    def __init__(self, context: WorkerContext, outboxes: OutboxTracker) -> None:
+    def __init__(self, context: WorkerContext, outboxes: OutboxTracker, copies: CopyKeeper) -> None:
+        self._copies = copies
         self._outboxes = outboxes
         self._consumer = context.consumer
         self._reports = context.capabilities.reports
@@ -74,6 +76,7 @@ class StatusReporter:
                 handled_types=consumer.handler_table.handlers,
                 ignored_types=consumer.handler_table.ignored,
                 outcomes=snapshot.outcomes,
+                copies=self._copies.summaries,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

@@ -1,0 +1,243 @@
+"""The columns of a copy's table, and the SQL that converts keys and fields to their types.
+
+PostgreSQL parses every value, so none passes through Python's types. Nothing is cached, so a migration of the table
+takes effect with the next transaction.
+"""
+
+# ruff: noqa: S608 - names and values are quoted
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from consumer.copies.definition import KeptCopy
+from consumer.copies.statements import identifier, json_literal, literal, query
+from consumer.ledger.statements import Connection
+from outbox.errors import SettingsError
+
+#: A type's output function identifies its base type, through any domains. Each value of these has one text.
+_PLAIN: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout", "varcharout"})
+#: The key of an event has these as JSON instead of as text.
+_STRUCTURED: Final = frozenset({"array_out", "record_out", "jsonb_out"})
+
+#: A subquery for the JSON of a `_Table`, or NULL. It takes no lock.
+_DESCRIBE: Final = """(
+    SELECT json_build_array(c.oid::bigint, c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname), (
+        SELECT coalesce(json_agg(json_build_array(
+            attname, concat_ws(' ', attrelid, attnum, atttypid, atttypmod), format_type(atttypid, atttypmod),
+            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
+             WHERE t.oid = atttypid),
+            array_position(conkey, attnum), attgenerated <> '', attnotnull AND NOT atthasdef AND attidentity = ''
+        ) ORDER BY attnum), '[]')
+        FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p'
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped))::text
+    FROM pg_catalog.pg_class c WHERE {relation} AND relkind IN ('r', 'p'))"""
+
+_ACCESS: Final = """
+    SELECT current_user::text, row_security_active({oid}), concat_ws(', ', VARIADIC ARRAY(
+        SELECT privilege FROM unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) AS privilege
+        WHERE NOT has_table_privilege({oid}, privilege)))
+"""
+
+
+class Column(msgspec.Struct, array_like=True, frozen=True):
+    """A column of the table.
+
+    Attributes:
+        identity: Changes if the table or the column is replaced, or the column's type changes.
+        type: As in SQL, with its modifiers.
+        output: The name of its type's output function.
+        key_place: Its place in the primary key, if it has one.
+        is_required: An INSERT must give it a value.
+    """
+
+    name: str
+    identity: str
+    type: str
+    output: str
+    key_place: int | None
+    is_generated: bool
+    is_required: bool
+
+    @property
+    def quoted(self) -> str:
+        return identifier(self.name)
+
+    @property
+    def field_type(self) -> str:
+        """The type as which its field is parsed. The input of money depends on the locale, and hstore's is not JSON."""
+        if self.output == "cash_out":
+            return "numeric"
+        if self.type == "money[]":
+            return "numeric[]"
+        if self.output == "hstore_out":
+            return "json"
+        return self.type
+
+    def value(self, field: str) -> str:
+        """Return SQL that converts a value of `field_type` to the column's type."""
+        if self.output == "hstore_out":
+            pair = f"{_hstore_text('key')} || '=>' || coalesce({_hstore_text('value')}, 'NULL')"
+            text = f"SELECT coalesce(string_agg({pair}, ','), '') FROM json_each_text({field})"
+            return f"CASE WHEN {field} IS NOT NULL THEN ({text}) END::{self.type}"
+        if self.field_type != self.type:
+            return f"{field}::{self.type}"
+        return field
+
+
+class _Table(msgspec.Struct, array_like=True, frozen=True):
+    oid: int
+    name: str
+    columns: list[Column]
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """A copy's table as it is now.
+
+    Attributes:
+        name: Qualified, and quoted as in SQL.
+        key: The columns of the primary key, in order.
+        copied: The other columns that are copied, by field.
+        unfilled: The columns that are not copied, although a new row needs a value for them.
+    """
+
+    oid: int
+    name: str
+    key: Sequence[Column]
+    copied: dict[str, Column]
+    unfilled: Sequence[str]
+
+    def identities(self, fields: Collection[str]) -> set[str]:
+        """Identify the columns that a write of these fields sets, together with their fields."""
+        key = {column.identity for column in self.key}
+        return key | {f"{column.identity} {field}" for field, column in self.copied.items() if field in fields}
+
+    def key_records(self, keys: Sequence[str]) -> str:
+        """Return a function call for ROWS FROM that parses the keys of events into the columns k0, k1 and so on.
+
+        Raises:
+            ValueError: A key has another number of columns.
+        """
+        names = [f"k{place}" for place in range(len(self.key))]
+        records: list[dict[str, object]]
+        if len(self.key) > 1:
+            records = [dict(zip(names, self._split(key), strict=True)) for key in keys]
+        elif self.key[0].output in _STRUCTURED:
+            records = [{"k0": msgspec.Raw(key)} for key in keys]
+        else:
+            records = [{"k0": key} for key in keys]
+        definitions = ", ".join(f"{name} {column.type}" for name, column in zip(names, self.key, strict=True))
+        return f"json_to_recordset({json_literal(records)}) AS ({definitions})"
+
+    def _split(self, key: str) -> list[msgspec.Raw]:
+        try:
+            parts = _PARTS.decode(key)
+        except msgspec.DecodeError:
+            parts = []
+        if len(parts) != len(self.key):
+            raise ValueError(f"the primary key of table {self.name} has {len(self.key)} columns, unlike the source's")
+        return parts
+
+    def key_names(self, alias: str = "") -> list[str]:
+        """Return the names of the key's columns in the table with this alias, or else those of `key_records`."""
+        if alias:
+            return [f"{alias}.{column.quoted}" for column in self.key]
+        return [f"k{place}" for place in range(len(self.key))]
+
+    def key_text(self, values: Sequence[str], schema: str) -> str:
+        """Return SQL for the text under which a row's version is stored. It has the form of an event's key.
+
+        It is computed from the values in the copy's own types, so it is the same for an event and for a row.
+        """
+        pairs = list(zip(self.key, values, strict=True))
+        to_json = identifier(schema, "_consumer_key")
+        parts = [f"to_json({value})" if each.output in _PLAIN else f"{to_json}({value})" for each, value in pairs]
+        if len(parts) > 1:
+            text = "'[' || " + " || ',' || ".join(parts) + " || ']'"
+        elif self.key[0].output in _PLAIN:
+            text = f"{values[0]}::text"
+        else:
+            text = f"{parts[0]} #>> '{{}}'"
+        return f'(({text}) COLLATE "default")'
+
+    def same_key(self, alias: str) -> str:
+        """Return a condition that compares the table's row with `key_records`.
+
+        Values that are equal can still be different keys, as with citext.
+        """
+        own = self.key_names(alias)
+        given = self.key_names()
+        equal = [f"{column} = g.{name}" for column, name in zip(own, given, strict=True)]
+        return " AND ".join([*equal, f"record_image_eq(ROW({', '.join(own)}), ROW(g.{', g.'.join(given)}))"])
+
+
+_PARTS: Final = msgspec.json.Decoder(list[msgspec.Raw])
+
+
+def _hstore_text(value: str) -> str:
+    """Return SQL that quotes a text as in the input of hstore. It needs no standard_conforming_strings."""
+    return f"""'"' || replace(replace({value}, chr(92), repeat(chr(92), 2)), '"', chr(92) || '"') || '"'"""
+
+
+def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
+    """Return a subquery whose result `parse_layout` takes.
+
+    Args:
+        qualified_name: `Layout.name`, for a connection that lacks the application's search path and privileges.
+    """
+    if qualified_name is None:
+        return _DESCRIBE.format(relation=f"c.oid = to_regclass({literal(copy.table)})")
+    parts = f"parse_ident({literal(qualified_name)})"
+    schema = f"(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = ({parts})[1]::name)"
+    return _DESCRIBE.format(relation=f"c.relname = ({parts})[2]::name AND c.relnamespace = {schema}")
+
+
+def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
+    """Return the layout for a result of `describing`.
+
+    Raises:
+        SettingsError: The table, its primary key or a listed column is missing.
+    """
+    if description is None:
+        raise SettingsError(f"table {copy.table} does not exist; create it with the source's primary key")
+    table = msgspec.json.decode(description, type=_Table)
+    key = sorted((column for column in table.columns if column.key_place), key=lambda column: column.key_place or 0)
+    if not key:
+        raise SettingsError(f"table {table.name} has no primary key; give it that of the source")
+    writable = {column.name: column for column in table.columns if not column.is_generated}
+    fields = {name: name for name in writable} if copy.fields is None else copy.fields
+    for name in fields:
+        if name not in writable:
+            raise SettingsError(f"table {table.name} has no column {name!r} to copy into; it has {', '.join(writable)}")
+    copied = {field: writable[name] for name, field in fields.items() if not writable[name].key_place}
+    unfilled = [name for name, each in writable.items() if each.is_required and not (each.key_place or name in fields)]
+    return Layout(table.oid, table.name, key, copied, unfilled)
+
+
+def read_layout(connection: Connection, copy: KeptCopy) -> Layout:
+    """Return the table's layout. See `parse_layout`."""
+    [(description,)] = query(connection, f"SELECT {describing(copy)}")
+    return parse_layout(copy, description)
+
+
+def check_table(connection: Connection, copy: KeptCopy) -> Layout:
+    """Like `read_layout`, but also raise SettingsError if no row could be stored or compared."""
+    layout = read_layout(connection, copy)
+    if layout.unfilled:
+        raise SettingsError(
+            f"column {layout.unfilled[0]!r} of table {layout.name} is not copied, so it needs a default in the "
+            "database or must allow NULL"
+        )
+    [(role, hides_rows, lacking)] = query(connection, _ACCESS.format(oid=f"{layout.oid}::oid"))
+    if lacking:
+        raise SettingsError(
+            f"role {role} lacks privileges; run: GRANT {lacking} ON {layout.name} TO {identifier(role)}"
+        )
+    if hides_rows:
+        raise SettingsError(f"row-level security can hide rows of table {layout.name} from role {role}")
+    return layout

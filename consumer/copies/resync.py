@@ -1,0 +1,298 @@
+"""Compare a copy with a snapshot of its source, and correct it.
+
+1. Each entry is applied at the snapshot's floor or at its own version, whichever is higher, unless the copy has
+   something newer. If the copy had not reached the entry's own version, it was only behind, and not wrong.
+2. After the last entry, every row that the snapshot listed, or that an event has changed since, has a version from the
+   floor onwards. The *sweep* finds the other rows, which the source lacks.
+
+Invariant: each step is one transaction, which also stores the new position if the stored one is the old. Every entry
+is therefore applied and counted once before the sweep begins, whichever processes fail or take over.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Final
+
+import msgspec
+import psycopg
+from msgspec.structs import replace
+
+from consumer.copies.definition import KeptCopy
+from consumer.copies.layout import Layout
+from consumer.copies.pages import Page, PageRequests
+from consumer.copies.planning import restarted
+from consumer.copies.rows import Change, write_rows
+from consumer.copies.state import CLAIM_SECONDS, Copies, Resync, State
+from consumer.copies.statements import query
+from consumer.copies.versions import CopyVersions
+from consumer.ledger import Connection
+from outbox import clock
+from outbox.scheduler import Timer
+from outbox.text.exceptions import SafeError, storable
+from outbox.transport.naming import qualified
+from outbox.transport.redis.snapshots import SnapshotChannel, SnapshotReply
+
+#: See `Processor.transaction`.
+Transaction = Callable[[], AbstractContextManager[Connection]]
+
+#: The most rows per transaction. Events of these keys, and the worker's other events, wait until it ends.
+_MAX_ROWS: Final = 2500
+#: While it waits, the runner polls after this fraction of the time that it has waited, within these bounds.
+_POLL_FRACTION: Final = 0.1
+_MIN_POLL_SECONDS: Final = 0.02
+_MAX_POLL_SECONDS: Final = CLAIM_SECONDS / 3
+#: A request without a reply for this long counts as stalled. A resting relay takes up to 20 s to notice a new table.
+SILENT_SECONDS: Final = 30.0
+#: The SQLSTATE classes of errors that rows can cause: cardinality, data, integrity, size limits, and triggers' RAISE.
+_ROW_ERRORS: Final = ("21", "22", "23", "54", "P0")
+#: The timeouts keep a step from holding up events, even if its process is frozen. A deferred constraint would
+#: otherwise fail at COMMIT. These statements are too short to gain from compilation.
+_PREPARE: Final = """
+    SELECT set_config('lock_timeout', '500ms', true), set_config('idle_in_transaction_session_timeout', '30s', true),
+        set_config('jit', 'off', true)
+"""
+_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+class Superseded(Exception):
+    """The stored resync is not the runner's any more. The step was rolled back."""
+
+
+class Runner:
+    """Advances a resync that this process has claimed. Discard it after `DatabaseUnavailable`.
+
+    Args:
+        state: The row before the claim.
+        outboxes: Returns the `active_outboxes` of the topic.
+
+    Attributes:
+        resync: As last stored.
+    """
+
+    def __init__(
+        self,
+        copy: KeptCopy,
+        copies: Copies,
+        state: State,
+        resync: Resync,
+        *,
+        transaction: Transaction,
+        channel: SnapshotChannel,
+        outboxes: Callable[[], list[str]],
+    ) -> None:
+        self.copy = copy
+        self.outbox = state.outbox
+        self.resync = resync
+        self._copies = copies
+        self._lowest_floor = state.floor
+        self._transaction = transaction
+        self._outboxes = outboxes
+        self._requests = PageRequests(channel, copies.consumer, qualified(copy.topic, state.outbox))
+        self._page: Page | None = None
+        self._rows = _MAX_ROWS  # halved after a failure, to isolate the row that has caused it
+        self._progress_at = clock.monotonic()
+        self._renewal = Timer(clock.monotonic() + _MAX_POLL_SECONDS)
+
+    def step(self) -> float:
+        """Run at most one poll or a few transactions, and return the seconds until the next step.
+
+        Raises:
+            Superseded, DatabaseUnavailable, TransportError: See their descriptions.
+            SettingsError: The table no longer fits the copy's definition.
+            psycopg.Error: A statement failed for another reason than a row, such as a lock. The step may be repeated.
+        """
+        resync = self.resync
+        if resync.position == resync.total:
+            self._attempt(self._sweep, self._reject_extra)
+        elif self._page and resync.position < self._page.end:
+            self._attempt(self._apply, self._reject_entry)
+        elif not self._fetch():
+            return self.poll_seconds
+        self._progress_at = clock.monotonic()
+        return 0.0
+
+    @property
+    def poll_seconds(self) -> float:
+        """The delay after a step that has made no progress."""
+        waited = clock.monotonic() - self._progress_at
+        return min(max(waited * _POLL_FRACTION, _MIN_POLL_SECONDS), _MAX_POLL_SECONDS)
+
+    def note_delay(self, delay: str | None, *, is_stalled: bool) -> None:
+        """Store what the resync waits for, and keep the claim."""
+        later = replace(self.resync, delay=delay and storable(delay), is_stalled=is_stalled)
+        if later != self.resync or self._renewal.is_due():
+            self._commit(lambda _: later)
+
+    # --- pages ---
+
+    def _fetch(self) -> bool:
+        """Poll for the page that contains the position, and return whether it has arrived."""
+        resync = self.resync
+        reply = self._requests.poll(resync.floor, resync.position)
+        if reply is None:
+            if self._requests.silent_seconds >= SILENT_SECONDS:
+                self.note_delay("no relay answers", is_stalled=True)
+            else:
+                self.note_delay(resync.delay, is_stalled=resync.is_stalled)
+            return False
+        if reply.page is None:
+            self._wait(reply)
+            return False
+        page = Page.of(reply.page)
+        if (page.floor, page.total) != (resync.floor, resync.total):
+            self._commit(lambda _: _active(restarted(resync, page.floor, page.total)))
+        self._page = page
+        if page.end < page.total:  # the relay reads it while this page is applied
+            self._requests.send(page.floor, page.end)
+        return True
+
+    def _wait(self, reply: SnapshotReply) -> None:
+        if reply.is_refused:
+            self.note_delay(f"the relay cannot take a snapshot: {reply.delay}", is_stalled=True)
+        elif reply.floor < self._lowest_floor:
+            self.note_delay("the source's versions are below those of its last snapshot", is_stalled=True)
+        elif not self.resync.floor:
+            self._commit(lambda _: replace(self.resync, floor=reply.floor, delay=reply.delay, is_stalled=False))
+        else:
+            self.note_delay(reply.delay, is_stalled=False)
+
+    def _next_entries(self) -> Sequence[Change]:
+        assert self._page is not None
+        start = self.resync.position - self._page.position
+        return self._page.entries[start : start + self._rows]
+
+    def _apply(self, connection: Connection) -> Resync:
+        entries = self._next_entries()
+        layout, marks = self._copies.read_for_writing(connection, self.copy)
+        superseded, behind = self._versions(connection, layout).advance(entries, self.resync.floor)
+        late = []
+        current = []
+        for place, entry in enumerate(entries):
+            if place in superseded:
+                continue
+            if place in behind:
+                late.append(entry)
+            elif entry.payload:  # if a deletion was applied and the row exists, the sweep finds it
+                current.append(entry)
+        payload = next((entry.payload for entry in entries if entry.payload), None)
+        fields = _FIELDS.decode(payload or "{}")  # all payloads of a snapshot have the same
+        caught_up = write_rows(connection, layout, late, fields)
+        corrected = write_rows(connection, layout, current, fields)
+        if payload:
+            self._copies.keep_complete(connection, self.copy.topic, self.outbox, marks, layout.identities(fields))
+        later = _counting(self.resync, missing=corrected.inserted, different=corrected.updated, behind=sum(caught_up))
+        return replace(later, position=later.position + len(entries))
+
+    def _reject_entry(self, error: Exception) -> None:
+        """Pass over one entry. Its row exists in the source, so it is marked as listed unless the key is at fault."""
+        [entry] = self._next_entries()
+        later = replace(self.resync, position=self.resync.position + 1)
+        if not entry.payload:  # the sweep counts it, if the row exists
+            self._commit(lambda _: _active(later))
+            return
+        later = _rejecting(later, entry.key, error)
+
+        def mark_listed(connection: Connection) -> Resync:
+            layout, _ = self._copies.read_for_writing(connection, self.copy)
+            self._versions(connection, layout).advance([entry], later.floor)
+            return later
+
+        try:
+            self._commit(mark_listed)
+        except (psycopg.Error, ValueError) as key_error:
+            if not _is_caused_by_row(key_error):
+                raise
+            self._commit(lambda _: later)
+
+    # --- the sweep ---
+
+    def _sweep(self, connection: Connection) -> Resync:
+        resync = self.resync
+        layout, _ = self._copies.read_for_writing(connection, self.copy)
+        versions = self._versions(connection, layout)
+        rows = versions.of_rows_after(resync.swept, self._rows)
+        unlisted = [Change(key, resync.floor, "") for key, version in rows if version < resync.floor]
+        if unlisted or resync.swept is None:  # after the read, so that it includes every outbox that has written a row
+            outboxes = self._outboxes()
+            if outboxes != [self.outbox]:
+                return replace(resync, outboxes=outboxes, is_swept=True)
+        if not rows:
+            is_pure = not resync.differences.kept
+            return replace(resync, pure_table=layout.oid if is_pure else resync.pure_table, is_swept=True)
+        if unlisted and resync.may_delete:
+            superseded = versions.advance(unlisted).superseded
+            extra = [change for place, change in enumerate(unlisted) if place not in superseded]
+            resync = _counting(resync, extra=write_rows(connection, layout, extra, ()).deleted)
+        else:
+            resync = _counting(resync, kept=len(unlisted))
+        return replace(resync, swept=rows[-1][0])
+
+    def _reject_extra(self, error: Exception) -> None:
+        """Pass over a row that cannot be deleted."""
+
+        def skip(connection: Connection) -> Resync:
+            layout, _ = self._copies.read_for_writing(connection, self.copy)
+            for key, _version in self._versions(connection, layout).of_rows_after(self.resync.swept, 1):
+                return replace(_rejecting(self.resync, key, error), swept=key)
+            return self.resync
+
+        self._commit(skip)
+
+    # --- transactions ---
+
+    def _versions(self, connection: Connection, layout: Layout) -> CopyVersions:
+        return CopyVersions(connection, self._copies, self.copy.topic, layout)
+
+    def _attempt(self, work: Callable[[Connection], Resync], reject: Callable[[Exception], None]) -> None:
+        """Commit the next rows. If one of them causes an error, take fewer next time, or else reject the only one."""
+
+        def prepared(connection: Connection) -> Resync:
+            query(connection, _PREPARE)
+            query(connection, "SET CONSTRAINTS ALL IMMEDIATE")
+            return _active(work(connection))
+
+        try:
+            self._commit(prepared)
+        except (psycopg.Error, ValueError) as error:
+            if not _is_caused_by_row(error):
+                raise
+            if self._rows == 1:
+                reject(error)
+            self._rows = max(1, self._rows // 2)
+        else:
+            self._rows = min(2 * self._rows, _MAX_ROWS)
+
+    def _commit(self, work: Callable[[Connection], Resync]) -> None:
+        """Run `work`, and store the resync that it returns in the same transaction."""
+        with self._transaction() as connection:
+            later = work(connection)
+            store = self._copies.finish if later.is_swept else self._copies.advance
+            if not store(connection, self.copy.topic, self.outbox, self.resync, later):
+                raise Superseded
+        self.resync = later
+        self._renewal.reset(_MAX_POLL_SECONDS)
+
+
+def _is_caused_by_row(error: Exception) -> bool:
+    """A ValueError comes from a key with another number of columns, or from a character that cannot be sent."""
+    return not isinstance(error, psycopg.Error) or (error.sqlstate or "").startswith(_ROW_ERRORS)
+
+
+def _active(resync: Resync) -> Resync:
+    return replace(resync, delay=None, is_stalled=False)
+
+
+def _counting(resync: Resync, **counts: int) -> Resync:
+    earlier = resync.differences
+    totals = {name: getattr(earlier, name) + count for name, count in counts.items()}
+    return replace(resync, differences=dataclasses.replace(earlier, **totals))
+
+
+def _rejecting(resync: Resync, key: str, error: Exception) -> Resync:
+    if not resync.differences.rejected:
+        differences = dataclasses.replace(resync.differences, rejected_key=key)
+        resync = replace(resync, differences=differences, error=storable(SafeError(error).summary()))
+    return _active(_counting(resync, rejected=1))

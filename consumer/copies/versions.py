@@ -1,0 +1,101 @@
+"""The versions of a copy's rows: one row of ``entity_versions`` per key.
+
+It is the row that handlers with ``across_types`` share, and it is locked in the same order. Workers with such handlers
+and workers with the copy can therefore run together.
+
+Invariant: a key's version is advanced, and thus locked, before its row is written in the same transaction.
+"""
+
+# ruff: noqa: S608 - names and values are quoted
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from consumer.copies.layout import Layout
+from consumer.copies.rows import Change
+from consumer.copies.statements import identifier, literal, query
+from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.ledger.versions import SHARED
+
+
+class Exceptions(NamedTuple):
+    """The places of the changes that `CopyVersions.advance` singles out, counted from 0.
+
+    Attributes:
+        superseded: The copy has a newer version.
+        behind: The copy had not reached the change's own version.
+    """
+
+    superseded: set[int]
+    behind: set[int]
+
+
+class CopyVersions:
+    """The statements for one copy in one transaction."""
+
+    def __init__(self, connection: Connection, ledger: ConsumerQueries, topic: str, layout: Layout) -> None:
+        self._connection = connection
+        self._layout = layout
+        self._schema = ledger.schema
+        self._table = identifier(ledger.schema, "entity_versions")
+        self._scope = f"{literal(ledger.consumer)}, {literal(topic)}, {literal(SHARED)}"
+
+    def advance(self, changes: Sequence[Change], floor: int | None = None) -> Exceptions:
+        """Raise the versions to those of the changes, whose keys are distinct. Locks them, and uses the primary key.
+
+        Args:
+            floor: For entries of a snapshot, its floor. The rows that it lists get at least that version, which marks
+                them as listed. A change's version is then 0 if the outbox has no event for it.
+        """
+        layout = self._layout
+        keys = layout.key_names()
+        versions = _array([change.version for change in changes])
+        targets = _array([max(each.version, floor or 0) if each.payload else each.version for each in changes])
+        is_behind = "false" if floor is None else f"version > 0 AND version > {self._stored('given.key')}"
+        statement = f"""
+            WITH given AS MATERIALIZED (
+                SELECT {layout.key_text(keys, self._schema)} AS key, version, target, place - 1 AS place
+                FROM ROWS FROM ({layout.key_records([change.key for change in changes])}, unnest({versions}),
+                    unnest({targets})) WITH ORDINALITY AS parsed ({", ".join(keys)}, version, target, place)
+            ), advanced AS (
+                INSERT INTO {self._table} AS v (consumer, topic, type, key, version)
+                SELECT {self._scope}, key, target FROM given ORDER BY key COLLATE "C"
+                ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, updated_at = now()
+                WHERE coalesce(v.version, 0) <= excluded.version
+                RETURNING key
+            )
+            SELECT CASE WHEN (SELECT count(*) FROM advanced) < {len(changes)} THEN (
+                    SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)) END,
+                (SELECT string_agg(place::text, ' ') FROM given WHERE {is_behind})
+        """
+        [(superseded, behind)] = query(self._connection, statement)
+        return Exceptions(_places(superseded), _places(behind))
+
+    def of_rows_after(self, key: str | None, limit: int) -> list[tuple[str, int]]:
+        """Return the keys and versions of the copy's next rows, in the order of its primary key. 0 is no version."""
+        layout = self._layout
+        columns = ", ".join(layout.key_names("c"))
+        condition = "true" if key is None else f"({columns}) > (SELECT * FROM {layout.key_records([key])})"
+        statement = f"""
+            SELECT key, {self._stored("listed.key")} FROM (
+                SELECT {layout.key_text(layout.key_names("c"), self._schema)} AS key, row_number() OVER () AS place
+                FROM (SELECT {columns} FROM {layout.name} c WHERE {condition} ORDER BY {columns} LIMIT {limit}) c
+            ) listed ORDER BY place
+        """
+        return query(self._connection, statement)
+
+    def _stored(self, key: str) -> str:
+        """Return SQL for a key's version as of the statement's start."""
+        return f"""coalesce((
+            SELECT v.version FROM {self._table} v WHERE (v.consumer, v.topic, v.type, v.key) = ({self._scope}, {key})
+        ), 0)"""
+
+
+def _array(numbers: Sequence[int]) -> str:
+    return "'{" + ",".join(map(str, numbers)) + "}'::bigint[]"
+
+
+def _places(text: str | None) -> set[int]:
+    return set(map(int, text.split())) if text else set()

@@ -1,0 +1,255 @@
+"""Begin the resyncs that kept copies need, and run them between the worker's fetches.
+
+Any worker may act on any copy: the row in ``consumer_copies`` is the only durable state. A worker takes one step per
+fetch, so events keep flowing, and its resyncs take turns.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import psycopg
+from msgspec.structs import replace
+
+from consumer.copies.definition import KeptCopy
+from consumer.copies.layout import Layout, check_table, parse_layout
+from consumer.copies.planning import due_resync, resumed, settings_of
+from consumer.copies.resync import Runner, Superseded, Transaction
+from consumer.copies.sources import active_outboxes
+from consumer.copies.state import Copies, Resync, Settings, State
+from consumer.processing.failures.errors import brief, is_transient
+from consumer.worker.context import WorkerContext
+from consumer.worker.outboxes import OutboxTracker
+from outbox import clock
+from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable
+from outbox.loggers import Logger
+from outbox.transport.copies import CopySummary
+from outbox.transport.redis.outboxes import Recording
+
+_log = Logger("consumer.worker")
+
+#: Interval between surveys of the tables and their states. It doubles while the worker rests.
+_SURVEY_SECONDS: Final = 10.0
+#: Interval between attempts at a step that has stalled for a reason other than silence.
+_STALLED_SECONDS: Final = 5.0
+
+_Key = tuple[str, str]  # topic and outbox
+
+
+class CopyKeeper:
+    """Owns a worker's resyncs.
+
+    Attributes:
+        summaries: The copies as of the last survey, for the worker's report.
+    """
+
+    def __init__(self, context: WorkerContext, outboxes: OutboxTracker, transaction: Transaction) -> None:
+        self._context = context
+        self._consumer = context.consumer
+        self._query = context.gateway.query
+        self._outboxes = outboxes
+        self._transaction = transaction
+        self._copies = Copies(context.consumer.name, context.settings.schema_name)
+        self._tables: list[tuple[KeptCopy, str]] = []  # with their qualified names, once they are checked
+        self._survey_timer = context.pace.timer(2)
+        self._recordings: dict[str, dict[str, Recording]] = {}  # at the last survey
+        self._runners: dict[_Key, Runner] = {}
+        self._step_at: dict[_Key, float] = {}
+        self.summaries: list[CopySummary] = []
+
+    @property
+    def due_at(self) -> float:
+        """The monotonic time of the next step. A survey can wait for a read."""
+        return min(self._step_at.values(), default=math.inf)
+
+    def check_tables(self) -> None:
+        """Check the tables once, on the connection that will write to them.
+
+        Raises:
+            SettingsError: See `check_table`.
+        """
+        if self._consumer.copies and not self._tables:
+            self._tables = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
+
+    def run_due(self) -> None:
+        """Survey the copies if that is due, and take the step that is most overdue."""
+        if not self._tables:
+            return
+        if self._survey_timer.is_due() or self._outboxes.recordings != self._recordings:
+            self._survey()
+        if self.due_at <= clock.monotonic():
+            self._step(min(self._step_at, key=self._step_at.__getitem__))
+
+    def release(self) -> None:
+        """Let other workers take the resyncs over at once."""
+        with suppress(DatabaseUnavailable):
+            for (topic, outbox), runner in self._runners.items():
+                resync = runner.resync
+                self._query(self._copies.release, topic, outbox, resync.runner, may_delete=resync.may_delete)
+
+    # --- surveys ---
+
+    def _survey(self) -> None:
+        survey = self._query(self._copies.survey, self._tables)
+        states: list[State] = []
+        for (copy, name), description in zip(self._tables, survey.descriptions, strict=True):
+            stored = {state.outbox: state for state in survey.states if state.topic == copy.topic}
+            states += self._survey_copy(copy, name, description, stored)
+        self.summaries = [state.summary() for state in states]
+        self._recordings = dict(self._outboxes.recordings)
+        self._survey_timer.reset(_SURVEY_SECONDS)
+
+    def _survey_copy(
+        self, copy: KeptCopy, name: str, description: str | None, stored: dict[str, State]
+    ) -> Iterator[State]:
+        """Update a copy's states, begin the resyncs that are due, and yield the states."""
+        sources = self._sources(copy.topic, stored)
+        for outbox in stored.keys() - sources.keys():
+            self._query(self._copies.delete, copy.topic, outbox)
+        for outbox, source in sources.items():
+            layout = None
+            try:
+                layout = parse_layout(copy, description)
+                settings = settings_of(copy, layout, source)
+            except SettingsError as error:
+                settings = Settings(name, copy.type, source, mismatch=str(error))
+            state = stored.get(outbox)
+            if state is None or state.settings != settings:
+                self._query(self._copies.store_settings, copy.topic, outbox, settings)
+                self._log_settings(settings)
+                state = replace(state or State(self._consumer.name, copy.topic, outbox, settings), settings=settings)
+            if layout and source and not settings.mismatch and (copy.topic, outbox) not in self._runners:
+                state = self._claim_if_due(copy, layout, source, state)
+            yield state
+
+    def _sources(self, topic: str, stored: dict[str, State]) -> dict[str, Recording | None]:
+        """Return each outbox's description. Redis may have lost it. Without any, the copy still gets a state."""
+        sources = {outbox: state.settings.source for outbox, state in stored.items() if state.settings.source}
+        sources |= self._outboxes.recordings.get(topic, {})
+        retired = self._outboxes.retired(topic)
+        return {outbox: source for outbox, source in sources.items() if outbox not in retired} or {"": None}
+
+    def _claim_if_due(self, copy: KeptCopy, layout: Layout, source: Recording, state: State) -> State:
+        channel = self._context.capabilities.snapshots
+        if state.is_claimed or channel is None:
+            return state
+        resync: Resync | None
+        if state.resync:
+            resync = resumed(state.resync, is_recent=state.is_recent)
+            complete = None
+        else:
+            resync = due_resync(state, layout, source)
+            complete = layout.identities(source.fields)
+        if resync is None or not self._query(self._copies.claim, state, resync, complete=complete):
+            return state
+        outboxes = partial(self._active_outboxes, copy.topic)
+        key = copy.topic, state.outbox
+        self._runners[key] = Runner(
+            copy, self._copies, state, resync, transaction=self._transaction, channel=channel, outboxes=outboxes
+        )
+        self._step_at[key] = 0.0
+        extra = {"action": "resync_begun", "topic": copy.topic, "cause": resync.cause}
+        _log.info("comparing the copy %s with its source (%s)", layout.name, resync.cause, extra=extra)
+        return replace(state, resync=resync)
+
+    def _active_outboxes(self, topic: str) -> list[str]:
+        context = self._context
+        assert context.capabilities.outboxes is not None
+        return self._query(active_outboxes, self._copies, context.transport, context.capabilities.outboxes, topic)
+
+    # --- steps ---
+
+    def _step(self, key: _Key) -> None:
+        runner = self._runners[key]
+        earlier = runner.resync
+        try:
+            delay = self._advance(runner)
+        except Superseded:
+            self._forget(key)
+            return
+        except DatabaseUnavailable:  # the step may have committed, so the next survey reads the state again
+            self._forget(key)
+            raise
+        self._step_at[key] = clock.monotonic() + delay
+        resync = runner.resync
+        if not delay:
+            self._context.pace.wake()
+        if resync.is_stalled and resync.delay != earlier.delay:
+            extra = {"action": "resync_stalled", "topic": runner.copy.topic}
+            _log.warning("cannot compare the copy %s with its source: %s", runner.copy.table, resync.delay, extra=extra)
+        if resync.is_swept:
+            self._forget(key)
+            _log_outcome(runner.copy, resync)
+
+    def _advance(self, runner: Runner) -> float:
+        """Take a step, and return the delay until the next. A fault of one copy does not hold up the worker."""
+        try:
+            delay = runner.step()
+        except (psycopg.Error, SettingsError, StreamUnusable) as error:
+            is_stalled = not is_transient(error)
+            with suppress(psycopg.Error):
+                runner.note_delay(brief(error), is_stalled=is_stalled)
+            delay = runner.poll_seconds
+        if delay and runner.resync.is_stalled:
+            return _STALLED_SECONDS
+        return delay
+
+    def _forget(self, key: _Key) -> None:
+        del self._runners[key]
+        del self._step_at[key]
+        self._survey_timer.trigger()
+
+    def _log_settings(self, settings: Settings) -> None:
+        if settings.mismatch:
+            _log.error("cannot keep the copy %s: %s", settings.table, settings.mismatch, extra={"action": "copy_unfit"})
+        elif settings.absent:
+            _log.warning(
+                "the source of the copy %s publishes no field for these columns, which keep their values: %s. Ask the "
+                "producer to list them, or leave them out with keep_copy(columns=[…])",
+                settings.table,
+                ", ".join(settings.absent),
+                extra={"action": "copy_fields_absent"},
+            )
+
+
+def check_copies(consumer: str, copies: list[KeptCopy], transaction: Transaction) -> list[tuple[KeptCopy, str]]:
+    """Return the copies with their qualified names.
+
+    Raises:
+        SettingsError: See `check_table`. Also if a name is invalid, or two copies have the same table.
+        DatabaseUnavailable: PostgreSQL failed.
+    """
+    tables: dict[str, KeptCopy] = {}
+    for copy in copies:
+        try:
+            with transaction() as connection:
+                name = check_table(connection, copy).name
+        except SettingsError as error:
+            raise SettingsError(f"consumer {consumer}: keep_copy: {error}") from None
+        except psycopg.Error as error:
+            raise SettingsError(f"consumer {consumer}: keep_copy: table {copy.table}: {brief(error)}") from None
+        if name in tables:
+            raise SettingsError(f"consumer {consumer}: keep_copy: table {name} is a copy of two topics")
+        tables[name] = copy
+    return [(copy, name) for name, copy in tables.items()]
+
+
+def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
+    found = resync.differences
+    extra = {"action": "resync_finished", "topic": copy.topic, "cause": resync.cause}
+    text = "compared the copy %s with its source: %d rows were missing, %d extra and %d different"
+    _log.info(text, copy.table, found.missing, found.extra + found.kept, found.different, extra=extra)
+    if found.kept:
+        text = "the copy %s has %d rows that its source lacks. To delete them, run `consumer resync`"
+        _log.warning(text, copy.table, found.kept, extra={"action": "copy_rows_kept", "topic": copy.topic})
+    if found.rejected:
+        text = "the copy %s could not store or delete %d rows, and will try again. The first has the key %r: %s"
+        extra = {"action": "copy_rows_rejected", "topic": copy.topic}
+        _log.error(text, copy.table, found.rejected, found.rejected_key, resync.error, extra=extra)
+    if resync.outboxes:
+        text = "the copy %s was not searched for extra rows, because several outboxes publish topic %s"
+        _log.info(text, copy.table, copy.topic, extra={"action": "copy_not_swept", "topic": copy.topic})

@@ -1,0 +1,37 @@
+"""Warn of handlers that would leave a table wrong if a recorded table's events arrive out of order."""
+
+from __future__ import annotations
+
+from consumer.handlers import Consumer
+from consumer.worker.outboxes import OutboxTracker
+from outbox.loggers import Logger
+
+_log = Logger("consumer.worker")
+
+
+class OrderGuard:
+    """Checks each recorded table once, when a relay has described it."""
+
+    def __init__(self, consumer: Consumer, outboxes: OutboxTracker) -> None:
+        self._consumer = consumer
+        self._outboxes = outboxes
+        self._checked: set[tuple[str, str]] = set()
+
+    def check(self) -> None:
+        for topic, recordings in self._outboxes.recordings.items():
+            for recording in recordings.values():
+                if (topic, recording.type) not in self._checked:
+                    self._checked.add((topic, recording.type))
+                    self._warn(topic, recording.type)
+
+    def _warn(self, topic: str, type: str) -> None:
+        if types := self._consumer.handler_table.unordered_types([f"{type}.saved", f"{type}.deleted"]):
+            _log.warning(
+                "consumer %s has no suitable order for %s, which a recorded table publishes to topic %s. A retry can "
+                "bring an old state after a newer one, and the versions are not consecutive. Use keep_copy for a copy, "
+                "or set order=Order.LATEST and across_types=True. If the order does not matter, set order=Order.ANY",
+                self._consumer.name,
+                " and ".join(map(repr, types)),
+                topic,
+                extra={"action": "handler_advice", "topic": topic},
+            )
