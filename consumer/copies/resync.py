@@ -213,13 +213,13 @@ class Runner:
         resync = self.resync
         layout, _ = self._copies.read_for_writing(connection, self.copy)
         versions = self._versions(connection, layout)
-        rows = versions.of_rows_after(resync.swept, self._rows)
-        unlisted = [Change(key, resync.floor, "") for key, version in rows if version < resync.floor]
+        keys, last = versions.unlisted_after(resync.swept, self._rows, resync.floor)
+        unlisted = [Change(key, resync.floor, "") for key in keys]
         if unlisted or resync.swept is None:  # after the read, so that it includes every outbox that has written a row
             outboxes = self._outboxes()
             if outboxes != [self.outbox]:
                 return replace(resync, outboxes=outboxes, is_swept=True)
-        if not rows:
+        if last is None:
             is_pure = not resync.differences.kept
             return replace(resync, pure_table=layout.oid if is_pure else resync.pure_table, is_swept=True)
         if unlisted and resync.may_delete:
@@ -228,14 +228,15 @@ class Runner:
             resync = _counting(resync, extra=write_rows(connection, layout, extra, ()).deleted)
         else:
             resync = _counting(resync, kept=len(unlisted))
-        return replace(resync, swept=rows[-1][0])
+        return replace(resync, swept=last)
 
     def _reject_extra(self, error: Exception) -> None:
         """Pass over a row that cannot be deleted."""
 
         def skip(connection: Connection) -> Resync:
             layout, _ = self._copies.read_for_writing(connection, self.copy)
-            for key, _version in self._versions(connection, layout).of_rows_after(self.resync.swept, 1):
+            keys, _ = self._versions(connection, layout).unlisted_after(self.resync.swept, 1, self.resync.floor)
+            for key in keys:
                 return replace(_rejecting(self.resync, key, error), swept=key)
             return self.resync
 

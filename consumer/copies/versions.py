@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from consumer.copies.layout import Layout
 from consumer.copies.rows import Change
 from consumer.copies.statements import identifier, literal, query
@@ -73,18 +75,31 @@ class CopyVersions:
         [(superseded, behind)] = query(self._connection, statement)
         return Exceptions(_places(superseded), _places(behind))
 
-    def of_rows_after(self, key: str | None, limit: int) -> list[tuple[str, int]]:
-        """Return the keys and versions of the copy's next rows, in the order of its primary key. 0 is no version."""
+    def unlisted_after(self, key: str | None, limit: int, floor: int) -> tuple[list[str], str | None]:
+        """Examine the copy's next rows, in the order of its primary key.
+
+        Returns:
+            The keys of those whose version is missing or below `floor`, and the last key. That is None at the end.
+        """
         layout = self._layout
         columns = ", ".join(layout.key_names("c"))
         condition = "true" if key is None else f"({columns}) > (SELECT * FROM {layout.key_records([key])})"
         statement = f"""
-            SELECT key, {self._stored("listed.key")} FROM (
-                SELECT {layout.key_text(layout.key_names("c"), self._schema)} AS key, row_number() OVER () AS place
-                FROM (SELECT {columns} FROM {layout.name} c WHERE {condition} ORDER BY {columns} LIMIT {limit}) c
-            ) listed ORDER BY place
+            WITH examined AS MATERIALIZED (
+                SELECT ARRAY(
+                    SELECT {layout.key_text(layout.key_names("c"), self._schema)} FROM {layout.name} c
+                    WHERE {condition} ORDER BY {columns} LIMIT {limit}) AS keys
+            )
+            SELECT to_json(ARRAY(
+                SELECT unnest(keys)
+                EXCEPT
+                SELECT key FROM {self._table}
+                WHERE (consumer, topic, type) = ({self._scope}) AND key = ANY (keys) AND version >= {floor}
+            ))::text, keys[cardinality(keys)]
+            FROM examined
         """
-        return query(self._connection, statement)
+        [(unlisted, last)] = query(self._connection, statement)
+        return msgspec.json.decode(unlisted), last
 
     def _stored(self, key: str) -> str:
         """Return SQL for a key's version as of the statement's start."""
