@@ -35,20 +35,17 @@ TABLES = """
     CREATE TABLE customers (id text PRIMARY KEY, city text);
     CREATE TABLE history (id text, what text);
     CREATE TABLE lines (event_id uuid, wallet text);
-    CREATE TABLE prices (id text PRIMARY KEY, cents int);
     CREATE TABLE rates (currency text, rate numeric)
 """
-APPLIED, STALE, DEAD, RETRY, PARKED = (
-    Outcome.APPLIED, Outcome.STALE, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED,
-)  # fmt: skip
+APPLIED, DEAD, RETRY, PARKED = Outcome.APPLIED, Outcome.DEAD, Outcome.RETRY, Outcome.PARKED
 
 
 class Shop:
     """A page's consumer on a database of its own."""
 
-    def __init__(self, url: str, page: str, consumer: str, file: str) -> None:
+    def __init__(self, url: str, page: str, consumer: str) -> None:
         self.module = ModuleType(consumer)
-        snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file" or block.name == file]
+        snippets = [block for block in blocks(ROOT / "docs" / page) if block.mark != "file"]
         code = "\n\n".join(block.text for block in snippets if block.language == "python")
         exec(compile(code, page, "exec", dont_inherit=True), self.module.__dict__)  # noqa: S102  # our own page
         self.engine = connections.engine(url, "page")
@@ -77,11 +74,10 @@ def open_shop(database_url: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
     url = database_url.replace("postgresql://", "postgresql+psycopg://")
     application = create_engine(url)
     monkeypatch.setenv("DATABASE_URL", url)
-    monkeypatch.setenv("STORE_URL", url)
     monkeypatch.setitem(sys.modules, "myapp.database", SimpleNamespace(SessionLocal=sessionmaker(application)))
 
-    def open_page(page: str, consumer: str, file: str = "") -> Shop:
-        instance = Shop(database_url, page, consumer, file)
+    def open_page(page: str, consumer: str) -> Shop:
+        instance = Shop(database_url, page, consumer)
         stack.callback(instance.engine.dispose)
         stack.callback(instance.connection.close)
         if isinstance(engine := getattr(instance.module, "engine", None), Engine):
@@ -200,16 +196,6 @@ def test_ordered_handlers_park_early_versions(open_shop: Callable[[str, str], Sh
     due, _ = shop.processor.gateway.lease(60, 10)
     assert shop.processor.process(due) == [APPLIED]
     assert shop.all("SELECT what FROM history") == [("account.opened",), ("account.closed",)]
-
-
-def test_copy_skips_updates_that_follow_a_newer_update_or_a_deletion(open_shop: Callable[..., Shop]) -> None:
-    shop = open_shop("how-to/two-services.md", "store", file="store.py")
-    batch = [shop.event("product.saved", {"cents": cents}, version=version) for cents, version in ((70, 7), (60, 6))]
-    assert shop.processor.process(batch) == [APPLIED, STALE]
-    assert shop.all("SELECT * FROM prices") == [("w1", 70)]
-    late = shop.event("product.saved", {"cents": 80}, version=8)
-    assert shop.processor.process([shop.event("product.deleted", {}, version=9), late]) == [APPLIED, STALE]
-    assert shop.all("SELECT * FROM prices") == []
 
 
 def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:

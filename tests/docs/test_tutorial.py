@@ -28,7 +28,7 @@ VARIABLE = re.compile(
     r"|(?:(?<=revision outbox_)|(?<=revision consumer_)|(?<=version above ))\d+"
 )
 COMMAND_AND_OUTPUT = re.compile(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
-READ_ONLY_COMMAND = re.compile(r"python (sales|store)\.py|consumer (status|dead list|reconcile)|outbox status")
+READ_ONLY_COMMAND = re.compile(r'python sales\.py|"TABLE |consumer (status|dead list|reconcile)|outbox status')
 TIMEOUT_SECONDS = 60.0
 
 
@@ -143,12 +143,13 @@ def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
 
 @pytest.mark.extended  # starts two servers, a relay and a worker, and runs about twenty commands
 @pytest.mark.xdist_group("dev")  # `outbox dev` prefers fixed ports
-def test_two_services_keep_a_copy_through_a_deletion_duplicates_and_an_outage(tmp_path: Path) -> None:
+def test_two_services_keep_a_copy_through_an_outage_and_repair_it(tmp_path: Path) -> None:
     log = tmp_path / "servers.log"
     with terminal("exec outbox dev", tmp_path, log) as dev:
         wait_for_startup(dev, log, "Ctrl-C")
         postgres_port, redis_port = re.findall(r"^export .*:(\d+)/", log.read_text(), re.MULTILINE)
-        page = TWO_SERVICES.read_text().replace("25432", postgres_port).replace("26379", redis_port)
+        page, _ = TWO_SERVICES.read_text().split("## With Django")  # test_copies_pages.py runs that section
+        page = page.replace("25432", postgres_port).replace("26379", redis_port)
         with closing(Terminal(tmp_path, checkout_environment())) as user:
             for _, name, kind, text in BLOCK.findall(page):
                 if kind == "python":
@@ -171,7 +172,7 @@ def _assert_output(shell: Terminal, command: str, expected: str) -> None:
     """Run a command and compare its output. Retry read-only commands until the deadline."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
-        output = re.sub(r".* s elapsed\) …\n", "", shell.run(command))  # progress lines of a slow machine
+        output = re.sub(r"(?:.* s elapsed\)|public\.prices: .*) …\n", "", shell.run(command))  # progress lines
         if VARIABLE.sub("…", output) == VARIABLE.sub("…", expected):
             return
         if not READ_ONLY_COMMAND.search(command) or time.monotonic() > deadline:
