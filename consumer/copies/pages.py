@@ -65,7 +65,7 @@ class PageRequests:
         """Return the reply to this request if it has arrived, and otherwise `send` the request."""
         request = self._open
         if request and (request.floor, request.position) == (floor, position):
-            reply = self._channel.take_reply(self._consumer, self._source, request.id)
+            reply = self._channel.take_reply(self._consumer, self._source, request)
             if reply:
                 self._open = None
                 return reply

@@ -62,9 +62,9 @@ class SnapshotServer:
             reply = self._reply(self._context.connect(), topic, request)
         except Unreadable as error:
             self._plans.pop(topic, None)
-            reply = SnapshotReply(request.id, delay=str(error), is_refused=True)
+            reply = SnapshotReply(request, delay=str(error), is_refused=True)
         except psycopg.ProgrammingError as error:  # such as a missing privilege, which must not hold up publishing
-            reply = SnapshotReply(request.id, delay=SafeError(error).summary(), is_refused=True)
+            reply = SnapshotReply(request, delay=SafeError(error).summary(), is_refused=True)
         channel.reply(consumer, topic, reply)
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class SnapshotServer:
     def _reply(self, connection: Connection, topic: str, request: SnapshotRequest) -> SnapshotReply:
         was_scanning = self._scanner.is_scanning  # read first, so that a scan cannot end between the two checks
         if request.floor and (page := self._snapshots.read(connection, topic, request.floor, request.position)):
-            return SnapshotReply(request.id, page)
+            return SnapshotReply(request, page)
         plan = self._plans.get(topic)
         if plan is None or not 0 < request.floor <= plan.floor:
             plan = self._plan(connection, topic, request)
@@ -82,7 +82,7 @@ class SnapshotServer:
                 raise Unreadable(failure)
             plan = self._plan(connection, topic, request)
         self._plans[topic] = plan
-        return SnapshotReply(request.id, floor=plan.floor, delay=self._advance(connection, plan))
+        return SnapshotReply(request, floor=plan.floor, delay=self._advance(connection, plan))
 
     def _plan(self, connection: Connection, topic: str, request: SnapshotRequest) -> _Plan:
         table = self._snapshots.source(connection, topic)

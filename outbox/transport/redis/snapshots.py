@@ -2,7 +2,8 @@
 
 * The request is the field ``CONSUMER snapshot`` of ``{topic}:backfill``, where the relay finds it with those for
   backfills. Earlier releases ignore that field.
-* ``{topic}:snapshot`` holds one reply per consumer, so Redis needs room for one page per copy.
+* ``{topic}:snapshot:CONSUMER`` holds the last reply, so Redis needs room for one page per copy. It is a stream, because
+  the generated ACLs let only relays add to streams. As with events, one consumer cannot forge another's rows.
 
 Any message may be lost. The consumer repeats a request until it has the reply.
 """
@@ -54,15 +55,16 @@ class SnapshotPage(msgspec.Struct, frozen=True):
 
 
 class SnapshotReply(msgspec.Struct, frozen=True):
-    """The relay's reply to the request with the same `id`.
+    """The relay's reply.
 
     Attributes:
+        request: In full, because any consumer of the topic could have replaced it.
         floor: Without a page, the floor to request next, unless the request had one.
         delay: Without a page, why there is none yet.
         is_refused: The delay lasts until the producer's team acts.
     """
 
-    id: uuid.UUID
+    request: SnapshotRequest
     page: SnapshotPage | None = None
     floor: _Number = 0
     delay: str = ""
@@ -85,19 +87,22 @@ class SnapshotChannel:
         self._run(b"HSET", key, consumer + SNAPSHOT_SUFFIX, msgspec.msgpack.encode(request))
 
     def reply(self, consumer: str, source: str, reply: SnapshotReply) -> None:
-        self._run(b"HSET", self._replies_key(source), consumer, msgspec.msgpack.encode(reply))
+        """Store a reply, replacing the previous one."""
+        key = self._reply_key(consumer, source)
+        self._run(b"XADD", key, b"MAXLEN", 1, b"*", b"reply", msgspec.msgpack.encode(reply))
 
-    def take_reply(self, consumer: str, source: str, request: uuid.UUID) -> SnapshotReply | None:
+    def take_reply(self, consumer: str, source: str, request: SnapshotRequest) -> SnapshotReply | None:
         """Delete and return the reply to a request, if there is one."""
-        (found,) = self._run(b"HMGET", self._replies_key(source), consumer)
-        reply = decode_message(found, SnapshotReply)
-        if reply is None or reply.id != request:
-            return None
-        self._run(b"HDEL", self._replies_key(source), consumer)
-        return reply
+        key = self._reply_key(consumer, source)
+        for _, fields in self._run(b"XREVRANGE", key, b"+", b"-", b"COUNT", 1):
+            reply = decode_message(fields[-1], SnapshotReply)
+            if reply and reply.request == request:
+                self._run(b"XTRIM", key, b"MAXLEN", 0)
+                return reply
+        return None
 
-    def _replies_key(self, source: str) -> str:
-        return f"{self._key_of(source)}:snapshot"
+    def _reply_key(self, consumer: str, source: str) -> str:
+        return f"{self._key_of(source)}:snapshot:{consumer}"
 
     def _run(self, command: bytes, key: str, *arguments: Any) -> Any:
         return run_command(self._servers, key, (command, key, *arguments))
