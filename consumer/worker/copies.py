@@ -25,7 +25,7 @@ from consumer.processing.failures.errors import brief, is_transient
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox import clock
-from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable
+from outbox.errors import DatabaseUnavailable, SettingsError, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.transport.copies import CopySummary
 from outbox.transport.redis.outboxes import Recording
@@ -74,6 +74,7 @@ class CopyKeeper:
         """
         if self._consumer.copies and not self._tables:
             self._tables = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
+            self._survey()  # so that the first report lists the copies, even if the consumer is paused
 
     def run_due(self) -> None:
         """Survey the copies if that is due, and take the step that is most overdue."""
@@ -189,7 +190,9 @@ class CopyKeeper:
         """Take a step, and return the delay until the next. A fault of one copy does not hold up the worker."""
         try:
             delay = runner.step()
-        except (psycopg.Error, SettingsError, StreamUnusable) as error:
+        except (psycopg.Error, SettingsError, TransportError) as error:
+            if isinstance(error, TransportUnavailable) and error.code != "OOM":  # if it is full, events must drain
+                raise
             is_stalled = not is_transient(error)
             with suppress(psycopg.Error):
                 runner.note_delay(brief(error), is_stalled=is_stalled)

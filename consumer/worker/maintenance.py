@@ -152,7 +152,7 @@ class Maintenance:
             )
             self._start_times.load(raw)
             if not self._consumer.has_queues and self._consumer.start is None:
-                self._log_new_topics(new)
+                self._log_new_topics(topic for topic in new if topic not in copied_topics)
             if new:
                 self._gaps.poll_soon()
             has_more = any(since is not None for since, _ in oldest.values()) and self._purge(raw)

@@ -136,6 +136,7 @@ class Snapshots:
 
         Raises:
             Unreadable: See `source`.
+            psycopg.errors.LockNotAvailable: A migration has locked the table.
         """
         names = {"topic": table.topic, "floor": floor, "reader": sql.SQL(table.reader)}
         with isolation.transaction(connection):
@@ -143,11 +144,12 @@ class Snapshots:
             [(is_alone,)] = self._execute(connection, lock, name=f"{self._schema}.outbox_snapshots")
             if not is_alone:
                 return None
+            self._execute(connection, "SET LOCAL jit = off")
+            self._execute(connection, "SET LOCAL lock_timeout = '1s'")  # other tables' snapshots wait meanwhile
             # This locks the table. One that is rewritten after a statement has begun appears empty to that statement.
             self._execute(connection, "SELECT FROM {reader}(0)", **names)
             if self.source(connection, table.topic).oid != table.oid:
                 raise Unreadable(f"table {table.name} was replaced")
-            self._execute(connection, "SET LOCAL jit = off")
             types = {"saved": f"{table.type}.saved", "deleted": f"{table.type}.deleted"}
             pages = self._execute(connection, _TAKE, page_bytes=_PAGE_BYTES, **types, **names).rowcount
             if not pages:

@@ -6,7 +6,7 @@ from typing import Final
 
 import psycopg
 
-from outbox.errors import StreamUnusable
+from outbox.errors import TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
@@ -80,7 +80,9 @@ class Describer:
         try:
             if self._server.is_own(topic):
                 registry.describe(name or "", topic, recording)
-        except StreamUnusable as error:
+        except TransportError as error:  # it is stored again within a minute
+            if isinstance(error, TransportUnavailable) and error.code != "OOM":
+                raise
             self._log_failure(error)
 
     def _log_failure(self, error: Exception) -> None:

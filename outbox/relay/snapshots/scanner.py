@@ -67,6 +67,8 @@ class Scanner:
         started = clock.monotonic()
         try:
             pages = self._take(table, floor)
+        except psycopg.errors.LockNotAvailable:  # the next request tries again
+            self.failures.pop(table.topic, None)
         except (psycopg.Error, Unreadable) as error:
             self._record_failure(table, error)
         else:

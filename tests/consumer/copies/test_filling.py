@@ -6,7 +6,8 @@ import pytest
 
 from consumer import Consumer
 from outbox.transport.copies import Differences
-from tests.support.copies import copying
+from tests.support import loop_clock
+from tests.support.copies import Services, copying
 
 pytestmark = pytest.mark.long
 
@@ -170,3 +171,33 @@ def test_events_that_preceded_the_first_start_are_not_reported_as_skipped(servic
     services.run_for(10)
     assert not services.differing()
     assert services.store.value("SELECT count(*) FROM consumer_gaps WHERE consumer = 'store'") == 0
+
+
+def test_events_drain_while_redis_is_too_full_for_a_request(migrated_databases, own_valkey):
+    with Services(migrated_databases("outbox"), migrated_databases("consumer"), own_valkey().url) as services:
+        services.create()
+        services.catalog.execute("UPDATE products SET cents = 1 WHERE id = 1")
+        worker = services.start()
+        services.catalog.execute("UPDATE products SET cents = 2 WHERE id = 1")
+        relay = services.loops.pop(0)
+        relay.run_once()
+        services.store.execute("DELETE FROM consumer_copies")
+        services.redis.config_set("maxmemory", 1)
+        loop_clock.advance(20)
+        worker.run_once()
+        assert "maxmemory" in services.summary().progress.delay
+        services.until(lambda: services.store.value("SELECT cents FROM prices WHERE id = 1") == 2)
+        services.redis.config_set("maxmemory", 0)
+        services.loops.append(relay)
+        services.until_compared()
+
+
+def test_paused_consumer_leaves_its_copy_alone(services):
+    services.create()
+    services.store.execute("INSERT INTO consumer_pauses (consumer) VALUES ('store')")
+    services.relay()
+    services.worker()
+    services.run_for(20)
+    assert services.store.value("SELECT count(*) FROM prices") == 0
+    services.store.execute("DELETE FROM consumer_pauses")
+    services.until_equal()

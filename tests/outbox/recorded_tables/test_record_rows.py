@@ -261,3 +261,9 @@ def test_repair_of_stale_copies_points_to_the_missed_deletions(products):
     assert "has lost" not in command(products, "products", "--yes").stdout
     products.execute("ALTER TABLE products ALTER id TYPE int USING id + 100")
     assert "handlers get no event for the rows that the table has lost" in command(products, "products", "--yes").stdout
+
+
+def test_role_that_cannot_note_the_repair_is_told(products):
+    assert "cannot write" not in command(products, "products", "--yes").output
+    products.execute("CREATE OR REPLACE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql RETURN false")
+    assert "cannot write to outbox_recordings" in command(products, "products", "--yes").stderr

@@ -1,0 +1,155 @@
+"""What a relay answers to requests for snapshots, and what those can cost it."""
+
+import uuid
+
+import pytest
+
+from outbox.transport import Router
+from outbox.transport.redis.snapshots import SnapshotRequest
+from tests.support import loop_clock
+from tests.support.copies import Services
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def services(migrated_databases, redis_url, prefix):
+    with Services(migrated_databases("outbox"), migrated_databases("consumer"), redis_url, prefix) as services:
+        services.create(columns=["cents"])
+        services.relay()
+        yield services
+
+
+@pytest.fixture
+def transport(redis_url, prefix):
+    router = Router.from_url(redis_url, prefix=prefix)
+    yield router.streams
+    router.close()
+
+
+@pytest.fixture
+def ask(services, transport):
+    def ask(floor=0, position=0, consumer="store"):
+        request = SnapshotRequest(uuid.uuid4(), floor, position)
+        transport.snapshots.send(consumer, "products", request)
+        return services.until(lambda: transport.snapshots.take_reply(consumer, "products", request))
+
+    return ask
+
+
+def _page(services, ask, floor=0):
+    floor = floor or ask().floor
+    return services.until(lambda: ask(floor).page)
+
+
+def _floors(services):
+    return [floor for (floor,) in services.catalog.execute("SELECT DISTINCT floor FROM outbox_snapshots ORDER BY 1")]
+
+
+def _described(transport):
+    return transport.outboxes.listings(["products"])["products"].recordings
+
+
+def test_snapshot_has_only_the_listed_columns_and_the_latest_deletions(services, ask):
+    services.catalog.execute("DELETE FROM products WHERE id = 2")
+    version = services.catalog.value("SELECT version FROM outbox")
+    parts = _page(services, ask).data.decode().split("\0")[:-1]
+    assert sorted(zip(parts[::3], parts[1::3], parts[2::3], strict=True)) == [
+        ("1", "", '{"cents":100}'),
+        ("2", str(version), ""),
+        ("3", "", '{"cents":300}'),
+    ]
+
+
+def test_new_request_gets_no_earlier_snapshot(services, ask):
+    first = _page(services, ask)
+    services.write_unrecorded("DELETE FROM products")
+    assert (first.total, _page(services, ask).total) == (3, 0)
+
+
+def test_only_the_newest_snapshots_are_kept_and_a_lost_one_is_served_from_the_start_of_the_next(services, ask):
+    floors = [_page(services, ask).floor for _ in range(4)]
+    assert _floors(services) == floors[1:]
+    page = ask(floors[0], position=2).page
+    assert (page.floor, page.position) == (floors[1], 0)
+
+
+def test_unread_snapshot_is_deleted(services, ask):
+    unread, read = _page(services, ask), _page(services, ask)
+    services.catalog.execute("UPDATE outbox_snapshots SET read_at = now() - interval '11 minutes'")
+    assert ask(read.floor).page
+    assert _floors(services) == [unread.floor, read.floor]
+    services.run_for(80, step_seconds=5)
+    assert _floors(services) == [read.floor]
+
+
+def test_snapshot_that_nobody_awaits_is_not_taken(services, ask):
+    writer = services.connect(services.catalog.url)
+    writer.execute("UPDATE products SET cents = 0")
+    assert "waiting for transaction" in ask().delay
+    writer.commit()
+    services.run_for(30)
+    assert _floors(services) == []
+
+
+def test_locked_table_delays_the_snapshot_without_a_refusal(services, ask):
+    migration = services.connect(services.catalog.url)
+    migration.execute("LOCK products")
+    floor = ask().floor
+    scanner = services.loops[0]._snapshots._scanner
+    scanner._thread.join()
+    assert not ask(floor).is_refused
+    migration.commit()
+    assert _page(services, ask, floor).total == 3
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("ALTER TABLE products DISABLE TRIGGER ALL", "its trigger is disabled"),
+        ("ALTER TABLE products SET UNLOGGED", "it is unlogged"),
+        ("ALTER TABLE products RENAME TO old; CREATE TABLE products (id int PRIMARY KEY)", "has taken an earlier name"),
+        ("ALTER TABLE products DROP CONSTRAINT products_pkey", "its primary key has changed"),
+    ],
+)
+def test_table_that_may_not_be_the_recorded_one_is_refused(services, ask, change, reason):
+    services.step()
+    services.catalog.execute(change)
+    reply = ask()
+    assert reply.is_refused
+    assert reason in reply.delay
+
+
+def test_failed_scan_is_reported_and_tried_again(services, ask):
+    services.catalog.execute("ALTER TABLE outbox_snapshots ADD CONSTRAINT refusing CHECK (false)")
+    floor = ask().floor
+    assert "refusing" in services.until(lambda: (reply := ask(floor)).is_refused and reply).delay
+    services.catalog.execute("ALTER TABLE outbox_snapshots DROP CONSTRAINT refusing")
+    assert _page(services, ask, floor).total == 3
+
+
+def test_reply_to_a_request_that_another_client_has_altered_is_ignored(services, transport, ask):
+    own = SnapshotRequest(uuid.uuid4(), _page(services, ask).floor, 0)
+    altered = SnapshotRequest(own.id, own.floor, 2)
+    transport.snapshots.send("store", "products", altered)
+    services.run_for(2)
+    assert transport.snapshots.take_reply("store", "products", own) is None
+    assert transport.snapshots.take_reply("store", "products", altered)
+
+
+def test_description_follows_the_recording_and_survives_data_loss(services, transport):
+    assert services.until(lambda: _described(transport))[""].fields == ["cents"]
+    services.catalog.record(columns=["name"])
+    services.until(lambda: _described(transport)[""].fields == ["name"])
+    services.redis.delete(*services.redis.scan_iter(f"{services.prefix}*"))
+    services.run_for(12)
+    assert _described(transport)
+    services.catalog.execute("SELECT outbox_stop_recording('products')")
+    services.until(lambda: not _described(transport))
+
+
+def test_relay_publishes_without_the_table_of_snapshots(services, caplog):
+    services.catalog.execute("ALTER TABLE outbox_snapshots RENAME TO hidden; UPDATE products SET cents = 1")
+    loop_clock.advance(6)
+    services.until(lambda: services.redis.xlen(f"{services.prefix}{{products}}") == 3)
+    assert "kept copies are not filled" in caplog.text
