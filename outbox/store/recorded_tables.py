@@ -72,11 +72,13 @@ _UNCONVERTED: Final = r"""
             name = obj_description(p.oid, 'pg_proc'))
 """
 
-#: The transactions that hold a write lock on the table or a partition, including prepared ones.
+#: The transactions that hold a write lock on the table or a partition, including prepared ones. One that attaches a
+#: partition can write to it before others see it, and holds only SHARE UPDATE EXCLUSIVE on the parent.
 _WRITERS: Final = """
     WITH locks AS MATERIALIZED (SELECT * FROM pg_catalog.pg_locks WHERE granted)
     SELECT DISTINCT own.transactionid::text FROM locks own JOIN locks written USING (virtualtransaction)
-    WHERE own.locktype = 'transactionid' AND written.mode = 'RowExclusiveLock' AND written.relation = ANY (%s::oid[])
+    WHERE own.locktype = 'transactionid' AND written.relation = ANY (%s::oid[])
+        AND written.mode IN ('RowExclusiveLock', 'ShareUpdateExclusiveLock')
         AND written.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
 """
 

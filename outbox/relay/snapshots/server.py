@@ -85,8 +85,8 @@ class SnapshotServer:
         return SnapshotReply(request, floor=plan.floor, delay=self._advance(connection, plan))
 
     def _plan(self, connection: Connection, topic: str, request: SnapshotRequest) -> _Plan:
-        table = self._snapshots.source(connection, topic)
         floor = self._snapshots.next_version(connection)
+        table = self._snapshots.source(connection, topic)  # after the floor, so that it lists each earlier partition
         if floor < request.floor:
             raise Unreadable("its versions have gone back; check the clock of its database server")
         return _Plan(table, floor, open_writers(connection, table))
