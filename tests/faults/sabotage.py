@@ -5,6 +5,7 @@ The proofs must detect each sabotage. A sabotaged process keeps running and prod
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import os
 import random
@@ -19,6 +20,8 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Envelope
+from consumer.copies.pages import Page
+from consumer.copies.state import Copies, list_copies
 from consumer.ledger import Entity, processed
 from consumer.ledger.processed import ProcessedMessages
 from consumer.ledger.versions import Versions
@@ -40,6 +43,7 @@ from outbox.relay.epochs import EpochTracker
 from outbox.relay.publisher import Publisher
 from outbox.relay.recovery import succession
 from outbox.relay.recovery.catch_up import CatchUp
+from outbox.relay.snapshots import server
 from outbox.settings import RelaySettings
 from outbox.store import BEGINNING, Window
 from outbox.store.batches import BatchQueries
@@ -350,6 +354,36 @@ def ignores_deletions() -> None:
     _patch(CatchUp, "replace_missing", lambda *_: None)
 
 
+def ignores_open_writers() -> None:
+    """Take a snapshot without waiting for the transactions whose versions are below its floor."""
+    _patch(server, "open_writers", lambda *_: set())
+
+
+def ignores_entry_versions() -> None:
+    """Compare a snapshot's entries as if the outbox had no event for any key."""
+    decode = Page.of
+
+    def without_versions(page: Any) -> Page:
+        decoded = decode(page)
+        return dataclasses.replace(decoded, entries=[entry._replace(version=0) for entry in decoded.entries])
+
+    _patch(Page, "of", without_versions)
+
+
+def ignores_stored_position() -> None:
+    """Store a resync's progress even if the stored position is not the one from which the step began."""
+
+    def unconditional(store: Callable[..., bool]) -> Callable[..., bool]:
+        def store_anyway(self: Copies, connection: Any, topic: str, outbox: str, _earlier: Any, later: Any) -> bool:
+            [state] = list_copies(connection, self.schema)
+            return store(self, connection, topic, outbox, state.resync, later)
+
+        return store_anyway
+
+    _patch(Copies, "advance", unconditional(Copies.advance))
+    _patch(Copies, "finish", unconditional(Copies.finish))
+
+
 RELAYS = {
     "polls-by-last-position": polls_by_last_position,
     "publishes-backwards": publishes_backwards,
@@ -358,6 +392,7 @@ RELAYS = {
     "ignores-markers": ignores_markers,
     "ignores-epochs": ignores_epochs,
     "ignores-lease": ignores_lease,
+    "ignores-open-writers": ignores_open_writers,
 }
 CONSUMERS = {
     "acknowledges-first": acknowledges_first,
@@ -382,6 +417,8 @@ CONSUMERS = {
     "ignores-key-backlog": ignores_key_backlog,
     "ignores-pending-entries": ignores_pending_entries,
     "ignores-lane-owners": ignores_lane_owners,
+    "ignores-entry-versions": ignores_entry_versions,
+    "ignores-stored-position": ignores_stored_position,
 }
 #: Name of the control run, which changes nothing.
 CONTROL = "none"

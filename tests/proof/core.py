@@ -39,6 +39,7 @@ class Guard(NamedTuple):
 _BARRIER, _OUTCOMES = "consumer/processing/test_barrier.py", "consumer/processing/outcomes/test_outcomes.py"
 _JOINED, _KEY_ORDER = "consumer/processing/joined", "consumer/worker/key_order"
 _DELIVERIES = "consumer/worker/test_deliveries.py"
+_COPIES = "faults/copies/test_safeguards.py"
 _CATCH_UP, _SEALER = "outbox/relay/recovery/test_catch_up.py", "outbox/relay/test_sealer.py"
 _APPLIED_ONCE = Guard(_OUTCOMES, "test_event_is_applied_once_per_consumer_name", "== [DUPLICATE, DUPLICATE]")
 _NEWEST_WINS = Guard(_OUTCOMES, "test_an_older_or_unversioned_event_does_not_overwrite", "assert outcomes ==")
@@ -116,6 +117,15 @@ GUARDS = {
         f"{_KEY_ORDER}/test_lanes.py",
         "test_standby_reads_nothing_until_the_lease_expires",
         "not any(run_steps(standby",
+    ),
+    "ignores-open-writers": Guard(
+        _COPIES, "test_snapshot_includes_a_transaction_that_was_open_at_its_floor", "assert not services.differing()"
+    ),
+    "ignores-entry-versions": Guard(
+        _COPIES, "test_row_whose_event_is_late_is_not_counted_as_wrong", "== Differences(behind=3)"
+    ),
+    "ignores-stored-position": Guard(
+        _COPIES, "test_resync_whose_steps_were_lost_deletes_no_row", "assert not services.differing()"
     ),
 }
 
