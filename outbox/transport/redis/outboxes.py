@@ -98,6 +98,11 @@ class OutboxRegistry:
             for topic, reply in zip(topics, replies, strict=True)
         }
 
+    def recorded_topics(self, topics: Sequence[str]) -> set[str]:
+        """Return the topics for which a relay has described a table. An unreadable entry counts as empty."""
+        listings = self.listings(topics)
+        return {topic for topic, each in listings.items() if isinstance(each, Listing) and each.recordings}
+
     def register(self, name: str, lanes: Mapping[str, int]) -> dict[str, TransportError]:
         """Register an outbox for topics with the given lane counts. Return the errors by topic."""
         keys = {topic: self._key(topic) for topic in lanes}
