@@ -102,7 +102,7 @@ class State(msgspec.Struct, frozen=True):
         outcome = self.outcome
         last = None
         if outcome:
-            last = Comparison(outcome.cause, self.compared_at, outcome.differences, outcome.outboxes)
+            last = Comparison(outcome.cause, self.compared_at, outcome.differences, outcome.outboxes, outcome.is_fill)
         progress = None
         if resync:
             progress = Progress(resync.cause, resync.position, resync.total, resync.delay, resync.is_stalled)

@@ -1,9 +1,11 @@
-"""A kept copy's state, as a consumer's report and the status show it. It contains no values of rows."""
+"""A kept copy's state, as a consumer's report and the status show it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Annotated, Literal
+
+from msgspec import Meta
 
 #: Why a resync runs: the copy is new or has gained a column; `consumer resync`; `outbox record-rows`; the source's
 #: database was restored or failed over; or the previous resync could not store a row.
@@ -43,12 +45,26 @@ class Comparison:
     Attributes:
         finished_at: In Unix seconds, by the clock of the consumer's database.
         outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
+        is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
     """
 
     cause: Cause
-    finished_at: float
+    finished_at: Annotated[float, Meta(ge=0, le=2**37)]  # within the range of datetime
     differences: Differences
     outboxes: list[str] = field(default_factory=list)
+    is_fill: bool = False
+
+    @property
+    def wrong_rows(self) -> dict[str, int]:
+        """The number of wrong rows by result."""
+        found = self.differences
+        return {
+            "missing": 0 if self.is_fill else found.missing,
+            "different": 0 if self.is_fill else found.different,
+            "extra": found.extra,
+            "kept": found.kept,
+            "rejected": found.rejected,
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +95,7 @@ class CopySummary:
         is_described: Whether a relay has described the source. Until then, it cannot be filled.
         mismatch: Why its definition or its table does not fit the source, or None.
         is_filled: Whether a resync has finished since it was created or gained a column.
+        error: Why the first rejected row of `last` could not be stored. It may quote the row, so reports omit it.
     """
 
     table: str
@@ -92,3 +109,4 @@ class CopySummary:
     is_filled: bool = False
     last: Comparison | None = None
     progress: Progress | None = None
+    error: str | None = None

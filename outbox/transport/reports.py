@@ -209,7 +209,7 @@ class ConsumerStatus:
         is_name_shared: Workers on different databases read different topics under its name.
         handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
             listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
-        copies: Its kept copies.
+        copies: Its kept copies, from its tables if they are readable.
     """
 
     name: str
@@ -451,8 +451,16 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         reused_versions=reused_versions,
         handled_types=_optional_names(report.get("handled_types")),
         ignored_types=_optional_names(report.get("ignored_types")),
-        copies=msgspec.convert(report.get("copies", []), list[CopySummary]),
+        copies=_parse_copies(report.get("copies", [])),
     )
+
+
+def _parse_copies(copies: object) -> list[CopySummary]:
+    """Return none if they are malformed, so that the rest of the report stays readable."""
+    try:
+        return msgspec.convert(copies, list[CopySummary])
+    except msgspec.ValidationError:
+        return []
 
 
 def _optional_names(names: Iterable[object] | None) -> list[str] | None:
