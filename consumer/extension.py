@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
+from consumer.copies.state import list_copies
 from consumer.ledger.operator.event_records import event_records, failed_events
 from consumer.ledger.operator.inspection import (
     consumers_with_writers,
@@ -19,7 +21,8 @@ from consumer.ledger.operator.inspection import (
     table_sizes,
 )
 from outbox.settings import DashboardSettings
-from outbox.store import Connection
+from outbox.store import Connection, is_readable
+from outbox.transport.copies import CopySummary
 from outbox.transport.reports import ConsumerStatus
 
 __all__ = [
@@ -45,6 +48,7 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
     paused = pauses(connection, schema) or {}
     scheduled = schedules(connection, schema) or {}
     reused_versions = reuse_summaries(connection, schema) or {}
+    copies = _copy_summaries(connection, schema)
     topics: dict[str, list[str]] = {name: [] for name in (*failures, *gaps, *paused)}
     for name, topic, _ in subscriptions(connection, schema) or ():
         topics.setdefault(name, []).append(topic)
@@ -55,11 +59,23 @@ def stored_consumers(connection: Connection, schema: str) -> dict[str, ConsumerS
             failures.get(name, []),
             gaps=gaps.get(name, []),
             reused_versions=reused_versions.get(name, []),
+            copies=copies.get(name, []),
             is_local=True,
             schedules=scheduled.get(name, []) if topics[name] else [],  # `consumer forget` leaves their rows
         ).with_pause(paused.get(name))
         for name in topics
     }
+
+
+def _copy_summaries(connection: Connection, schema: str) -> dict[str, list[CopySummary]]:
+    """Return the kept copies by consumer, with the error messages that reports omit."""
+    if not is_readable(connection, schema, "consumer_copies"):
+        return {}
+    copies: dict[str, list[CopySummary]] = {}
+    for state in list_copies(connection, schema):
+        error = state.outcome.error if state.outcome else None
+        copies.setdefault(state.consumer, []).append(replace(state.summary(), error=error))
+    return copies
 
 
 def load_dashboard() -> Callable[[DashboardSettings, str], None]:

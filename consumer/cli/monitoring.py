@@ -21,7 +21,7 @@ from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
 from consumer.worker.pausing.limits import limit_effect
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
-from outbox.cli.status_text import problem_lines, schedule_lines, state_line
+from outbox.cli.status_text import copy_lines, problem_lines, schedule_lines, state_line
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.states import ConsumerState
 from outbox.diagnostics.monitoring import stored_consumer_states
@@ -37,8 +37,8 @@ from outbox.transport.reports import ConsumerStatus
 def status(name: OptionalName = None, as_json: Json = False, schema: Schema = None) -> None:
     """Summarize a consumer's waiting events and dead letters by reason. Changes nothing.
 
-    Problems come first, with their error classes. With REDIS_URL, its state follows. Without a name,
-    list the consumers.
+    Problems come first, with their error classes. With REDIS_URL, its state follows. Its kept copies are
+    listed too. Without a name, list the consumers.
 
     Also reports whether an operator or the dead letter limit has paused the consumer. For the latter, set
     CONSUMER_DEAD_LETTER_LIMIT and CONSUMER_DEAD_LETTER_WINDOW_SECONDS to the consumer's values. A consumer of queues
@@ -71,6 +71,8 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         totals |= _state_keys(consumer, states)
         if consumer.schedules:
             totals["schedules"] = [asdict(each) for each in consumer.schedules]
+        if consumer.copies:
+            totals["copies"] = [asdict(each) for each in consumer.copies]
         if paused:
             totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
         for label, reason, *values in found:
@@ -87,7 +89,7 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
     _print_problems([consumer])
     for state in states.values():
         typer.echo(state_line(state))
-    for line in schedule_lines(consumer):
+    for line in (*schedule_lines(consumer), *copy_lines(consumer)):
         typer.echo(line)
     for label, reason, count, oldest, due in found:
         verb = "was dead-lettered" if label == "dead" else "was added" if reason == SCHEDULED else "began waiting"

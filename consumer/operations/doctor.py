@@ -16,6 +16,7 @@ from consumer.ledger.session import current_schema
 from consumer.operations.checkpoint_checks import check_checkpoints
 from consumer.operations.connection_checks import check_connections
 from consumer.operations.publishers import published_outboxes
+from consumer.operations.resync import opened
 from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import open_database
 from consumer.settings import ConsumerSettings
@@ -23,6 +24,7 @@ from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
+from outbox.diagnostics.judge.copies import COPY_UNSYNCED
 from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.diagnostics.judge.verdicts import group_missing
 from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
@@ -45,7 +47,7 @@ from outbox.doctor.redis_checks import (
     stream_unusable,
 )
 from outbox.doctor.search_path import has_schema, search_path_finding
-from outbox.errors import StreamUnusable, TransportError
+from outbox.errors import DatabaseUnavailable, SettingsError, StreamUnusable, TransportError
 from outbox.postgres import poolers
 from outbox.postgres.roles import merge_privileges
 from outbox.postgres.schema import CURRENT_SCHEMA
@@ -91,6 +93,9 @@ def examine(
                 findings = tables(connection, "consumer", settings.schema_name, CONSUMING, MAINTENANCE)
                 if has_tables := examination.add(findings):
                     examination.add(_ledger(connection, consumer, settings))
+    # The check of copies would run a lifespan, and a starting worker does it anyway.
+    if has_tables and consumer.copies and not (hosted or consumer.lifespan_function):
+        examination.add(_copies(consumer, settings))
     with closing(transport(settings)) as router:
         servers = query_servers(examination, router)
         if servers:
@@ -157,6 +162,19 @@ def _application_schema(target: object) -> str | None:
         finally:
             driver.release(discard=True)
     return cast("str | None", name)
+
+
+def _copies(consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
+    """Check the tables of the kept copies, on the connection that would write to them."""
+    try:
+        with opened(consumer, settings) as resyncer:
+            names = ", ".join(resyncer.tables.values())
+    except SettingsError as refusal:
+        yield error(COPY_UNSYNCED, str(refusal), "Correct this, or the consumer will not start.")
+    except DatabaseUnavailable as failure:
+        yield error("database-unavailable", str(failure), "Check the consumer's database.")
+    else:
+        yield ok(COPY_UNSYNCED, f"these tables can be kept as copies: {names}")
 
 
 def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:
@@ -329,7 +347,7 @@ def _relay(
         if names := ", ".join(outbox.name for outbox in named if outbox.topic == topic):
             yield ok("outboxes", f"named outboxes publish topic {topic}: {names}")
         if published is None:
-            if not names:
+            if not (names or router.streams.outboxes.recorded_topics([topic])):
                 yield _unpublished(router, consumer, topic)
             continue
         if published.lanes != lanes:

@@ -7,6 +7,7 @@ from typing import get_args
 
 from outbox import operations
 from outbox.diagnostics.judge.consumers import UngroupedFailures, ungrouped_failures
+from outbox.diagnostics.judge.copies import describe_copy, describe_source
 from outbox.diagnostics.judge.failures import describe_job_status
 from outbox.diagnostics.judge.losses import repaired_losses
 from outbox.diagnostics.judge.states import Backlog, ConsumerState
@@ -79,6 +80,12 @@ def schedule_lines(consumer: ConsumerStatus) -> Iterator[str]:
         yield plain(f"schedule {each.type} of {consumer.name} ({each.definition}): last run {last}, next run {due}")
 
 
+def copy_lines(consumer: ConsumerStatus) -> Iterator[str]:
+    """Format the state of a consumer's kept copies."""
+    for copy in consumer.copies:
+        yield plain(f"copy {copy.table} of {consumer.name} ({describe_source(copy)}): {describe_copy(copy)}")
+
+
 def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] = ()) -> Iterator[str]:
     """Format the status as human-readable lines."""
     found = overview.status
@@ -99,6 +106,7 @@ def status_lines(overview: operations.Overview, states: Sequence[ConsumerState] 
     yield from map(state_line, states)
     for consumer in found.consumers:
         yield from schedule_lines(consumer)
+        yield from copy_lines(consumer)
     yield from map(_recorded_table_line, found.recorded_tables)
     queues = {queue.stream: queue for queue in found.queues or ()}
     for stream in found.streams:

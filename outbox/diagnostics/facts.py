@@ -68,6 +68,11 @@ class OutboxFacts:
     def exists(self) -> bool:
         return self.epoch is not None
 
+    @property
+    def recorded_topics(self) -> set[str]:
+        """The topics of its recorded tables, which may have no event yet."""
+        return {table.topic for table in self.tables if table.is_recorded}
+
     def could_publish(self, stream: str) -> bool:
         """Return whether a qualified stream is in this outbox's namespace, which all unnamed outboxes share."""
         return bool(self.identity) and self.namespace.localize(stream) is not None
@@ -201,6 +206,7 @@ class RedisFacts:
         checkpoint_workers: By consumer, the running workers according to their checkpoints, if those tell.
         published: The subscribed topics outside the outbox's batches that a relay has ever published, each with
             whether only other outboxes have.
+        described: The other subscribed topics for which a relay has described a recorded table.
         unnamed: The unnamed outbox's first streams of the topics that this named outbox publishes.
         foreign: None if they were not read.
     """
@@ -213,6 +219,7 @@ class RedisFacts:
     reports: ReportFacts = field(default_factory=ReportFacts)
     checkpoint_workers: Mapping[str, int] = field(default_factory=dict)
     published: Mapping[str, bool] = field(default_factory=dict)
+    described: frozenset[str] = frozenset()
     unnamed: States = field(default_factory=dict)
     losses: Sequence[LossFacts] = ()
     queues: Sequence[QueueState] | None = None

@@ -218,7 +218,7 @@ class Status:
         consumers: Each consumer's subscriptions, failures and gaps, sorted by name. For a consumer with another
             database, only the failures and gaps in this outbox's streams.
         unknown_topics: Topics that a consumer reads but on which nothing was ever recorded. Without an outbox, those
-            of which Redis has no stream.
+            of which Redis has no stream. The topic of a recorded table is known before its first event.
         retention_seconds: The relay's OUTBOX_RETENTION_SECONDS. None if it cannot be read from Redis.
         outbox: The outbox's name, if it has one.
         outdated_consumers: By topic, the running consumers whose version cannot read this named outbox.

@@ -24,7 +24,7 @@ from outbox.doctor.table_checks import check_recorded_tables
 from outbox.postgres.roles import PUBLISHING, ROLES
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
-from outbox.transport import topic_of
+from outbox.transport import Router, topic_of
 
 
 def examine(settings: RelaySettings, limits: Limits | None = None, consumer_schema: str = "public") -> list[Finding]:
@@ -39,7 +39,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
         connection = examination.attempt(lambda: connect(settings, "outbox doctor"))
         if connection is not None:
             with closing(connection):
-                _check_database(examination, connection, settings, limits, known, consumer_schema)
+                _check_database(examination, connection, router, settings, limits, known, consumer_schema)
                 if known.outbox.exists:
                     examination.add(check_name(connection, Store(settings.schema_name), router, settings))
         servers = query_servers(examination, router)
@@ -58,6 +58,7 @@ def examine(settings: RelaySettings, limits: Limits | None = None, consumer_sche
 def _check_database(
     examination: Examination,
     connection: Connection,
+    router: Router,
     settings: RelaySettings,
     limits: Limits,
     known: DatabaseState,
@@ -79,6 +80,6 @@ def _check_database(
     examination.add(check_grants(connection, "outbox", settings.schema_name, ROLES))
     examination.add(check_publications(connection, settings.schema_name, "outbox"))
     examination.add(check_outbox(connection, store, settings, known))
-    examination.add(check_recorded_tables(connection, store))
+    examination.add(check_recorded_tables(connection, store, router))
     topics = {topic_of(stream) for stream in known.streams}
     examination.add(check_retention(connection, settings, topics, consumer_schema))

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from outbox.diagnostics.findings import Finding, ok, warning
-from outbox.diagnostics.judge.tables import table_problems
+from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
+from outbox.errors import TransportError
 from outbox.store import Connection, Store
 from outbox.store.recorded_tables import recorded_tables
 from outbox.text.counts import format_count
-from outbox.transport import topic_of
+from outbox.transport import Router, topic_of
 
 
-def check_recorded_tables(connection: Connection, store: Store) -> Iterator[Finding]:
+def check_recorded_tables(connection: Connection, store: Store, router: Router) -> Iterator[Finding]:
     """Check that the copies of each recorded table can follow it."""
     tables = recorded_tables(connection, store.schema)
-    read_topics = {topic_of(group.stream) for group in store.groups.all(connection)}
-    problems = list(table_problems(tables, read_topics))
+    readers = {(topic_of(group.stream), group.name) for group in store.groups.all(connection)}
+    self_filling = set[str]()
+    if router.reports and not all(table.is_filled for table in tables):
+        with suppress(TransportError):  # the checks of Redis report it
+            self_filling = self_filling_topics(readers, router.reports.read().values())
+    problems = list(table_problems(tables, {topic for topic, _ in readers}, self_filling))
     yield from problems
     for table in tables:
         if table.new_partitions and not table.fault:

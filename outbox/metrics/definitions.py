@@ -350,6 +350,31 @@ METRICS: Final = (
         "Time that a schedule's due run has waited for a worker, or 0 if none is waiting or its consumer is paused.",
     ),
     Metric(
+        "outbox_copy_filled",
+        "gauge",
+        ("consumer", "topic", "outbox"),
+        "0 or 1",
+        "both",
+        "1 once a kept copy is filled. outbox is the name of the source's outbox, if it has one.",
+    ),
+    Metric(
+        "outbox_copy_compared_timestamp_seconds",
+        "gauge",
+        ("consumer", "topic", "outbox"),
+        "seconds",
+        "both",
+        "Unix time at which a kept copy was last compared with its source.",
+    ),
+    Metric(
+        "outbox_copy_wrong_rows",
+        "gauge",
+        ("consumer", "topic", "outbox", "result"),
+        "rows",
+        "both",
+        "Wrong rows in that comparison. result is missing, different or extra for the rows that it corrected, and"
+        " kept or rejected for the others. The rows that a fill writes are not counted.",
+    ),
+    Metric(
         "outbox_redis_memory_ratio",
         "gauge",
         (),

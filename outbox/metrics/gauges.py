@@ -26,6 +26,7 @@ from outbox.loggers import Logger
 from outbox.settings import RelaySettings, Settings
 from outbox.text.formatting import one_line
 from outbox.transport import topic_of
+from outbox.transport.reports import ConsumerStatus
 
 _log = Logger("outbox.gauges")
 
@@ -69,7 +70,7 @@ class Gauges:
 
     Args:
         settings: With `RelaySettings`, all gauges are collected. With consumer settings, only server availability,
-            Redis memory use, dead letters, waiting events and the problems that the consumer tables show.
+            Redis memory use, dead letters, waiting events, copies and the problems that the consumer tables show.
         consumer_schema: Schema of the consumer tables.
     """
 
@@ -114,6 +115,7 @@ class Gauges:
         _add_failures(values, failures)
         for consumer in failures.consumers:
             _add_problems(values, consumer_problems(consumer))
+            _add_copies(values, consumer)
         return values
 
     def _log_once(self, problem: str) -> None:
@@ -158,6 +160,7 @@ def _relay_gauges(overview: operations.Overview, configured_name: str | None) ->
             values.add("outbox_queue_jobs", (queue.queue, job_status), counts.get(job_status, 0))
         values.set_max("outbox_queue_ready_seconds", (queue.queue,), queue.oldest_ready_seconds)
     for consumer in status.consumers:
+        _add_copies(values, consumer)
         for schedule in consumer.schedules:
             overdue_seconds = 0.0 if describe_pause(consumer) else schedule.overdue_seconds
             values.add("outbox_schedule_overdue_seconds", (consumer.name, schedule.type), overdue_seconds)
@@ -191,6 +194,16 @@ def _add_stream(values: GaugeValues, stream: operations.StreamStatus) -> None:
             values.add("outbox_group_pending_events", labels, group.pending)
             if not is_queue(topic):  # queues record when claims expire, not when they began
                 values.set_max("outbox_group_pending_seconds", labels, group.oldest_pending_seconds)
+
+
+def _add_copies(values: GaugeValues, consumer: ConsumerStatus) -> None:
+    for copy in consumer.copies:
+        labels = (consumer.name, copy.topic, copy.outbox or "")
+        values.add("outbox_copy_filled", labels, copy.is_filled)
+        if copy.last:
+            values.add("outbox_copy_compared_timestamp_seconds", labels, copy.last.finished_at)
+            for result, count in copy.last.wrong_rows.items():
+                values.add("outbox_copy_wrong_rows", (*labels, result), count)
 
 
 def _add_problems(values: GaugeValues, findings: Iterable[Finding]) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.diagnostics.judge import failures
+from outbox.diagnostics.judge.copies import copy_problems
 from outbox.diagnostics.judge.failures import causes, describe, in_state, total
 from outbox.diagnostics.models import DEFAULT_THRESHOLDS, Thresholds
 from outbox.text.counts import LowerBound, format_count
@@ -25,7 +26,7 @@ from outbox.transport.reports import (
 
 
 def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT_THRESHOLDS) -> Iterator[Finding]:
-    """Report a consumer's pause, failing events, dead letters, parked events, gaps and absent outboxes."""
+    """Report a consumer's pause, failing events, dead letters, parked events, gaps, copies and absent outboxes."""
     name = consumer.name
     if consumer.is_refused:
         yield error(
@@ -86,6 +87,7 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
     yield from reuse_problems(consumer)
+    yield from copy_problems(consumer)
     yield from (gap_problem(gap).about(name, [topic_of(gap.stream)]) for gap in consumer.gaps)
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():

@@ -15,6 +15,7 @@ from outbox.diagnostics.models import Overview
 from outbox.envelope import is_queue
 from outbox.text.counts import LowerBound
 from outbox.transport import StreamState, topic_of
+from outbox.transport.naming import qualified
 from outbox.transport.reports import CURRENT_REPORT_SECONDS, ConsumerStatus
 from outbox.transport.workers import WorkerReport
 
@@ -39,6 +40,7 @@ def merge_consumers(outbox: OutboxFacts, ledger: LedgerFacts, reports: ReportFac
                 is_name_shared=report.is_name_shared,
                 handled_types=report.handled_types,
                 ignored_types=report.ignored_types,
+                copies=merged[name].copies or report.copies,  # the role may be unable to read consumer_copies
             )
         elif outbox.exists or name in ledger.consumers:
             merged[name] = report
@@ -84,7 +86,8 @@ def unknown_topics(facts: Facts, consumers: Iterable[ConsumerStatus]) -> set[str
     if facts.redis.error:
         return set()
     subscribed = {topic for consumer in consumers for topic in consumer.topics}
-    return subscribed - facts.outbox.topics - facts.redis.published.keys()
+    recorded = facts.outbox.recorded_topics | facts.redis.described
+    return subscribed - recorded - facts.outbox.topics - facts.redis.published.keys()
 
 
 def consumer_statuses(facts: Facts) -> list[ConsumerStatus]:
@@ -92,6 +95,8 @@ def consumer_statuses(facts: Facts) -> list[ConsumerStatus]:
     outbox = facts.outbox
     merged = merge_consumers(outbox, facts.ledger, facts.redis.reports)
     foreign = {topic for topic, is_foreign in facts.redis.published.items() if is_foreign} - outbox.unsealed.keys()
+    foreign |= facts.redis.described - outbox.topics
+    foreign -= outbox.recorded_topics
     unrelated = foreign | {topic for topic in unknown_topics(facts, merged) if not is_queue(topic)}
     consumers = []
     for consumer in merged:
@@ -109,8 +114,11 @@ def _status_names(facts: Facts) -> Callable[[str], str | None]:
 
 
 def _renamed(consumer: ConsumerStatus, rename: Callable[[str], str | None]) -> ConsumerStatus:
+    # A copy whose source is not described may be waiting for any outbox.
+    copies = [each for each in consumer.copies if not each.is_described or rename(qualified(each.topic, each.outbox))]
     return replace(
         consumer,
+        copies=copies,
         failures=[replace(each, stream=name) for each in consumer.failures if (name := rename(each.stream))],
         gaps=[replace(each, stream=name) for each in consumer.gaps if (name := rename(each.stream))],
     )
@@ -123,6 +131,7 @@ def _without_topics(report: ConsumerStatus, topics: Collection[str]) -> Consumer
         failures=[each for each in report.failures if topic_of(each.stream) not in topics],
         gaps=[each for each in report.gaps if topic_of(each.stream) not in topics],
         reused_versions=[each for each in report.reused_versions if each.topic not in topics],
+        copies=[each for each in report.copies if each.topic not in topics],
         absent_outboxes=absent and [each for each in absent if each.topic not in topics],
     )
 

@@ -20,7 +20,7 @@ from outbox.diagnostics.judge.losses import loss_problems
 from outbox.diagnostics.judge.schedules import schedule_problems
 from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.diagnostics.judge.stream_problems import stream_problems
-from outbox.diagnostics.judge.tables import table_problems
+from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
 from outbox.diagnostics.judge.verdicts import (
     group_missing,
     relay_problem,
@@ -41,7 +41,7 @@ BY_HARM: Final = (
     # Publishing has stopped, which affects every consumer. Causes come before their symptoms.
     *("redis-unavailable", "stale-relay", "relay-missing", "stream-unusable", "backlog-old"),
     # Data may be lost. "doctor" stands for the codes that only the doctor reports.
-    *("events-lost", "redis-data-lost", "table-unrecorded", "database-copy", "consumer-gap", "doctor"),
+    *("events-lost", "redis-data-lost", "table-unrecorded", "copy-unsynced", "database-copy", "consumer-gap", "doctor"),
     # A consumer has stopped, which can fill its stream.
     *("consumer-outdated", "consumer-absent", "consumer-stalled", "consumer-paused", "schedule-overdue"),
     *("operator-pause", "stream-paused"),
@@ -49,7 +49,7 @@ BY_HARM: Final = (
     *("consumer-failing", "dead-letters", "version-reused", "schedule-blocked", "consumer-retrying"),
     # Delays.
     *("backlog-old:warning", "group-missing", "jobs-orphaned", "consumer-gap:warning", "group-behind"),
-    *("schedule-overdue:warning", "events-parked"),
+    *("schedule-overdue:warning", "events-parked", "copy-unsynced:warning"),
     # Advice.
     "name-shared",
     *("topic-unknown", "topic-unread", "outbox-absent", "oldest-transaction", "cleanup-delayed", "doctor:warning"),
@@ -303,6 +303,7 @@ def _unknown_topics(found: Overview, thresholds: Thresholds) -> Iterator[Finding
     status = found.status
     remedies = _GroupRemedies(status, thresholds)
     recorded = {*status.unsealed, *(topic_of(stream.stream) for stream in status.streams)}
+    recorded |= found.facts.outbox.recorded_topics
     foreign = {topic_of(stream.stream) for stream in status.streams if stream.is_foreign}
     for consumer in status.consumers:
         if consumer.schedules:  # ticks bypass the outbox
@@ -325,7 +326,11 @@ def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 
 def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:
-    return table_problems(found.facts.outbox.tables, _subscribed_topics(found))
+    status = found.status
+    readers = {(topic_of(stream.stream), group.name) for stream in status.streams for group in stream.groups}
+    readers.update((topic, consumer.name) for consumer in status.consumers for topic in consumer.topics)
+    self_filling = self_filling_topics(readers, status.consumers)
+    return table_problems(found.facts.outbox.tables, _subscribed_topics(found), self_filling)
 
 
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:

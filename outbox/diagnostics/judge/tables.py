@@ -8,18 +8,31 @@ from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.store.recorded_tables import RecordedTable
+from outbox.transport.reports import ConsumerStatus
 
 _REMOVE_CONSUMERS: Final = "remove any consumers of the topic (docs/how-to/services.md)"
 
 
-def table_problems(tables: Iterable[RecordedTable], read_topics: Collection[str]) -> Iterator[Finding]:
-    """Report the most urgent problem of each table. `read_topics` are the topics that have a consumer."""
+def table_problems(
+    tables: Iterable[RecordedTable], read_topics: Collection[str], self_filling: Collection[str] = ()
+) -> Iterator[Finding]:
+    """Report the most urgent problem of each table, given the topics that have a consumer and `self_filling_topics`."""
     for table in tables:
-        if finding := _problem(table, table.topic in read_topics):
+        if finding := _problem(table, table.topic in read_topics, table.topic in self_filling):
             yield finding
 
 
-def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
+def self_filling_topics(readers: set[tuple[str, str]], consumers: Iterable[ConsumerStatus]) -> set[str]:
+    """Return the topics of which every reader keeps a copy, which needs no events of the existing rows.
+
+    Args:
+        readers: Pairs of a topic and the name of a consumer that reads it.
+    """
+    keepers = {(copy.topic, consumer.name) for consumer in consumers for copy in consumer.copies}
+    return {topic for topic, _ in keepers} - {topic for topic, _ in readers - keepers}
+
+
+def _problem(table: RecordedTable, is_read: bool, is_self_filling: bool) -> Finding | None:
     if table.dropped:
         return error(
             "table-unrecorded",
@@ -39,7 +52,7 @@ def _problem(table: RecordedTable, is_read: bool) -> Finding | None:
     if table.stale:
         what = f"copies of table {table.name} can be wrong, because {table.stale}"
         return error("table-unrecorded", what, f"To repair them, {_repair(table)}.")
-    if is_read and not table.is_filled:
+    if is_read and not (table.is_filled or is_self_filling):
         what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
         return warning("table-unrecorded", f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
     if table.is_state_hidden:

@@ -61,6 +61,8 @@ def _read_redis(
     other_topics = {topic for each in consumers for topic in each.topics} - sealed_topics
     own_topics = {topic for each in own for topic in each.topics}
     published = requests.attempt(redis.read_published_topics, transport, other_topics, outbox.identity)
+    unpublished = sorted(other_topics.difference(published or ()))
+    described = requests.attempt(transport.streams.outboxes.recorded_topics, unpublished)
     unnamed = requests.attempt(redis.read_unnamed_streams, transport, streams)
     workers = requests.attempt(redis.count_checkpoint_workers, transport, consumers)
     losses = requests.attempt(redis.read_losses, transport, own_topics, outbox.identity)
@@ -84,6 +86,7 @@ def _read_redis(
         reports=reports,
         checkpoint_workers=workers or {},
         published=published or {},
+        described=frozenset(described or ()),
         unnamed=unnamed or {},
         losses=losses or (),
         queues=None if requests.error else queues,

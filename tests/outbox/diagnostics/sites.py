@@ -9,6 +9,7 @@ from outbox.diagnostics.models import Overview
 from outbox.errors import TransportError
 from outbox.store import StreamHead
 from outbox.transport import GroupState, Marker, QueueState, StreamState
+from outbox.transport.copies import Comparison, CopySummary, Differences
 from outbox.transport.naming import Namespace
 from outbox.transport.reports import ConsumerStatus, FailureSummary, GapSummary
 from outbox.transport.stream.backlogs import GroupBacklog, StreamBacklog
@@ -41,6 +42,12 @@ def failures(state, count=1, seconds=1.0, cause="TimeoutError", stream=TOPIC, **
 
 def gaps(condition, stream=TOPIC, through=None):
     return [GapSummary(stream, condition, f"its gap is {condition}", "", through)]
+
+
+def kept_copy(topic=TOPIC, *, found=None, is_fill=False, **fields):
+    """Return a filled copy, whose last comparison has `found` these `Differences`."""
+    last = Comparison("command", NOW, Differences(**found or {}), is_fill=is_fill)
+    return CopySummary(**{"table": "prices", "topic": topic, "type": "order", "is_filled": True, "last": last} | fields)
 
 
 def producer(

@@ -12,6 +12,7 @@ from outbox.errors import AccessDenied
 from outbox.store import StoredPause
 from outbox.store.recorded_tables import RecordedTable
 from outbox.transport import GroupState, StreamState
+from outbox.transport.copies import Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, ReuseSummary, ScheduleSummary
 from outbox.transport.workers import WorkerReport
@@ -24,6 +25,7 @@ from tests.outbox.diagnostics.sites import (
     emptied,
     failures,
     gaps,
+    kept_copy,
     overview,
     producer,
     queue,
@@ -45,6 +47,7 @@ LEFT = {"topics": ["clicks"]}
 CLICKS = {"clicks": False}
 FULL = {"pauses": {TOPIC: StoredPause("length", 5.0)}}
 FULL_QUEUE = {"pauses": {QUEUE: StoredPause("memory", 5.0)}}
+KEEPER = report(copies=[kept_copy()])
 ABSENT_EU = [AbsentOutbox(TOPIC, "eu")]
 
 
@@ -66,8 +69,24 @@ def lost(seconds=1, *, behind=(), incomplete=()):
     return producer(losses=[LossFacts(record, True, behind)])
 
 
-def recorded_table(fault):
-    return producer(outbox={"tables": [RecordedTable("prices", "prices", "price", [], "f", 1, fault=fault)]})
+def recorded_table(topic="prices", consumers=(), **fields):
+    table = RecordedTable("prices", topic, "price", [], "f", 1, **fields)
+    return producer(outbox={"tables": [table]}, reports=reports(report(), *consumers))
+
+
+def unfilled(*consumers):
+    """Return a producer that has not recorded the existing rows of the table on `TOPIC`."""
+    return recorded_table(TOPIC, consumers, is_filled=False)
+
+
+def copying(**fields):
+    return reporting(copies=[kept_copy(**fields)])
+
+
+def copying_elsewhere(**redis):
+    """Return a producer whose consumer also keeps a copy of the topic ``clicks``, which does not fit."""
+    consumer = {"topics": [TOPIC, "clicks"], "copies": [kept_copy("clicks", mismatch="another key")]}
+    return producer(consumer=consumer, **redis)
 
 
 def scheduled(state, seconds=0.0, workers=1, **fields):
@@ -174,8 +193,28 @@ CASES = {
         "stream that the consumer has left": (subscriber(ledger=tables(sources=[TOPIC, "clicks"])), None),
     },
     "table-unrecorded": {
-        "intact": (recorded_table(None), None),
-        "disabled trigger": (recorded_table("its trigger is disabled"), "error"),
+        "intact": (recorded_table(), None),
+        "disabled trigger": (recorded_table(fault="its trigger is disabled"), "error"),
+        "hidden state": (recorded_table(is_state_hidden=True), "warning"),
+        "existing rows, for handlers": (unfilled(), "warning"),
+        "existing rows, for a kept copy": (unfilled(KEEPER), None),
+        "existing rows, for both": (unfilled(KEEPER, report("search")), "warning"),
+    },
+    "copy-unsynced": {
+        "equal": (copying(), None),
+        "filling": (copying(is_filled=False, last=None, progress=Progress("fill", delay="a scan")), None),
+        "corrected": (copying(found={"missing": 1, "extra": 1, "different": 1}), None),
+        "mismatch": (copying(mismatch="another key"), "error"),
+        "stalled": (copying(progress=Progress("fill", is_stalled=True)), "error"),
+        "rejected rows": (copying(found={"rejected": 1}), "error"),
+        "not described": (copying(is_described=False), "warning"),
+        "kept rows": (copying(found={"kept": 1}), "warning"),
+        "absent field": (copying(absent=["cents"]), "warning"),
+        "in its tables": (subscriber(ledger=tables(copies=[kept_copy(absent=["cents"])])), "warning"),
+        "unreadable table": (subscriber(reports=reports(report(copies=[kept_copy(absent=["cents"])]))), "warning"),
+        "of another outbox": (copying(outbox="eu", mismatch="another key"), None),
+        "of another producer": (copying_elsewhere(published={"clicks": True}), None),
+        "of another producer, without events": (copying_elsewhere(described=frozenset(["clicks"])), None),
     },
     "database-copy": {
         "refused 60 s ago": (reporting(refused_seconds=60), "error"),

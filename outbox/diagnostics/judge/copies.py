@@ -1,0 +1,96 @@
+"""The descriptions and problems of kept copies. A difference that a resync has corrected is not a problem."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from outbox.diagnostics.findings import Finding, error, warning
+from outbox.text.counts import format_count
+from outbox.transport.copies import Comparison, CopySummary, Progress
+from outbox.transport.reports import ConsumerStatus
+
+COPY_UNSYNCED: Final = "copy-unsynced"
+
+
+def describe_source(copy: CopySummary) -> str:
+    if copy.outbox:
+        return f"topic {copy.topic} of outbox {copy.outbox}"
+    return f"topic {copy.topic}"
+
+
+def describe_copy(copy: CopySummary) -> str:
+    """Say whether a copy is filled, how far its resync has come, and what the last one found."""
+    clauses = ["filled" if copy.is_filled else "not filled"]
+    if copy.progress:
+        clauses.append(_describe_progress(copy.progress))
+    if copy.last:
+        clauses.append(_describe_comparison(copy.last))
+    return "; ".join(clauses)
+
+
+def _describe_progress(progress: Progress) -> str:
+    text = "resync stalled" if progress.is_stalled else "resync in progress"
+    if progress.total:
+        text += f" at {progress.done:,} of {format_count(progress.total, 'row')}"
+    if progress.delay:
+        text += f" ({progress.delay})"
+    return text
+
+
+def _describe_comparison(last: Comparison) -> str:
+    finished_at = datetime.fromtimestamp(last.finished_at, UTC)
+    counts = [f"{count:,} {result}" for result, count in last.wrong_rows.items() if count]
+    text = f"last compared {finished_at:%Y-%m-%d %H:%M:%S} UTC, wrong rows: {', '.join(counts) or 'none'}"
+    if last.outboxes:
+        text += " (not searched for extra rows, because several outboxes publish the topic)"
+    return text
+
+
+def copy_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
+    """Report why a consumer's copies can differ from their sources."""
+    for copy in consumer.copies:
+        subject = f"copy {copy.table} of consumer {consumer.name}"
+        for problem in _problems(copy, subject):
+            yield problem.about(consumer.name, [copy.topic])
+
+
+def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
+    if copy.mismatch:
+        what = f"{subject} cannot be kept: {copy.mismatch}"
+        yield error(COPY_UNSYNCED, what, "Correct the table or the call of keep_copy.")
+        return
+    if not copy.is_described:
+        yield warning(
+            COPY_UNSYNCED,
+            f"{subject} is not filled, because no relay has described a recorded table on topic {copy.topic}",
+            "This is normal for the first 20 seconds. Otherwise check the topic's name, that the producer has called "
+            "outbox_record_changes, and that its relay is running and is newer than 0.6.0.",
+        )
+        return
+    if copy.progress and copy.progress.is_stalled:
+        yield error(
+            COPY_UNSYNCED,
+            f"the resync of {subject} is stalled: {copy.progress.delay}",
+            "Check that the producer's relay is running, and read its log and the worker's. The resync continues "
+            "when the cause is fixed.",
+        )
+    if copy.last and copy.last.differences.rejected:
+        found = copy.last.differences
+        cause = f": {copy.error}" if copy.error else ""
+        yield error(
+            COPY_UNSYNCED,
+            f"{subject} could not store or delete {format_count(found.rejected, 'row')}, starting with key "
+            f"{found.rejected_key!r}{cause}",
+            "Correct the table or the source's row. A worker tries again, or you can run `consumer resync APP`.",
+        )
+    if copy.last and copy.last.differences.kept:
+        what = f"{subject} has {format_count(copy.last.differences.kept, 'row')} that its source lacks"
+        yield warning(COPY_UNSYNCED, what, "To delete such rows, run `consumer resync APP`.")
+    if copy.absent:
+        yield warning(
+            COPY_UNSYNCED,
+            f"{subject} has columns for which its source publishes no field: {', '.join(copy.absent)}",
+            "They keep their values. Ask the producer to list them, or leave them out with keep_copy(columns=[…]).",
+        )
