@@ -25,6 +25,7 @@ from consumer.ledger.pauses import Pauses, list_pauses
 from consumer.ledger.schedules import SCHEDULED, Schedules
 from consumer.operations.pauses import MAX_REASON_LENGTH, set_paused
 from outbox.diagnostics.judge.consumer_problems import reuse_problems
+from outbox.diagnostics.judge.copies import copy_problems
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.doctor import Finding
 from outbox.envelope import is_queue
@@ -100,6 +101,8 @@ def create_blueprint(
             state=state,
             queues=[queue_of(topic) for topic in known.topics if is_queue(topic)],
             reuses=_reuses(known),
+            copies=known.copies,
+            copy_problems=copy_problems(known),
             rate=_rate(status.value, name),
             workers=workers,
             handlers=sum_by_type(totals for handlers in reported for totals in handlers or ()),

@@ -13,6 +13,7 @@ from markupsafe import Markup, escape
 
 from consumer.operations.views import describe_attempts
 from outbox import clock
+from outbox.diagnostics.judge.copies import describe_copy, describe_source
 from outbox.diagnostics.judge.failures import describe_job_status, describe_reason
 from outbox.text.counts import format_number
 from outbox.text.formatting import format_duration, plain
@@ -25,6 +26,8 @@ def configure_templates(app: Flask) -> None:
     app.jinja_env.filters.update(
         attempts=describe_attempts,
         commands=_commands,
+        copy_source=describe_source,
+        copy_state=describe_copy,
         count=format_number,
         duration=_duration,
         job_status=describe_job_status,

@@ -16,6 +16,7 @@ from outbox.operations import GroupStatus, Overview, QueueStatus, Status, Stream
 from outbox.text.counts import LowerBound, format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import topic_of
+from outbox.transport.copies import CopySummary
 
 
 @dataclass(slots=True)
@@ -34,9 +35,15 @@ class Topic:
     streams: list[StreamStatus] = field(default_factory=list)
     groups: list[GroupStatus] = field(default_factory=list)
     former_groups: list[UngroupedFailures] = field(default_factory=list)
-    subscribers: list[str] = field(default_factory=list)  # of one of `Status.unknown_topics`, except former groups
+    subscribers: list[str] = field(default_factory=list)  # of a topic without events, except former groups
     has_outbox: bool = True  # see `Status.has_outbox`
     table: RecordedTableStatus | None = None
+    copies: list[tuple[str, CopySummary]] = field(default_factory=list)  # with their consumers
+
+    def copies_using(self, column: str) -> list[tuple[str, CopySummary]]:
+        """Return the copies that use one of `RecordedTableStatus.columns`."""
+        *_, field_name = column.rpartition(" AS ")
+        return [(name, copy) for name, copy in self.copies if field_name in copy.fields]
 
     @property
     def entries(self) -> int | None:
@@ -73,13 +80,15 @@ def topics(found: Overview) -> list[Topic]:
         by_name[name] = Topic(name, count, age)
     for stream in status.streams:
         by_name.setdefault(topic_of(stream.stream), Topic(topic_of(stream.stream))).streams.append(stream)
-    for name in status.unknown_topics:
+    for name in {*status.unknown_topics} | (_expected_topics(status) - by_name.keys()):
         by_name[name] = Topic(name, subscribers=[each.name for each in status.consumers if name in each.topics])
     for table in status.recorded_tables:
         by_name.setdefault(table.topic, Topic(table.topic)).table = table
     ungrouped = _ungrouped_by_topic(found)
     for topic in by_name.values():
         topic.has_outbox = status.has_outbox
+        for consumer in status.consumers:
+            topic.copies += [(consumer.name, copy) for copy in consumer.copies if copy.topic == topic.name]
         by_consumer = ungrouped.get(topic.name, {})
         for name, lanes in _groups_by_name(topic.streams).items():
             group = _merge_lanes(lanes)
@@ -89,6 +98,14 @@ def topics(found: Overview) -> list[Topic]:
         topic.former_groups = [by_consumer[name] for name in sorted(by_consumer)]
         topic.subscribers = [name for name in topic.subscribers if name not in by_consumer]
     return [by_name[name] for name in sorted(by_name) if not is_queue(name)]
+
+
+def _expected_topics(status: Status) -> set[str]:
+    """Return the topics that this database records or reads. A recorded table's has no stream until its first event."""
+    names = {table.topic for table in status.recorded_tables}
+    if not status.redis_error:
+        names.update(topic for each in status.consumers if each.is_local for topic in each.topics)
+    return names
 
 
 def queues(status: Status) -> list[QueueStatus]:

@@ -19,6 +19,7 @@ from outbox.operations import Status, StreamStatus, failure_counts, status
 from outbox.transport.reports import REPORTS_KEY, SUMMARY_ROWS, ConsumerStatus, FailureSummary, with_lower_bounds
 from tests.consumer.dashboard.example import group
 from tests.consumer.dashboard.test_overview import dashboard
+from tests.outbox.diagnostics.sites import kept_copy
 from tests.outbox.operations.status import command
 from tests.support import loop_clock
 from tests.support.dashboard import UNSAFE_TEXT, client, log_in
@@ -85,6 +86,33 @@ def test_names_of_a_recorded_table_are_escaped():
     section = topic_sections(RecordedTableStatus(UNSAFE_TEXT, "orders", [UNSAFE_TEXT]))["orders"]
     assert section.count("&lt;script&gt;") == 2
     assert "\u202e" not in section
+
+
+def test_each_column_lists_the_copies_that_use_it():
+    recorded = [RecordedTableStatus("public.sales", "orders", ["name", "price AS cents", "note"])]
+    store = reported("store", copies=[kept_copy(fields=["name", "cents"]), kept_copy("parcels", fields=["note"])])
+    search = reported("search", copies=[kept_copy(table="names", fields=["name"])])
+    page = dashboard(orders(store, search, recorded_tables=recorded)).get("/topics").text
+    assert {column: cells["Copied to"] for column, cells in table(page, "Columns of orders").items()} == {
+        "name": "store prices search names",
+        "price AS cents": "store prices",
+        "note": "no kept copy",
+    }
+
+
+def test_recorded_topic_without_events_names_its_subscribers():
+    recorded = [RecordedTableStatus("public.sales", "sales", ["name"])]
+    page = dashboard(orders(reported("store", topics=["sales"]), recorded_tables=recorded)).get("/topics").text
+    assert "It is read by store." in page
+
+
+@pytest.mark.parametrize(("path", "count"), [("/topics", 1), ("/consumers/store/", 3)])
+def test_table_and_keys_of_a_copy_are_escaped(path, count):
+    copy = kept_copy(table=UNSAFE_TEXT, fields=["name"], found={"rejected": 1, "rejected_key": UNSAFE_TEXT})
+    recorded = [RecordedTableStatus("public.sales", "orders", ["name"])]
+    page = dashboard(orders(reported("store", copies=[copy]), recorded_tables=recorded)).get(path).text
+    assert page.count("&lt;script&gt;") == count
+    assert "\u202e" not in page
 
 
 def test_each_type_lists_its_consumers():
