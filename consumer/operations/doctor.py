@@ -24,7 +24,6 @@ from consumer.worker.maintenance import MARGIN_SECONDS
 from consumer.worker.pausing.limits import has_several_job_types, limit_effect
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
-from outbox.diagnostics.judge.copies import COPY_UNSYNCED
 from outbox.diagnostics.judge.problems import unknown_topic
 from outbox.diagnostics.judge.verdicts import group_missing
 from outbox.doctor import Examination, Finding, Limits, check_functions, clocks, connect, error, ok, transport, warning
@@ -170,11 +169,11 @@ def _copies(consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]
         with opened(consumer, settings) as resyncer:
             names = ", ".join(resyncer.tables.values())
     except SettingsError as refusal:
-        yield error(COPY_UNSYNCED, str(refusal), "Correct this, or the consumer will not start.")
+        yield error("copy-unsynced", str(refusal), "Correct this, or the consumer will not start.")
     except DatabaseUnavailable as failure:
         yield error("database-unavailable", str(failure), "Check the consumer's database.")
     else:
-        yield ok(COPY_UNSYNCED, f"these tables can be kept as copies: {names}")
+        yield ok("copy-unsynced", f"these tables can be kept as copies: {names}")
 
 
 def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]:

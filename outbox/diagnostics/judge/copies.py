@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.text.counts import format_count
 from outbox.transport.copies import Comparison, CopySummary, Progress
 from outbox.transport.reports import ConsumerStatus
-
-COPY_UNSYNCED: Final = "copy-unsynced"
 
 
 def describe_source(copy: CopySummary) -> str:
@@ -59,11 +56,11 @@ def copy_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
 def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
     if copy.mismatch:
         what = f"{subject} cannot be kept: {copy.mismatch}"
-        yield error(COPY_UNSYNCED, what, "Correct the table or the call of keep_copy.")
+        yield error("copy-unsynced", what, "Correct the table or the call of keep_copy.")
         return
     if not copy.is_described:
         yield warning(
-            COPY_UNSYNCED,
+            "copy-unsynced",
             f"{subject} is not filled, because no relay has described a recorded table on topic {copy.topic}",
             "This is normal for the first 20 seconds. Otherwise check the topic's name, that the producer has called "
             "outbox_record_changes, and that its relay is running and is newer than 0.6.0.",
@@ -71,7 +68,7 @@ def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
         return
     if copy.progress and copy.progress.is_stalled:
         yield error(
-            COPY_UNSYNCED,
+            "copy-unsynced",
             f"the resync of {subject} is stalled: {copy.progress.delay}",
             "Check that the producer's relay is running, and read its log and the worker's. The resync continues "
             "when the cause is fixed.",
@@ -80,17 +77,17 @@ def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
         found = copy.last.differences
         cause = f": {copy.error}" if copy.error else ""
         yield error(
-            COPY_UNSYNCED,
+            "copy-unsynced",
             f"{subject} could not store or delete {format_count(found.rejected, 'row')}, starting with key "
             f"{found.rejected_key!r}{cause}",
             "Correct the table or the source's row. A worker tries again, or you can run `consumer resync APP`.",
         )
     if copy.last and copy.last.differences.kept:
         what = f"{subject} has {format_count(copy.last.differences.kept, 'row')} that its source lacks"
-        yield warning(COPY_UNSYNCED, what, "To delete such rows, run `consumer resync APP`.")
+        yield warning("copy-unsynced", what, "To delete such rows, run `consumer resync APP`.")
     if copy.absent:
         yield warning(
-            COPY_UNSYNCED,
+            "copy-unsynced",
             f"{subject} has columns for which its source publishes no field: {', '.join(copy.absent)}",
             "They keep their values. Ask the producer to list them, or leave them out with keep_copy(columns=[…]).",
         )
