@@ -94,7 +94,7 @@ def test_healthy_copy_of_a_table_without_events_raises_no_alarm(services, caplog
 
     # The producer's doctor knows a topic's consumers from their groups, which a relay stores after the first event.
     services.catalog.execute("UPDATE products SET cents = 1 WHERE id = 1")
-    services.until(lambda: services.catalog.execute("SELECT 1 FROM outbox_group"))
+    services.until(lambda: list(services.catalog.execute("SELECT 1 FROM outbox_group")))
     assert "table-unrecorded" not in output(services, services.catalog, outbox_app, "doctor")
 
 
