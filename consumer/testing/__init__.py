@@ -9,6 +9,7 @@ immediately. To test against PostgreSQL or with concurrent workers, use the pyte
 * `events`: converts events to envelopes.
 * `transactions`: runs each handler in a savepoint of the test's Session.
 * `joined`: runs it on the consumer's ``database`` instead.
+* `copies`: writes the rows of kept copies.
 * `ledger`: the in-memory ledger.
 * `recording`: captures the events that handlers record.
 * `results`: collects and checks the results.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import sqlalchemy
@@ -20,6 +21,7 @@ from consumer.processing.joined.savepoints import FIRST_SAVEPOINT, Work
 from consumer.processing.joined.startup import check_handlers, open_database
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation
+from consumer.testing.copies import copy_invocation
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import event_from_row
 from consumer.testing.transactions import SessionTransactions
@@ -60,6 +62,9 @@ class DatabaseTransactions(SessionTransactions):
         driver = self._driver = self._database.check_out()
         driver.call(driver.begin)
         self._loan, self._recorded = driver.call(_lend, driver), []
+        if handler.copy:
+            query = partial(driver.call, driver.query)
+            return copy_invocation(handler.copy, self._ledger.versions, query, is_postgresql=driver.is_postgresql)
         interceptors.append(self)
         self._call_context.callback(interceptors.remove, self)
         return JoinedInvocation(handler, self._database, self._loan, None)

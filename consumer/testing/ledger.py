@@ -43,6 +43,7 @@ class MemoryVersions:
 
     def __init__(self) -> None:
         self.applied: dict[Entity, StoredVersion] = {}
+        self.of_rows: dict[tuple[str, str], int] = {}  # of kept copies, by topic and key
 
     def lock(self, _: object, entities: Iterable[Entity], _lock_seconds: float) -> dict[Entity, StoredVersion | None]:
         return {entity: self.applied.get(entity) for entity in entities}

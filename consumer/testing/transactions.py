@@ -22,6 +22,7 @@ from consumer.processing.own.guard import ENDED
 from consumer.processing.own.invocation import OwnInvocation
 from consumer.processing.planning import Unit
 from consumer.processing.transactions import Invocation, Transactions
+from consumer.testing.copies import copy_invocation
 from consumer.testing.ledger import MemoryLedger
 from consumer.testing.recording import Recorder
 from outbox.envelope import Event
@@ -81,8 +82,15 @@ class SessionTransactions(Transactions):
         self._instrumentation.enter_context(patch.object(self.connection, "commit", lambda: None))
 
     def invocation(self, handler: Registered) -> Invocation:
+        if handler.copy:
+            is_postgresql = self.connection.dialect.name == "postgresql"
+            return copy_invocation(handler.copy, self._ledger.versions, self._query, is_postgresql=is_postgresql)
         django = self._alias_finder.find(self.raw) if isinstance(self.raw, psycopg.Connection) else None
         return OwnInvocation(self._adapted(handler), self.connection, self.raw, django)
+
+    def _query(self, statement: str) -> list[tuple[Any, ...]]:
+        result = self.connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+        return [tuple(row) for row in result]
 
     def commit(self, *_: object, **__: object) -> None:
         if not self._savepoint.is_active or not getattr(self.raw, "in_transaction", True):

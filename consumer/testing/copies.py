@@ -1,0 +1,57 @@
+"""Write a kept copy's rows as a worker does, but keep their versions in memory."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+
+from consumer.copies.changes import as_change, newest_by_key
+from consumer.copies.definition import KeptCopy
+from consumer.copies.layout import Layout, check_table
+from consumer.copies.rows import Change, write_rows
+from consumer.ledger import Connection
+from consumer.ledger.statements import ApplicationConnection
+from consumer.processing.transactions import CopyInvocation
+from consumer.testing.ledger import MemoryVersions
+from outbox.envelope import Envelope
+from outbox.errors import SettingsError
+
+Query = Callable[[str], list[tuple[Any, ...]]]
+
+
+def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query, *, is_postgresql: bool) -> CopyInvocation:
+    """Prepare the writes of the transaction in which `query` runs.
+
+    Raises:
+        SettingsError: The database is not PostgreSQL, or a worker would refuse the table.
+    """
+    if not is_postgresql:
+        raise SettingsError(
+            f"keep_copy: a Rehearsal needs PostgreSQL for table {copy.table}; pass it a sessionmaker that is bound to "
+            "a PostgreSQL database, such as sessionmaker(outbox_engine)"
+        )
+    connection = cast(Connection, ApplicationConnection(query, query))
+    layout = check_table(connection, copy)
+    return CopyInvocation(partial(_apply, copy, versions, connection, layout))
+
+
+def _apply(
+    copy: KeptCopy, versions: MemoryVersions, connection: Connection, layout: Layout, events: Sequence[Envelope]
+) -> None:
+    deletions: list[Change] = []
+    saves: dict[tuple[str, ...], list[Change]] = defaultdict(list)  # by their fields
+    for event in newest_by_key(copy, events):
+        change = as_change(copy, event)
+        row = copy.topic, change.key
+        if change.version < versions.of_rows.get(row, 0):
+            continue
+        versions.of_rows[row] = change.version
+        if change.payload:
+            saves[tuple(event.payload)].append(change)
+        else:
+            deletions.append(change)
+    write_rows(connection, layout, deletions, ())
+    for fields, changes in saves.items():
+        write_rows(connection, layout, changes, fields)
