@@ -40,6 +40,7 @@ class Scanner:
         self._thread: threading.Thread | None = None
         self._connection: Connection | None = None
         self._rest = Timer()
+        self._is_closed = False
         self.failures: dict[str, str] = {}
 
     @property
@@ -57,6 +58,7 @@ class Scanner:
 
     def close(self) -> None:
         """Cancel any scan. Its snapshot is rolled back."""
+        self._is_closed = True
         if self._thread and self.is_scanning:
             if connection := self._connection:
                 with suppress(psycopg.Error):
@@ -90,7 +92,7 @@ class Scanner:
 
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
         reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
-        if reason != self.failures.get(table.topic) and not self._context.stopping.is_set():
+        if reason != self.failures.get(table.topic) and not self._is_closed:
             extra = {"action": "snapshot_failed", "topic": table.topic}
             _log.warning("cannot take a snapshot of table %s: %s", table.name, reason, extra=extra)
         self.failures[table.topic] = reason
