@@ -23,6 +23,8 @@ from outbox.errors import SettingsError
 _PLAIN: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout", "varcharout"})
 #: The key of an event has these as JSON instead of as text.
 _STRUCTURED: Final = frozenset({"array_out", "record_out", "jsonb_out"})
+#: The input of money depends on the locale, and that of hstore is not JSON.
+_PARSED_AS: Final = {"cash_out": "numeric", "hstore_out": "json"}
 
 #: A subquery for the JSON of a `_Table`, or NULL. It takes no lock.
 _DESCRIBE: Final = """(
@@ -31,6 +33,8 @@ _DESCRIBE: Final = """(
             attname, concat_ws(' ', attrelid, attnum, atttypid, atttypmod), format_type(atttypid, atttypmod),
             (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
              WHERE t.oid = atttypid),
+            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
+             WHERE t.oid = (SELECT typelem FROM pg_catalog.pg_type WHERE oid = atttypid)),
             array_position(conkey, attnum), attgenerated <> '', attnotnull AND NOT atthasdef AND attidentity = ''
         ) ORDER BY attnum), '[]')
         FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p'
@@ -40,7 +44,9 @@ _DESCRIBE: Final = """(
 _ACCESS: Final = """
     SELECT current_user::text, row_security_active({oid}), concat_ws(', ', VARIADIC ARRAY(
         SELECT privilege FROM unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) AS privilege
-        WHERE NOT has_table_privilege({oid}, privilege)))
+        WHERE NOT has_table_privilege({oid}, privilege))), (
+        SELECT min(opcnamespace::regnamespace::text) FROM pg_catalog.pg_index, pg_catalog.pg_opclass o
+        WHERE indrelid = {oid} AND indisprimary AND o.oid = ANY (indclass) AND NOT pg_opclass_is_visible(o.oid))
 """
 
 
@@ -51,6 +57,7 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
         identity: Changes if the table or the column is replaced, or the column's type changes.
         type: As in SQL, with its modifiers.
         output: The name of its type's output function.
+        element_output: The same for its elements, if it is an array.
         key_place: Its place in the primary key, if it has one.
         is_required: An INSERT must give it a value.
     """
@@ -59,6 +66,7 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
     identity: str
     type: str
     output: str
+    element_output: str | None
     key_place: int | None
     is_generated: bool
     is_required: bool
@@ -69,24 +77,38 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def field_type(self) -> str:
-        """The type as which its field is parsed. The input of money depends on the locale, and hstore's is not JSON."""
-        if self.output == "cash_out":
-            return "numeric"
-        if self.type == "money[]":
-            return "numeric[]"
-        if self.output == "hstore_out":
-            return "json"
-        return self.type
+        """The type as which its field is parsed."""
+        if self.element_output in _PARSED_AS:
+            return _PARSED_AS[self.element_output] + "[]"
+        return _PARSED_AS.get(self.output, self.type)
 
     def value(self, field: str) -> str:
         """Return SQL that converts a value of `field_type` to the column's type."""
         if self.output == "hstore_out":
-            pair = f"{_hstore_text('key')} || '=>' || coalesce({_hstore_text('value')}, 'NULL')"
-            text = f"SELECT coalesce(string_agg({pair}, ','), '') FROM json_each_text({field})"
-            return f"CASE WHEN {field} IS NOT NULL THEN ({text}) END::{self.type}"
+            return f"{_hstore_input(field)}::{self.type}"
+        if self.element_output == "hstore_out":
+            elements = f"ARRAY(SELECT {_hstore_input('element')} FROM unnest({field}) AS element)"
+            return f"CASE WHEN {field} IS NOT NULL THEN {elements} END::{self.type}"
         if self.field_type != self.type:
             return f"{field}::{self.type}"
         return field
+
+    def operand(self, value: str) -> str:
+        """Return SQL for comparing a value of its type. A domain over an enum has no operators.
+
+        CASE resolves a domain to its base type. The planner then removes the CASE, so an index still applies.
+        """
+        if self.output == "enum_out":
+            return f"CASE WHEN true THEN {value} END"
+        return value
+
+    def key_json(self, value: str, schema: str) -> str:
+        """Return SQL for a value's JSON in an event's key."""
+        if self.output in _PLAIN:
+            return f"to_json({value})"
+        if self.output == "numeric_out":
+            return f"to_json({value}::text)"
+        return f"{identifier(schema, '_consumer_key')}({value})"
 
 
 class _Table(msgspec.Struct, array_like=True, frozen=True):
@@ -154,9 +176,7 @@ class Layout:
 
         It is computed from the values in the copy's own types, so it is the same for an event and for a row.
         """
-        pairs = list(zip(self.key, values, strict=True))
-        to_json = identifier(schema, "_consumer_key")
-        parts = [f"to_json({value})" if each.output in _PLAIN else f"{to_json}({value})" for each, value in pairs]
+        parts = [column.key_json(value, schema) for column, value in zip(self.key, values, strict=True)]
         if len(parts) > 1:
             text = "'[' || " + " || ',' || ".join(parts) + " || ']'"
         elif self.key[0].output in _PLAIN:
@@ -171,12 +191,28 @@ class Layout:
         Values that are equal can still be different keys, as with citext.
         """
         own = self.key_names(alias)
-        given = self.key_names()
-        equal = [f"{column} = g.{name}" for column, name in zip(own, given, strict=True)]
-        return " AND ".join([*equal, f"record_image_eq(ROW({', '.join(own)}), ROW(g.{', g.'.join(given)}))"])
+        given = [f"g.{name}" for name in self.key_names()]
+        is_equal = f"({self._operands(own)}) = ({self._operands(given)})"
+        return f"{is_equal} AND record_image_eq(ROW({', '.join(own)}), ROW({', '.join(given)}))"
+
+    def follows(self, alias: str, key: str) -> str:
+        """Return a condition that the table's row comes after a key in the order of the primary key."""
+        own = self._operands(self.key_names(alias))
+        given = self._operands(self.key_names())
+        return f"({own}) > (SELECT {given} FROM {self.key_records([key])})"
+
+    def _operands(self, values: Sequence[str]) -> str:
+        return ", ".join(column.operand(value) for column, value in zip(self.key, values, strict=True))
 
 
 _PARTS: Final = msgspec.json.Decoder(list[msgspec.Raw])
+
+
+def _hstore_input(value: str) -> str:
+    """Return SQL that converts a JSON object to the input of hstore."""
+    pair = f"{_hstore_text('key')} || '=>' || coalesce({_hstore_text('value')}, 'NULL')"
+    text = f"SELECT coalesce(string_agg({pair}, ','), '') FROM json_each_text({value})"
+    return f"CASE WHEN {value} IS NOT NULL THEN ({text}) END"
 
 
 def _hstore_text(value: str) -> str:
@@ -204,11 +240,18 @@ def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
         SettingsError: The table, its primary key or a listed column is missing.
     """
     if description is None:
-        raise SettingsError(f"table {copy.table} does not exist; create it with the source's primary key")
+        raise SettingsError(
+            f"table {copy.table} does not exist or is not a table; create it with the source's primary key"
+        )
     table = msgspec.json.decode(description, type=_Table)
     key = sorted((column for column in table.columns if column.key_place), key=lambda column: column.key_place or 0)
     if not key:
         raise SettingsError(f"table {table.name} has no primary key; give it that of the source")
+    for column in key:
+        if column.is_generated:
+            raise SettingsError(
+                f"column {column.name!r} of table {table.name} is in the key, so it cannot be generated"
+            )
     writable = {column.name: column for column in table.columns if not column.is_generated}
     fields = {name: name for name in writable} if copy.fields is None else copy.fields
     for name in fields:
@@ -233,11 +276,15 @@ def check_table(connection: Connection, copy: KeptCopy) -> Layout:
             f"column {layout.unfilled[0]!r} of table {layout.name} is not copied, so it needs a default in the "
             "database or must allow NULL"
         )
-    [(role, hides_rows, lacking)] = query(connection, _ACCESS.format(oid=f"{layout.oid}::oid"))
+    [(role, hides_rows, lacking, hidden_schema)] = query(connection, _ACCESS.format(oid=f"{layout.oid}::oid"))
     if lacking:
         raise SettingsError(
             f"role {role} lacks privileges; run: GRANT {lacking} ON {layout.name} TO {identifier(role)}"
         )
     if hides_rows:
         raise SettingsError(f"row-level security can hide rows of table {layout.name} from role {role}")
+    if hidden_schema:  # a citext key would be compared as text, and thus in another order than its index has
+        raise SettingsError(
+            f"the primary key of table {layout.name} has operators in schema {hidden_schema}; add it to the search path"
+        )
     return layout

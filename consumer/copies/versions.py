@@ -83,7 +83,7 @@ class CopyVersions:
         """
         layout = self._layout
         columns = ", ".join(layout.key_names("c"))
-        condition = "true" if key is None else f"({columns}) > (SELECT * FROM {layout.key_records([key])})"
+        condition = "true" if key is None else layout.follows("c", key)
         statement = f"""
             WITH examined AS MATERIALIZED (
                 SELECT ARRAY(
