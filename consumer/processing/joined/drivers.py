@@ -28,6 +28,8 @@ Row = tuple[Any, ...]
 
 #: Time allowed for the server to accept a connection before a cancel request.
 _CANCEL_SECONDS = 2.0
+#: A longer statement carries rows as literals. A statement cache would keep 100 of them, in the client and the server.
+_MAX_CACHED_CHARACTERS = 8192
 
 timeouts.never_interrupt(pipeline.__file__)
 
@@ -176,6 +178,15 @@ class AsyncPsycopg(Driver):
     def send(self, *statements: str) -> int:
         return sqlalchemy.util.await_only(self._send("; ".join(statements)))
 
+    def query(self, text: str) -> list[Row]:
+        if len(text) <= _MAX_CACHED_CHARACTERS:
+            return super().query(text)
+        return sqlalchemy.util.await_only(self._query_uncached(text))
+
+    async def _query_uncached(self, text: str) -> list[Row]:
+        cursor = await psycopg.AsyncCursor(self.native, row_factory=tuple_row).execute(text, prepare=False)
+        return await cursor.fetchall() if cursor.description else []
+
     async def _send(self, script: str) -> int:
         """Inside a transaction, avoid a cursor for the same reasons as `Psycopg.send`."""
         native = self.native
@@ -201,6 +212,16 @@ class Asyncpg(Driver):
         except Exception as error:
             self.connection._handle_exception(error)  # raises the DB-API error that SQLAlchemy expects
         return int(status.removeprefix("SELECT ")) if status.startswith("SELECT ") else 0
+
+    def query(self, text: str) -> list[Row]:
+        if len(text) <= _MAX_CACHED_CHARACTERS or not self.is_in_transaction:
+            return super().query(text)
+        try:
+            statement = sqlalchemy.util.await_only(self.native.prepare(text, name=""))
+            rows = sqlalchemy.util.await_only(statement.fetch())
+        except Exception as error:
+            self.connection._handle_exception(error)
+        return list(map(tuple, rows))
 
     def begin(self) -> None:
         self.query("SELECT")
