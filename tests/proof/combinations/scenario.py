@@ -3,6 +3,7 @@
 An order is an event. Its handler writes an effect and enqueues an invoice, which writes another. The disturbance hits
 one invoice, between ordinary orders. The workers that have been through it then make the deposits of
 `application/oracle.py`. The table of effects is a recorded table, so each handler's write also fires its trigger.
+The consumer of the orders also keeps a copy of it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any
 
 import psycopg
 
+from consumer.copies.state import list_copies
 from outbox import Event, record
 from tests.faults.soak.logs import describe, false_warnings
 from tests.proof.combinations.cover import DJANGO, Case
@@ -37,7 +39,8 @@ _EFFECTS_TABLE = """
     CREATE TABLE effects (
         step text, number int, trace text, attachment text, id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY
     );
-    GRANT ALL ON effects TO PUBLIC
+    CREATE TABLE copied_effects (id int PRIMARY KEY, step text, number int);
+    GRANT ALL ON effects, copied_effects TO PUBLIC
 """
 _RECORD_EFFECTS = "SELECT outbox_record_changes('effects', 'effects', 'effect', ARRAY['step', 'number'])"
 #: Django creates these tables from its models.
@@ -108,6 +111,7 @@ class _Scenario:
             self._route.replace_password()  # the connections that are open during the disturbance have an expired one
         {"calm": lambda: None, "slow": self._upload, "hang": self._hang, "kill": self._kill}[self._case.disturbance]()
         self._ordinary_orders()
+        self._wait_for_copy()
         differences = self._deployment.differences_from_direct_call()
         assert not differences, "; ".join(differences)
         stuck = self._deployment.stop()
@@ -166,9 +170,23 @@ class _Scenario:
 
     def _wait_for_effects(self) -> None:
         """Also wait for the ledger, because a task without a transaction is recorded after its write."""
-        query = "SELECT least(count(DISTINCT (step, number)), (SELECT count(*) FROM processed_messages)) FROM effects"
+        query = """
+            SELECT least(count(DISTINCT (step, number)), (
+                SELECT count(*) FROM processed_messages
+                WHERE event_id NOT IN (SELECT event_id FROM outbox WHERE topic = 'effects'))) FROM effects
+        """
         wanted = 2 * len(self._traces)
         self._wait(lambda: self._value(query) >= wanted, f"the effects of {len(self._traces)} orders")
+
+    def _wait_for_copy(self) -> None:
+        """Wait until the copy is filled and equal, and check that its fill has raised no alarm."""
+        source = set(self._connection.execute("SELECT id, step, number FROM effects"))
+        self._wait(lambda: set(self._connection.execute("TABLE copied_effects")) == source, "an equal copy")
+        [state] = self._wait(
+            lambda: [each for each in list_copies(self._connection, "public") if each.outcome], "a fill"
+        )
+        found = state.outcome.differences
+        assert found.wrong == found.missing, f"the fill found {found}"
 
     def _wait(self, condition: Callable[[], Any], message: str) -> Any:
         def check() -> Any:

@@ -82,7 +82,8 @@ if addon.NAME == "logs":
         LogSession = sessionmaker(log_engine)
     log_table.install(store_log)
 
-orders = Consumer("orders", topics=["orders"], database=database)
+orders = Consumer("orders", topics=["orders", "effects"], database=database)
+orders.keep_copy("copied_effects", topic="effects", type="effect")
 billing = Consumer("billing", queues=["billing"], database=database)
 
 

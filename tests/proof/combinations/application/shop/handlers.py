@@ -11,7 +11,8 @@ from consumer import Consumer
 from outbox import Job, record
 from shop import wallets
 
-orders = Consumer("orders", topics=["orders"], database="default")
+orders = Consumer("orders", topics=["orders", "effects"], database="default")
+orders.keep_copy("copied_effects", topic="effects", type="effect")
 
 
 def write(step, order):
