@@ -111,6 +111,8 @@ def _result_lines(label: str, copy: KeptCopy, outcome: Resync) -> Iterator[str]:
     if found.rejected:
         first = plain(f"the first has the key {found.rejected_key!r}: {outcome.error}")
         yield f"  {format_count(found.rejected, 'row')} could not be stored or deleted; {first}"
+    if found.kept:
+        yield f"  {format_count(found.kept, 'row')} not deleted, because the source has keys that the copy cannot store"
     if outcome.outboxes:
         names = plain(", ".join(name or "the unnamed one" for name in outcome.outboxes))
         yield f"  extra rows were not looked for, because several outboxes publish topic {copy.topic}: {names}"

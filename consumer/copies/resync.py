@@ -48,8 +48,8 @@ _MAX_POLL_SECONDS: Final = CLAIM_SECONDS / 3
 SILENT_SECONDS: Final = 30.0
 #: The SQLSTATE classes of errors that rows can cause: cardinality, data, integrity, size limits, and triggers' RAISE.
 _ROW_ERRORS: Final = ("21", "22", "23", "54", "P0")
-#: The timeouts keep a step from holding up events, even if its process is frozen. A deferred constraint would
-#: otherwise fail at COMMIT. These statements are too short to gain from compilation.
+#: The timeouts keep a step from holding up events, even if its process is frozen. These statements are too short
+#: to gain from compilation.
 _PREPARE: Final = """
     SELECT set_config('lock_timeout', '500ms', true), set_config('idle_in_transaction_session_timeout', '30s', true),
         set_config('jit', 'off', true)
@@ -187,7 +187,10 @@ class Runner:
         return replace(later, position=later.position + len(entries))
 
     def _reject_entry(self, error: Exception) -> None:
-        """Pass over one entry. Its row exists in the source, so it is marked as listed unless the key is at fault."""
+        """Pass over one entry. Its row exists in the source, so it is marked as listed.
+
+        If the key is at fault, the source may have been given another key. No row is then known to be extra.
+        """
         [entry] = self._next_entries()
         later = replace(self.resync, position=self.resync.position + 1)
         if not entry.payload:  # the sweep counts it, if the row exists
@@ -205,7 +208,7 @@ class Runner:
         except (psycopg.Error, ValueError) as key_error:
             if not _is_caused_by_row(key_error):
                 raise
-            self._commit(lambda _: later)
+            self._commit(lambda _: replace(later, may_delete=False))
 
     # --- the sweep ---
 
@@ -222,7 +225,8 @@ class Runner:
         if last is None:
             is_pure = not resync.differences.kept
             return replace(resync, pure_table=layout.oid if is_pure else resync.pure_table, is_swept=True)
-        if unlisted and resync.may_delete:
+        is_permitted = resync.cause == "command" or layout.oid == resync.pure_table  # it may have been replaced
+        if unlisted and resync.may_delete and is_permitted:
             superseded = versions.advance(unlisted).superseded
             extra = [change for place, change in enumerate(unlisted) if place not in superseded]
             resync = _counting(resync, extra=write_rows(connection, layout, extra, ()).deleted)
@@ -251,8 +255,7 @@ class Runner:
         """Commit the next rows. If one of them causes an error, take fewer next time, or else reject the only one."""
 
         def prepared(connection: Connection) -> Resync:
-            query(connection, _PREPARE)
-            query(connection, "SET CONSTRAINTS ALL IMMEDIATE")
+            query(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # a deferred one would fail at COMMIT
             return _active(work(connection))
 
         try:
@@ -269,6 +272,7 @@ class Runner:
     def _commit(self, work: Callable[[Connection], Resync]) -> None:
         """Run `work`, and store the resync that it returns in the same transaction."""
         with self._transaction() as connection:
+            query(connection, _PREPARE)
             later = work(connection)
             store = self._copies.finish if later.is_swept else self._copies.advance
             if not store(connection, self.copy.topic, self.outbox, self.resync, later):

@@ -130,7 +130,8 @@ class Resyncer:
             try:
                 delay = runner.step()
             except psycopg.Error as error:
-                runner.note_delay(brief(error), is_stalled=not is_transient(error))
+                with suppress(psycopg.errors.LockNotAvailable):
+                    runner.note_delay(brief(error), is_stalled=not is_transient(error))
                 delay = runner.poll_seconds
         except Superseded:
             raise Unfinished("another resync has replaced it") from None

@@ -175,3 +175,46 @@ def test_rows_that_a_policy_hides_from_the_reader_are_not_deleted(services, own_
     with pytest.raises(Unfinished, match="cannot take a snapshot"):
         services.resync()
     assert not services.differing()
+
+
+def test_snapshot_with_keys_that_the_copy_cannot_store_deletes_nothing(services):
+    """The source gets another key after the resync has checked its description."""
+    services.create()
+    services.start()
+    steps = services.resync_steps()
+    next(steps)
+    services.catalog.execute("""
+        SELECT outbox_stop_recording('products');
+        ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (name)
+    """)
+    services.catalog.record(columns=["id", "cents"])
+    *_, outcome = steps
+    assert (outcome.differences.rejected, outcome.differences.kept) == (3, 3)
+    assert not services.differing()
+
+
+def test_automatic_resync_deletes_nothing_from_a_table_that_replaces_the_copy(services):
+    services.create()
+    services.start()
+    services.catalog.record_rows()
+    assert services.until(lambda: services.states()[0].resync).may_delete
+    services.store.execute(f"DROP TABLE prices; CREATE TABLE prices {SHAPE}; INSERT INTO prices VALUES (99)")
+    assert services.until_compared("record-rows").differences.kept == 1
+    assert services.differing() == {("(99,,)",)}
+
+
+@pytest.mark.timeout(60)
+def test_locked_state_does_not_hold_up_the_worker(services):
+    """A process has frozen before committing a step of the resync that it has lost."""
+    services.create()
+    services.relay()
+    services.worker()
+    services.until(lambda: any(state.resync for state in services.states()))
+    frozen = services.connect(services.store.url)
+    frozen.execute("SELECT FROM consumer_copies FOR UPDATE")
+    services.catalog.execute("INSERT INTO products VALUES (4)")
+    services.run_for(3)
+    assert services.until(lambda: services.store.execute("SELECT id FROM prices").fetchall()) == [(4,)]
+    frozen.rollback()
+    services.until_compared()
+    assert not services.differing()
