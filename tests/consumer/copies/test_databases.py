@@ -27,6 +27,7 @@ CHECKED = "(id int PRIMARY KEY, cents int CHECK (cents <> 200), name text)"
 #: Each driver takes some of this for a placeholder or an escape.
 NAME = "5% %s %(a)s :a $1 {b} \\ ' é"
 ONE_CONNECTION = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 5}
+EXTENDED = pytest.mark.extended
 ONCE = Retry(attempts=1)
 
 
@@ -75,7 +76,7 @@ def task_scoped(engine):
     ("argument", "kind", "driver", "options"),
     [
         ("database", None, "psycopg", {"isolation_level": "SERIALIZABLE"}),
-        ("database", sessionmaker, "psycopg2", {"isolation_level": "REPEATABLE READ"}),
+        pytest.param("database", sessionmaker, "psycopg2", {"isolation_level": "REPEATABLE READ"}, marks=EXTENDED),
         (
             "database",
             lambda engine: scoped_session(sessionmaker(engine)),
@@ -83,10 +84,10 @@ def task_scoped(engine):
             {"isolation_level": "AUTOCOMMIT"},
         ),
         ("database", None, "asyncpg", {"isolation_level": "SERIALIZABLE"}),
-        ("database", task_scoped, "asyncpg", {}),
+        pytest.param("database", task_scoped, "asyncpg", {}, marks=EXTENDED),
         ("database", async_sessionmaker, "psycopg_async", {"isolation_level": "REPEATABLE READ"}),
         ("session_factory", sessionmaker, "psycopg2", {"isolation_level": "SERIALIZABLE"}),
-        ("session_factory", async_sessionmaker, "asyncpg", {}),
+        pytest.param("session_factory", async_sessionmaker, "asyncpg", {}, marks=EXTENDED),
     ],
 )
 def test_sqlalchemy_with_one_connection(services, engine_for, argument, kind, driver, options):
@@ -125,7 +126,13 @@ def test_flask_sqlalchemy(services):
 
 @pytest.mark.parametrize(
     ("driver", "is_async", "concurrency"),
-    [(None, False, 1), (None, True, 3), ("psycopg2", False, 3), ("asyncpg", True, 3), ("psycopg_async", True, 1)],
+    [
+        pytest.param(None, False, 1, marks=EXTENDED),
+        (None, True, 3),
+        ("psycopg2", False, 3),
+        ("asyncpg", True, 3),
+        pytest.param("psycopg_async", True, 1, marks=EXTENDED),
+    ],
 )
 def test_beside_handlers_and_callbacks(services, engine_for, driver, is_async, concurrency):
     services.create(rows=4, copy_shape=CHECKED)

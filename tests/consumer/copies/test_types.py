@@ -94,16 +94,9 @@ VALUES = {
 #: The types of the source's key, those of the copy's if they differ, and three keys.
 KEYS = [
     ("text", None, ["null", 'a\\"%s', "[1]"]),
-    ("char(4)", None, ["a", "b c", "B"]),
     ("timestamptz", None, ["2024-02-03 04:05:06.7+01", "infinity", "0044-03-15 12:00+00 BC"]),
-    ("bytea", None, ["\\x00", "\\x5c27", "\\xff"]),
-    ("numeric", None, ["1.50", "NaN", "0.12345678901234567890123"]),
     ("citext", None, ["a", "B", "c"]),
-    ("mood", None, ["sad", "ok", 'a "b"']),
     ("feeling", None, ["sad", "ok", 'a "b"']),
-    ("money", None, ["1.25", "-1000", "0"]),
-    ("int[]", None, ["{}", "{1,NULL}", "{{1},{2}}"]),
-    ("pair", None, ["(1.0,a,,,)", "(2,,2024-02-03 04:05+01,{x},1)", "(3,b,,,)"]),
     (
         "date, uuid, interval, float8, bool, positive, feeling, daterange",
         None,
@@ -122,12 +115,22 @@ KEYS = [
         ],
     ),
     ("uuid", "text", [f"A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A1{n}" for n in range(3)]),
-    ("text", "uuid", [f"A0EEBC999C0B4EF8BB6D6BB9BD380A1{n}" for n in range(3)]),
     (
         "int, int, int, numeric, text",
         "bigint, text, numeric(6, 2), float8, char(3)",
         [(n, n, n, "1.10", "a") for n in ("2", "10", "-1")],
     ),
+]
+#: Further keys, which take the same paths.
+EXTENDED_KEYS = [
+    ("char(4)", None, ["a", "b c", "B"]),
+    ("bytea", None, ["\\x00", "\\x5c27", "\\xff"]),
+    ("numeric", None, ["1.50", "NaN", "0.12345678901234567890123"]),
+    ("mood", None, ["sad", "ok", 'a "b"']),
+    ("money", None, ["1.25", "-1000", "0"]),
+    ("int[]", None, ["{}", "{1,NULL}", "{{1},{2}}"]),
+    ("pair", None, ["(1.0,a,,,)", "(2,,2024-02-03 04:05+01,{x},1)", "(3,b,,,)"]),
+    ("text", "uuid", [f"A0EEBC999C0B4EF8BB6D6BB9BD380A1{n}" for n in range(3)]),
 ]
 #: The settings of a worker's sessions, and those of the command's.
 WORKER = (
@@ -199,7 +202,10 @@ def test_values_arrive_exactly_by_snapshot_and_by_event(services):
     assert services.resync(store_with(services, COMMAND)) == Differences()
 
 
-@pytest.mark.parametrize(("types", "copy_types", "keys"), KEYS, ids=[f"{each[0]} as {each[1]}" for each in KEYS])
+@pytest.mark.parametrize(
+    ("types", "copy_types", "keys"),
+    [*KEYS, *[pytest.param(*each, marks=pytest.mark.extended) for each in EXTENDED_KEYS]],
+)
 def test_rows_are_matched_by_keys_of_any_type(services, monkeypatch, types, copy_types, keys):
     monkeypatch.setattr("consumer.copies.resync._MAX_ROWS", 1)  # the sweep then continues from each key
     keys = [[key] if isinstance(key, str) else list(key) for key in keys]
