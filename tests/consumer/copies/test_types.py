@@ -255,3 +255,9 @@ def test_key_that_changes_only_its_form_replaces_its_row(services):
     services.catalog.execute("UPDATE products SET id = 'A' WHERE n = 1; UPDATE products SET size = 1.50 WHERE n = 2")
     services.until_equal("id, size, n")
     assert services.resync() == Differences()
+
+    # The old form blocks the insert until the sweep has deleted it.
+    services.write_unrecorded("UPDATE products SET id = 'B' WHERE n = 2")
+    assert services.resync() == Differences(extra=1, rejected=1, rejected_key='["B","1.50"]')
+    assert services.resync() == Differences(missing=1)
+    assert not services.differing("id, size, n")
