@@ -232,7 +232,7 @@ class Simulation(ExitStack):
             return state and not state.resync and state.outcome != earlier and state.outcome
 
         outcome = eventually(act, 120, f"the resync ({cause}) finishes", poll_seconds=0)
-        assert outcome.cause == cause
+        assert outcome.cause == cause, "a resync that was replaced has finished"
         assert not outcome.outboxes
         return outcome.differences
 

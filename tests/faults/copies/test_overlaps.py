@@ -63,16 +63,18 @@ def test_site_switches_from_handlers_while_both_kinds_of_worker_run(services, sm
     services.until(has_caught_up)
     assert not services.differing()
 
-    # The resync writes these rows at the versions of events that the handlers receive afterwards.
+    # The handlers receive these events after a resync has written their rows, at the same or a higher version.
     services.stop(new)
     services.loops.remove(old)
+    services.catalog.execute("UPDATE products SET cents = 1 WHERE id = 28")
+    services.write_unrecorded("UPDATE products SET cents = 2 WHERE id = 28")
     writer = services.connect(services.catalog.url)
     writer.execute("UPDATE products SET cents = 1 WHERE id = 30")
     for step in services.resync_steps():
         if "transaction" in (step.delay or ""):
             writer.execute("UPDATE products SET cents = 2 WHERE id = 29")
             writer.commit()
-    assert step.differences == Differences(behind=2)
+    assert step.differences == Differences(behind=3)
     services.loops.append(old)
     services.until(has_caught_up)
     assert not services.differing()
@@ -80,15 +82,17 @@ def test_site_switches_from_handlers_while_both_kinds_of_worker_run(services, sm
     assert not services.store.value("SELECT count(*) FROM dead_letters")
 
 
-def test_two_relays_serve_the_pages_of_one_snapshot_in_turn(services, small_steps):
+def test_second_of_two_relays_serves_the_snapshot_that_the_first_has_taken(services, small_steps):
     services.create(rows=60)
-    relays = [services.relay(), services.relay()]
+    first = services.relay()
+    second = services.relay()
     services.step()
+    services.loops[:] = [first]
     floors = set()
     for step in services.resync_steps():
         if step.total:
             floors.add(step.floor)
-            services.loops[:] = [relays[step.position // 20 % 2]]
+            services.loops[:] = [second]
     assert step.differences == Differences(missing=60)
     assert len(floors) == 1
     assert not services.differing()
@@ -203,7 +207,7 @@ def test_automatic_resync_deletes_nothing_from_a_table_that_replaces_the_copy(se
     assert services.differing() == {("(99,,)",)}
 
 
-@pytest.mark.timeout(60)
+@pytest.mark.timeout(60)  # a worker that waits for the lock never returns
 def test_locked_state_does_not_hold_up_the_worker(services):
     """A process has frozen before committing a step of the resync that it has lost."""
     services.create()

@@ -113,9 +113,9 @@ def test_relay_of_0_6_0_ignores_requests_and_keeps_publishing(stack, services, r
     assert old.poll() is None
     assert problems(log) == []
 
+    steps.close()
     services.relay()
-    *_, outcome = steps
-    assert outcome.differences == Differences()
+    assert services.until_compared("command").differences == Differences()
 
 
 def test_recording_of_0_6_0_is_copied_with_the_roles_of_0_6_0(new_services, own_postgres, release):

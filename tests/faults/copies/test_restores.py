@@ -25,6 +25,13 @@ def back_up(database, folder):
     return backup
 
 
+def restore_rows(database, backup):
+    """Keep the tables, as a physical restore does. An automatic resync would delete nothing from a new table."""
+    tables = database.value("SELECT string_agg(tablename, ', ') FROM pg_tables WHERE schemaname = 'public'")
+    database.execute(f"TRUNCATE {tables}")
+    backup.run("pg_restore", "--data-only", "--dbname", database.url, backup.dump, check=True)
+
+
 def test_copy_follows_a_producer_that_has_lost_commits(services, tmp_path):
     services.create()
     services.start()
@@ -80,7 +87,7 @@ def test_consumer_that_is_restored_during_a_resync_repeats_the_lost_steps(
     backup = back_up(services.store, tmp_path)
     services.until(lambda: has_passed(20))
 
-    backup.restore()
+    restore_rows(services.store, backup)
     services.expire_claims()
     if is_snapshot_lost:
         services.catalog.execute("DELETE FROM outbox_snapshots")
