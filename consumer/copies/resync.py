@@ -39,7 +39,7 @@ from outbox.transport.redis.snapshots import SnapshotChannel, SnapshotReply
 Transaction = Callable[[], AbstractContextManager[Connection]]
 
 #: The most rows per transaction. Events of these keys, and the worker's other events, wait until it ends.
-_MAX_ROWS: Final = 2500
+_MAX_ROWS: Final = 5000
 #: While it waits, the runner polls after this fraction of the time that it has waited, within these bounds.
 _POLL_FRACTION: Final = 0.1
 _MIN_POLL_SECONDS: Final = 0.02

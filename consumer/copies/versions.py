@@ -50,27 +50,44 @@ class CopyVersions:
         Args:
             floor: For entries of a snapshot, its floor. The rows that it lists get at least that version, which marks
                 them as listed. A change's version is then 0 if the outbox has no event for it.
+
+        Raises:
+            psycopg.errors.UniqueViolation: A concurrent event has given one of several entries its first version. They
+                are inserted without ON CONFLICT, which would add a quarter to the cost of a fill. Try fewer entries.
         """
         layout = self._layout
         keys = layout.key_names()
         versions = _array([change.version for change in changes])
-        targets = _array([max(each.version, floor or 0) if each.payload else each.version for each in changes])
-        is_behind = "false" if floor is None else f"version > 0 AND version > {self._stored('given.key')}"
+        target = "version"
+        is_behind = "false"
+        is_new = "false"
+        if floor is not None:
+            deletions = _array([place for place, change in enumerate(changes) if not change.payload])
+            target = f"CASE WHEN place - 1 = ANY ({deletions}) THEN version ELSE greatest(version, {floor}) END"
+            is_behind = f"version > 0 AND version > {self._stored('given.key')}"
+        if floor is not None and len(changes) > 1:
+            is_new = f"key NOT IN ({self._with_versions('ARRAY(SELECT key FROM parsed)')})"
+        insert = (
+            f"INSERT INTO {self._table} AS v (consumer, topic, type, key, version) SELECT {self._scope}, key, target"
+        )
         statement = f"""
-            WITH given AS MATERIALIZED (
-                SELECT {layout.key_text(keys, self._schema)} AS key, version, target, place - 1 AS place
-                FROM ROWS FROM ({layout.key_records([change.key for change in changes])}, unnest({versions}),
-                    unnest({targets})) WITH ORDINALITY AS parsed ({", ".join(keys)}, version, target, place)
+            WITH parsed AS MATERIALIZED (
+                SELECT {layout.key_text(keys, self._schema)} AS key, version, {target} AS target, place - 1 AS place
+                FROM ROWS FROM ({layout.key_records([change.key for change in changes])}, unnest({versions}))
+                    WITH ORDINALITY AS changes ({", ".join(keys)}, version, place)
+            ), given AS MATERIALIZED (
+                SELECT *, {is_new} AS is_new FROM parsed ORDER BY key COLLATE "C"
+            ), inserted AS (
+                {insert} FROM given WHERE is_new
             ), advanced AS (
-                INSERT INTO {self._table} AS v (consumer, topic, type, key, version)
-                SELECT {self._scope}, key, target FROM given ORDER BY key COLLATE "C"
+                {insert} FROM given WHERE NOT is_new
                 ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, updated_at = now()
                 WHERE coalesce(v.version, 0) <= excluded.version
                 RETURNING key
             )
-            SELECT CASE WHEN (SELECT count(*) FROM advanced) < {len(changes)} THEN (
-                    SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)) END,
-                (SELECT string_agg(place::text, ' ') FROM given WHERE {is_behind})
+            SELECT string_agg(place::text, ' ') FILTER (WHERE NOT is_new AND key NOT IN (TABLE advanced)),
+                string_agg(place::text, ' ') FILTER (WHERE {is_behind})
+            FROM given
         """
         [(superseded, behind)] = query(self._connection, statement)
         return Exceptions(_places(superseded), _places(behind))
@@ -91,15 +108,16 @@ class CopyVersions:
                     WHERE {condition} ORDER BY {columns} LIMIT {limit}) AS keys
             )
             SELECT to_json(ARRAY(
-                SELECT unnest(keys)
-                EXCEPT
-                SELECT key FROM {self._table}
-                WHERE (consumer, topic, type) = ({self._scope}) AND key = ANY (keys) AND version >= {floor}
+                SELECT unnest(keys) EXCEPT {self._with_versions("keys")} AND version >= {floor}
             ))::text, keys[cardinality(keys)]
             FROM examined
         """
         [(unlisted, last)] = query(self._connection, statement)
         return msgspec.json.decode(unlisted), last
+
+    def _with_versions(self, keys: str) -> str:
+        """Return a query for the keys in an array that have a row. It is one index scan."""
+        return f"SELECT key FROM {self._table} WHERE (consumer, topic, type) = ({self._scope}) AND key = ANY ({keys})"
 
     def _stored(self, key: str) -> str:
         """Return SQL for a key's version as of the statement's start."""

@@ -23,7 +23,7 @@ from outbox.transport.redis.outboxes import Recording
 from outbox.transport.redis.snapshots import SnapshotPage
 
 #: A page ends with the entry that reaches this size.
-_PAGE_BYTES: Final = 1 << 18
+_PAGE_BYTES: Final = 1 << 19
 #: Bounds the space of a topic's snapshots. A copy that loses its snapshot starts again with a newer one.
 _KEPT_SNAPSHOTS: Final = 3
 

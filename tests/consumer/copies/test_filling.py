@@ -1,6 +1,7 @@
 """A kept copy fills itself, follows its source, and fills a column that it gains."""
 
 import logging
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -8,6 +9,7 @@ from consumer import Consumer
 from outbox.transport.copies import Differences
 from tests.support import loop_clock
 from tests.support.copies import Services, copying
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -201,3 +203,24 @@ def test_paused_consumer_leaves_its_copy_alone(services):
     assert services.store.value("SELECT count(*) FROM prices") == 0
     services.store.execute("DELETE FROM consumer_pauses")
     services.until_equal()
+
+
+def test_event_that_commits_during_a_page_is_neither_overwritten_nor_rejected(services):
+    services.create()
+    event = services.connect(services.store.url)
+    event.execute("""
+        INSERT INTO entity_versions VALUES ('store', 'products', '*', '2', 2 ^ 61);
+        INSERT INTO prices VALUES (2, 0, 'newer')
+    """)
+
+    def commit_when_awaited():
+        waiting = "SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+        eventually(lambda: event.execute(waiting).rowcount)
+        event.commit()
+
+    with ThreadPoolExecutor(1) as pool:
+        committed = pool.submit(commit_when_awaited)
+        services.start()
+        committed.result()
+    assert services.summary().last.differences == Differences(missing=2)
+    assert services.store.value("SELECT name FROM prices WHERE id = 2") == "newer"
