@@ -14,6 +14,7 @@ from benchmarks.reporting import report
 from benchmarks.suites import (
     bulk_memory,
     consumer,
+    copies,
     flushes,
     growth,
     idle,
@@ -182,3 +183,10 @@ def test_every_recorded_variant_is_measured(bench: Bench, monkeypatch: pytest.Mo
     suite.run(bench)
     assert_labels_match_recorded_results(bench, suite.__name__.removeprefix("benchmarks.suites."))
     assert all(measurement.rate for measurement in bench.measurements)
+
+
+def test_copies_fills_and_updates_a_kept_copy_and_a_replica() -> None:
+    rounds = [(copies.keep_copy(200), copies.replicate(200))]
+    for phases in rounds[0]:
+        assert all(sum(phase.cpu.values()) > 0 for phase in phases.values())
+    assert "everything ÷ replication" in copies.report(200, rounds)
