@@ -94,9 +94,13 @@ def _show_progress(label: str, steps: Iterator[Resync]) -> Resync:
             typer.echo(f"{label}: {plain(delay)} …", err=True)
             shown = delay
         step = next(steps)
-    for later in with_progress(chain([step], steps), label, step.total, lambda each: each.position):
+    for later in with_progress(chain([step], steps), label, step.total, lambda each: each.position, _where):
         step = later
     return step
+
+
+def _where(step: Resync) -> str:
+    return f" entries; {plain(step.delay)}" if step.delay else " entries"
 
 
 def _result_lines(label: str, copy: KeptCopy, outcome: Resync) -> Iterator[str]:

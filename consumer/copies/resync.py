@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Final
 
 import msgspec
@@ -30,6 +30,7 @@ from consumer.copies.statements import query
 from consumer.copies.versions import CopyVersions
 from consumer.ledger import Connection
 from outbox import clock
+from outbox.errors import SettingsError, TransportError, TransportUnavailable
 from outbox.scheduler import Timer
 from outbox.text.exceptions import SafeError, storable
 from outbox.transport.naming import qualified
@@ -92,6 +93,7 @@ class Runner:
         self._outboxes = outboxes
         self._requests = PageRequests(channel, copies.consumer, qualified(copy.topic, state.outbox))
         self._page: Page | None = None
+        self._error: str | None = None  # of the last step
         self._rows = _MAX_ROWS  # halved after a failure, to isolate the row that has caused it
         self._progress_at = clock.monotonic()
         self._renewal = Timer(clock.monotonic() + _MAX_POLL_SECONDS)
@@ -99,28 +101,52 @@ class Runner:
     def step(self) -> float:
         """Run at most one poll or a few transactions, and return the seconds until the next step.
 
+        A fault that concerns only this copy is stored as the resync's delay, so that it holds up no events.
+
         Raises:
-            Superseded, DatabaseUnavailable, TransportError: See their descriptions.
-            SettingsError: The table no longer fits the copy's definition.
-            psycopg.Error: A statement failed for another reason than a row, such as a lock. The step may be repeated.
+            Superseded, DatabaseUnavailable, TransportUnavailable: See their descriptions.
         """
+        self._error = None
+        try:
+            has_advanced = self._advance()
+        except (psycopg.Error, SettingsError, TransportError) as error:
+            if isinstance(error, TransportUnavailable) and error.code != "OOM":  # if Redis is full, events must drain
+                raise
+            self._note_error(error)
+            has_advanced = False
+        if has_advanced:
+            self._progress_at = clock.monotonic()
+            return 0.0
+        if self.resync.is_stalled:
+            return _MAX_POLL_SECONDS
+        waited = clock.monotonic() - self._progress_at
+        return min(max(waited * _POLL_FRACTION, _MIN_POLL_SECONDS), _MAX_POLL_SECONDS)
+
+    @property
+    def delay(self) -> str | None:
+        """`Resync.delay`, with the message of any error. That is not stored, because a report would publish it."""
+        return self._error or self.resync.delay
+
+    def _advance(self) -> bool:
         resync = self.resync
         if resync.position == resync.total:
             self._attempt(self._sweep, self._reject_extra)
         elif self._page and resync.position < self._page.end:
             self._attempt(self._apply, self._reject_entry)
-        elif not self._fetch():
-            return self.poll_seconds
-        self._progress_at = clock.monotonic()
-        return 0.0
+        else:
+            return self._fetch()
+        return True
 
-    @property
-    def poll_seconds(self) -> float:
-        """The delay after a step that has made no progress."""
-        waited = clock.monotonic() - self._progress_at
-        return min(max(waited * _POLL_FRACTION, _MIN_POLL_SECONDS), _MAX_POLL_SECONDS)
+    def _note_error(self, error: Exception) -> None:
+        self._error = SafeError(error).summary()
+        is_conflict = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.DeadlockDetected)
+        with suppress(psycopg.Error):
+            if is_conflict:
+                self._note_delay("another transaction has locked the copy or some of its rows", is_stalled=False)
+            else:
+                self._note_delay(f"a step fails with {type(error).__name__}; see the worker's log", is_stalled=True)
 
-    def note_delay(self, delay: str | None, *, is_stalled: bool) -> None:
+    def _note_delay(self, delay: str | None, *, is_stalled: bool) -> None:
         """Store what the resync waits for, and keep the claim."""
         later = replace(self.resync, delay=delay and storable(delay), is_stalled=is_stalled)
         if later != self.resync or self._renewal.is_due():
@@ -134,9 +160,9 @@ class Runner:
         reply = self._requests.poll(resync.floor, resync.position)
         if reply is None:
             if self._requests.silent_seconds >= SILENT_SECONDS:
-                self.note_delay("no relay answers", is_stalled=True)
+                self._note_delay("no relay answers", is_stalled=True)
             else:
-                self.note_delay(resync.delay, is_stalled=resync.is_stalled)
+                self._note_delay(resync.delay, is_stalled=resync.is_stalled)
             return False
         if reply.page is None:
             self._wait(reply)
@@ -151,13 +177,13 @@ class Runner:
 
     def _wait(self, reply: SnapshotReply) -> None:
         if reply.is_refused:
-            self.note_delay(f"the relay cannot take a snapshot: {reply.delay}", is_stalled=True)
+            self._note_delay(f"the relay cannot take a snapshot: {reply.delay}", is_stalled=True)
         elif reply.floor < self._lowest_floor:
-            self.note_delay("the source's versions are below those of its last snapshot", is_stalled=True)
+            self._note_delay("the source's versions are below those of its last snapshot", is_stalled=True)
         elif not self.resync.floor:
             self._commit(lambda _: replace(self.resync, floor=reply.floor, delay=reply.delay, is_stalled=False))
         else:
-            self.note_delay(reply.delay, is_stalled=False)
+            self._note_delay(reply.delay, is_stalled=False)
 
     def _next_entries(self) -> Sequence[Change]:
         assert self._page is not None

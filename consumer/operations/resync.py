@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
-import psycopg
-
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import parse_layout
 from consumer.copies.planning import commanded_resync, settings_of
@@ -16,7 +14,6 @@ from consumer.copies.sources import active_outboxes
 from consumer.copies.state import Copies, Resync, State
 from consumer.handlers import Consumer
 from consumer.processing.calls.lifespan import LifespanUser
-from consumer.processing.failures.errors import brief, is_transient
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.connections import create_engine, create_transport
@@ -127,16 +124,11 @@ class Resyncer:
 
     def _step(self, runner: Runner) -> float:
         try:
-            try:
-                delay = runner.step()
-            except psycopg.Error as error:
-                with suppress(psycopg.errors.LockNotAvailable):
-                    runner.note_delay(brief(error), is_stalled=not is_transient(error))
-                delay = runner.poll_seconds
+            delay = runner.step()
         except Superseded:
             raise Unfinished("another resync has replaced it") from None
         if runner.resync.is_stalled:
-            raise Unfinished(runner.resync.delay)
+            raise Unfinished(runner.delay)
         return delay
 
     def _states(self, copy: KeptCopy) -> list[State]:

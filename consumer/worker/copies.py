@@ -21,11 +21,11 @@ from consumer.copies.planning import due_resync, resumed, settings_of
 from consumer.copies.resync import Runner, Superseded, Transaction
 from consumer.copies.sources import active_outboxes
 from consumer.copies.state import Copies, Resync, Settings, State
-from consumer.processing.failures.errors import brief, is_transient
+from consumer.processing.failures.errors import brief
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox import clock
-from outbox.errors import DatabaseUnavailable, SettingsError, TransportError, TransportUnavailable
+from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.loggers import Logger
 from outbox.transport.copies import CopySummary
 from outbox.transport.redis.outboxes import Recording
@@ -34,8 +34,6 @@ _log = Logger("consumer.worker")
 
 #: Interval between surveys of the tables and their states. It doubles while the worker rests.
 _SURVEY_SECONDS: Final = 10.0
-#: Interval between attempts at a step that has stalled for a reason other than silence.
-_STALLED_SECONDS: Final = 5.0
 
 _Key = tuple[str, str]  # topic and outbox
 
@@ -168,7 +166,7 @@ class CopyKeeper:
         runner = self._runners[key]
         earlier = runner.resync
         try:
-            delay = self._advance(runner)
+            delay = runner.step()
         except Superseded:
             self._forget(key)
             return
@@ -181,25 +179,10 @@ class CopyKeeper:
             self._context.pace.wake()
         if resync.is_stalled and resync.delay != earlier.delay:
             extra = {"action": "resync_stalled", "topic": runner.copy.topic}
-            _log.warning("cannot compare the copy %s with its source: %s", runner.copy.table, resync.delay, extra=extra)
+            _log.warning("cannot compare the copy %s with its source: %s", runner.copy.table, runner.delay, extra=extra)
         if resync.is_swept:
             self._forget(key)
             _log_outcome(runner.copy, resync)
-
-    def _advance(self, runner: Runner) -> float:
-        """Take a step, and return the delay until the next. A fault of one copy does not hold up the worker."""
-        try:
-            delay = runner.step()
-        except (psycopg.Error, SettingsError, TransportError) as error:
-            if isinstance(error, TransportUnavailable) and error.code != "OOM":  # if it is full, events must drain
-                raise
-            is_stalled = not is_transient(error)
-            with suppress(psycopg.Error):
-                runner.note_delay(brief(error), is_stalled=is_stalled)
-            delay = runner.poll_seconds
-        if delay and runner.resync.is_stalled:
-            return _STALLED_SECONDS
-        return delay
 
     def _forget(self, key: _Key) -> None:
         del self._runners[key]

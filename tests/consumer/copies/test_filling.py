@@ -175,7 +175,7 @@ def test_events_that_preceded_the_first_start_are_not_reported_as_skipped(servic
     assert services.store.value("SELECT count(*) FROM consumer_gaps WHERE consumer = 'store'") == 0
 
 
-def test_events_drain_while_redis_is_too_full_for_a_request(migrated_databases, own_valkey):
+def test_events_drain_while_redis_is_too_full_for_a_request(migrated_databases, own_valkey, caplog):
     with Services(migrated_databases("outbox"), migrated_databases("consumer"), own_valkey().url) as services:
         services.create()
         services.catalog.execute("UPDATE products SET cents = 1 WHERE id = 1")
@@ -187,7 +187,9 @@ def test_events_drain_while_redis_is_too_full_for_a_request(migrated_databases, 
         services.redis.config_set("maxmemory", 1)
         loop_clock.advance(20)
         worker.run_once()
-        assert "maxmemory" in services.summary().progress.delay
+        assert services.summary().progress.is_stalled
+        assert "maxmemory" in caplog.text
+        assert "maxmemory" not in services.summary().progress.delay
         services.until(lambda: services.store.value("SELECT cents FROM prices WHERE id = 1") == 2)
         services.redis.config_set("maxmemory", 0)
         services.loops.append(relay)
@@ -224,3 +226,15 @@ def test_event_that_commits_during_a_page_is_neither_overwritten_nor_rejected(se
         committed.result()
     assert services.summary().last.differences == Differences(missing=2)
     assert services.store.value("SELECT name FROM prices WHERE id = 2") == "newer"
+
+
+def test_locked_copy_delays_its_fill_without_an_alarm(services):
+    services.create()
+    migration = services.connect(services.store.url)
+    migration.execute("LOCK prices")
+    services.relay()
+    services.worker()
+    progress = services.until(lambda: (each := services.summary().progress) and "locked" in (each.delay or "") and each)
+    assert not progress.is_stalled
+    migration.commit()
+    services.until_equal()
