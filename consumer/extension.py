@@ -73,7 +73,8 @@ def _copy_summaries(connection: Connection, schema: str) -> dict[str, list[CopyS
         return {}
     copies: dict[str, list[CopySummary]] = {}
     for state in list_copies(connection, schema):
-        error = state.outcome.error if state.outcome else None
+        errors = (each.error for each in (state.resync, state.outcome) if each and each.error)
+        error = next(errors, None)
         copies.setdefault(state.consumer, []).append(replace(state.summary(), error=error))
     return copies
 

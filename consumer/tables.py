@@ -461,7 +461,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("consumer", Text, primary_key=True, doc="the consumer"),
         Column("topic", Text, primary_key=True, doc="the topic of the copy's source"),
         Column("outbox", Text, primary_key=True, doc="the outbox's name; empty for the unnamed outbox"),
-        Column("settings", JSONB, nullable=False, doc="the table, its fields and the description of the source"),
+        Column("fit", JSONB, nullable=False, doc="the table, its fields and the description of the source"),
         Column("complete", ARRAY(Text), nullable=False, server_default=text("'{}'"), doc="the filled columns"),
         Column("floor", BigInteger, nullable=False, server_default=text("0"), doc="lower versions are superseded"),
         Column("resync", JSONB, doc="the resync in progress"),

@@ -271,6 +271,7 @@ def metadata(schema: str = "public") -> MetaData:
         Column("is_repairing", Boolean, nullable=False, server_default=text("false"), doc="a repair has begun"),
         Column("stopped", Text, doc="identifies the transaction that stopped the recording, and its writes"),
         Column("repaired", BigInteger, nullable=False, server_default=text("0"), doc="a version after the last repair"),
+        Column("listed", BigInteger, nullable=False, server_default=text("0"), doc="a version from the last new field"),
         info={"doc": "The last known state of each recorded table, by which stale copies are found."},
     )
     Table(

@@ -4,7 +4,7 @@ An event, an entry of a snapshot and a row that no snapshot lists all take the s
 version, and is written unless the copy has something newer. Their order therefore does not matter.
 
 * `definition`: the arguments of `keep_copy`.
-* `layout`: the table's columns, which are read from the catalog in each transaction.
+* `layout`: the table's columns, and the SQL for their values. `catalog` reads and checks them.
 * `versions`, `rows`: the statements on ``entity_versions``, and those on the table. `statements` executes them.
 * `changes`: applies events.
 * `resync`: compares the copy with a snapshot and corrects it. `pages` fetches the snapshot from the relay.

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from consumer.copies.definition import KeptCopy
+from consumer.copies.layout import Layout
+from consumer.copies.planning import key_mismatch
 from consumer.copies.rows import Change, write_rows
-from consumer.copies.state import Copies
+from consumer.copies.state import Copies, Marks
 from consumer.copies.versions import CopyVersions
 from consumer.ledger import Connection, Ledger
 from outbox.envelope import Envelope
@@ -24,22 +26,34 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
     copies = Copies(ledger.consumer, ledger.schema)
     try:
         layout, marks = copies.read_for_writing(connection, copy)
+        _check_key(layout, marks.values())
     except SettingsError as error:  # the worker keeps running, and the events are retried
         raise HandlerMisuse(str(error)) from None
-    newest = [event for event in newest_by_key(copy, events) if not _precedes_floor(copy, event, marks.floors)]
+    newest = [event for event in newest_by_key(copy, events) if not _precedes_floor(copy, event, marks)]
     if not newest:
         return
-    changes = [as_change(copy, event) for event in newest]
-    superseded = CopyVersions(connection, copies, copy.topic, layout).advance(changes).superseded
-    groups: dict[tuple[str, tuple[str, ...] | None], list[Change]] = defaultdict(list)
-    for place, (event, change) in enumerate(zip(newest, changes, strict=True)):
-        if place not in superseded:
-            groups[event.outbox or "", tuple(event.payload) if change.payload else None].append(change)
-    for outbox, fields in sorted(groups, key=lambda group: group[1] is not None):  # deletions first
-        write_rows(connection, layout, groups[outbox, fields], fields or ())
-    for outbox, fields in groups:
-        if fields is not None:
-            copies.keep_complete(connection, copy.topic, outbox, marks, layout.identities(fields))
+    changes = [_as_change(copy, event) for event in newest]
+    superseded = CopyVersions(connection, copies, copy.topic, layout).advance(changes)
+    current = [event for place, event in enumerate(newest) if place not in superseded]
+    write_events(connection, copy, layout, current)
+    saved = {(event.outbox or "", tuple(event.payload)) for event in current if event.type == copy.saved_type}
+    for outbox, fields in sorted(saved):
+        copies.keep_complete(connection, copy.topic, outbox, marks[outbox], layout.identities(fields))
+
+
+def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> None:
+    """Write results of `newest_by_key`. Deletions come first, because they can free a unique value."""
+    deletions: list[Change] = []
+    saves: dict[tuple[str, ...], list[Change]] = defaultdict(list)  # by their fields
+    for event in events:
+        change = _as_change(copy, event)
+        if change.payload:
+            saves[tuple(event.payload)].append(change)
+        else:
+            deletions.append(change)
+    write_rows(connection, layout, deletions, ())
+    for fields, changes in saves.items():
+        write_rows(connection, layout, changes, fields)
 
 
 def newest_by_key(copy: KeptCopy, events: Iterable[Envelope]) -> Collection[Envelope]:
@@ -56,12 +70,18 @@ def newest_by_key(copy: KeptCopy, events: Iterable[Envelope]) -> Collection[Enve
     return newest.values()
 
 
-def as_change(copy: KeptCopy, event: Envelope) -> Change:
+def _as_change(copy: KeptCopy, event: Envelope) -> Change:
     """Convert a result of `newest_by_key`."""
     payload = event.data.decode() if event.type == copy.saved_type else ""
     return Change(event.key or "", event.version or 0, payload)
 
 
-def _precedes_floor(copy: KeptCopy, event: Envelope, floors: dict[str, int]) -> bool:
+def _check_key(layout: Layout, marks: Iterable[Marks]) -> None:
+    for each in marks:
+        if each.source and (mismatch := key_mismatch(layout, each.source)):
+            raise SettingsError(f"cannot keep the copy {layout.name}: {mismatch}")
+
+
+def _precedes_floor(copy: KeptCopy, event: Envelope, marks: Mapping[str, Marks]) -> bool:
     """Whether a snapshot has superseded the event. It could otherwise bring back a row that no event has deleted."""
-    return event.type == copy.saved_type and (event.version or 0) < floors.get(event.outbox or "", 0)
+    return event.type == copy.saved_type and (event.version or 0) < marks[event.outbox or ""].floor

@@ -1,7 +1,6 @@
 """The columns of a copy's table, and the SQL that converts keys and fields to their types.
 
-PostgreSQL parses every value, so none passes through Python's types. Nothing is cached, so a migration of the table
-takes effect with the next transaction.
+PostgreSQL parses every value, so none passes through Python's types.
 """
 
 # ruff: noqa: S608 - names and values are quoted
@@ -14,10 +13,7 @@ from typing import Final
 
 import msgspec
 
-from consumer.copies.definition import KeptCopy
-from consumer.copies.statements import identifier, json_literal, literal, query
-from consumer.ledger.statements import Connection
-from outbox.errors import SettingsError
+from consumer.copies.statements import identifier, json_literal
 
 #: A type's output function identifies its base type, through any domains. Each value of these has one text.
 _PLAIN: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout", "varcharout"})
@@ -25,29 +21,6 @@ _PLAIN: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout
 _STRUCTURED: Final = frozenset({"array_out", "record_out", "jsonb_out"})
 #: The input of money depends on the locale, and that of hstore is not JSON.
 _PARSED_AS: Final = {"cash_out": "numeric", "hstore_out": "json"}
-
-#: A subquery for the JSON of a `_Table`, or NULL. It takes no lock.
-_DESCRIBE: Final = """(
-    SELECT json_build_array(c.oid::bigint, c.relnamespace::regnamespace::text || '.' || quote_ident(c.relname), (
-        SELECT coalesce(json_agg(json_build_array(
-            attname, concat_ws(' ', attrelid, attnum, atttypid, atttypmod), format_type(atttypid, atttypmod),
-            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
-             WHERE t.oid = atttypid),
-            (SELECT proname FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_type t ON p.oid = typoutput
-             WHERE t.oid = (SELECT typelem FROM pg_catalog.pg_type WHERE oid = atttypid)),
-            array_position(conkey, attnum), attgenerated <> '', attnotnull AND NOT atthasdef AND attidentity = ''
-        ) ORDER BY attnum), '[]')
-        FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p'
-        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped))::text
-    FROM pg_catalog.pg_class c WHERE {relation} AND relkind IN ('r', 'p'))"""
-
-_ACCESS: Final = """
-    SELECT current_user::text, row_security_active({oid}), concat_ws(', ', VARIADIC ARRAY(
-        SELECT privilege FROM unnest('{{SELECT,INSERT,UPDATE,DELETE}}'::text[]) AS privilege
-        WHERE NOT has_table_privilege({oid}, privilege))), (
-        SELECT min(opcnamespace::regnamespace::text) FROM pg_catalog.pg_index, pg_catalog.pg_opclass o
-        WHERE indrelid = {oid} AND indisprimary AND o.oid = ANY (indclass) AND NOT pg_opclass_is_visible(o.oid))
-"""
 
 
 class Column(msgspec.Struct, array_like=True, frozen=True):
@@ -59,6 +32,7 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
         output: The name of its type's output function.
         element_output: The same for its elements, if it is an array.
         key_place: Its place in the primary key, if it has one.
+        is_generated: No statement may write to it.
         is_required: An INSERT must give it a value.
     """
 
@@ -111,12 +85,6 @@ class Column(msgspec.Struct, array_like=True, frozen=True):
         return f"{identifier(schema, '_consumer_key')}({value})"
 
 
-class _Table(msgspec.Struct, array_like=True, frozen=True):
-    oid: int
-    name: str
-    columns: list[Column]
-
-
 @dataclass(frozen=True, slots=True)
 class Layout:
     """A copy's table as it is now.
@@ -125,19 +93,24 @@ class Layout:
         name: Qualified, and quoted as in SQL.
         key: The columns of the primary key, in order.
         copied: The other columns that are copied, by field.
-        unfilled: The columns that are not copied, although a new row needs a value for them.
+        others: The columns that are neither in the key nor copied.
     """
 
     oid: int
     name: str
     key: Sequence[Column]
     copied: dict[str, Column]
-    unfilled: Sequence[str]
+    others: Sequence[Column]
+
+    @property
+    def key_identity(self) -> str:
+        """Changes if the table is replaced, or its keys may get another text."""
+        return ",".join(column.identity for column in self.key)
 
     def identities(self, fields: Collection[str]) -> set[str]:
         """Identify the columns that a write of these fields sets, together with their fields."""
-        key = {column.identity for column in self.key}
-        return key | {f"{column.identity} {field}" for field, column in self.copied.items() if field in fields}
+        written = {f"{column.identity} {field}" for field, column in self.copied.items() if field in fields}
+        return {self.key_identity, *written}
 
     def key_records(self, keys: Sequence[str]) -> str:
         """Return a function call for ROWS FROM that parses the keys of events into the columns k0, k1 and so on.
@@ -218,73 +191,3 @@ def _hstore_input(value: str) -> str:
 def _hstore_text(value: str) -> str:
     """Return SQL that quotes a text as in the input of hstore. It needs no standard_conforming_strings."""
     return f"""'"' || replace(replace({value}, chr(92), repeat(chr(92), 2)), '"', chr(92) || '"') || '"'"""
-
-
-def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
-    """Return a subquery whose result `parse_layout` takes.
-
-    Args:
-        qualified_name: `Layout.name`, for a connection that lacks the application's search path and privileges.
-    """
-    if qualified_name is None:
-        return _DESCRIBE.format(relation=f"c.oid = to_regclass({literal(copy.table)})")
-    parts = f"parse_ident({literal(qualified_name)})"
-    schema = f"(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = ({parts})[1]::name)"
-    return _DESCRIBE.format(relation=f"c.relname = ({parts})[2]::name AND c.relnamespace = {schema}")
-
-
-def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
-    """Return the layout for a result of `describing`.
-
-    Raises:
-        SettingsError: The table, its primary key or a listed column is missing.
-    """
-    if description is None:
-        raise SettingsError(
-            f"table {copy.table} does not exist or is not a table; create it with the source's primary key"
-        )
-    table = msgspec.json.decode(description, type=_Table)
-    key = sorted((column for column in table.columns if column.key_place), key=lambda column: column.key_place or 0)
-    if not key:
-        raise SettingsError(f"table {table.name} has no primary key; give it that of the source")
-    for column in key:
-        if column.is_generated:
-            raise SettingsError(
-                f"column {column.name!r} of table {table.name} is in the key, so it cannot be generated"
-            )
-    writable = {column.name: column for column in table.columns if not column.is_generated}
-    fields = {name: name for name in writable} if copy.fields is None else copy.fields
-    for name in fields:
-        if name not in writable:
-            raise SettingsError(f"table {table.name} has no column {name!r} to copy into; it has {', '.join(writable)}")
-    copied = {field: writable[name] for name, field in fields.items() if not writable[name].key_place}
-    unfilled = [name for name, each in writable.items() if each.is_required and not (each.key_place or name in fields)]
-    return Layout(table.oid, table.name, key, copied, unfilled)
-
-
-def read_layout(connection: Connection, copy: KeptCopy) -> Layout:
-    """Return the table's layout. See `parse_layout`."""
-    [(description,)] = query(connection, f"SELECT {describing(copy)}")
-    return parse_layout(copy, description)
-
-
-def check_table(connection: Connection, copy: KeptCopy) -> Layout:
-    """Like `read_layout`, but also raise SettingsError if no row could be stored or compared."""
-    layout = read_layout(connection, copy)
-    if layout.unfilled:
-        raise SettingsError(
-            f"column {layout.unfilled[0]!r} of table {layout.name} is not copied, so it needs a default in the "
-            "database or must allow NULL"
-        )
-    [(role, hides_rows, lacking, hidden_schema)] = query(connection, _ACCESS.format(oid=f"{layout.oid}::oid"))
-    if lacking:
-        raise SettingsError(
-            f"role {role} lacks privileges; run: GRANT {lacking} ON {layout.name} TO {identifier(role)}"
-        )
-    if hides_rows:
-        raise SettingsError(f"row-level security can hide rows of table {layout.name} from role {role}")
-    if hidden_schema:  # a citext key would be compared as text, and thus in another order than its index has
-        raise SettingsError(
-            f"the primary key of table {layout.name} has operators in schema {hidden_schema}; add it to the search path"
-        )
-    return layout

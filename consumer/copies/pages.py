@@ -27,8 +27,11 @@ class Page:
     @classmethod
     def of(cls, page: SnapshotPage) -> Page:
         parts = page.data.decode().split("\0")[:-1]
+        keys = parts[::3]
         versions = [int(version or 0) for version in parts[1::3]]
-        return cls(page.floor, page.position, page.total, list(map(Change, parts[::3], versions, parts[2::3])))
+        payloads = parts[2::3]
+        entries = list(map(Change, keys, versions, payloads))
+        return cls(page.floor, page.position, page.total, entries)
 
     @property
     def end(self) -> int:

@@ -2,37 +2,52 @@
 
 from __future__ import annotations
 
+import dataclasses
 import uuid
-from dataclasses import replace as replace_fields
 from typing import Final
 
 from msgspec.structs import replace
 
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
-from consumer.copies.state import Resync, Settings, State
+from consumer.copies.state import Fit, Resync, State
 from outbox.transport.copies import Cause
 from outbox.transport.redis.outboxes import Recording
 
 #: The first delay before a resync is repeated for rejected rows.
 FIRST_RETRY_SECONDS: Final = 10.0
+#: The target duration of a step. The worker's events wait until it ends.
+STEP_SECONDS: Final = 0.5
+#: A slow step does not reduce the next below this many rows, because its round trips may be the cause.
+FEWEST_ROWS: Final = 100
 
 
-def settings_of(copy: KeptCopy, layout: Layout, source: Recording | None) -> Settings:
+def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None) -> Fit:
     """Compare a copy with the description of its source."""
     if source is None:
-        return Settings(layout.name, copy.type, fields=list(layout.copied))
+        return Fit(layout.name, copy.type, fields=list(layout.copied))
     fields = [field for field in layout.copied if field in source.fields]
-    absent = [column.name for field, column in layout.copied.items() if field not in source.fields]
-    return Settings(layout.name, copy.type, source, fields, absent, _mismatch(copy, layout, source))
-
-
-def _mismatch(copy: KeptCopy, layout: Layout, source: Recording) -> str | None:
+    absent = [column for field, column in layout.copied.items() if field not in source.fields]
+    required = [column.name for column in absent if column.is_required]
+    mismatch = key_mismatch(layout, source)
     if source.type != copy.type:
-        return f"keep_copy has type {copy.type!r}, but topic {copy.topic} is recorded with type {source.type!r}"
+        mismatch = f"keep_copy has type {copy.type!r}, but topic {copy.topic} is recorded with type {source.type!r}"
+    elif required and not mismatch:
+        mismatch = (
+            f"it cannot store new rows, because its source publishes no field for {', '.join(required)}; such a column "
+            "needs a default in the database, or must allow NULL"
+        )
+    return Fit(layout.name, copy.type, source, fields, [column.name for column in absent], mismatch)
+
+
+def key_mismatch(layout: Layout, source: Recording) -> str | None:
+    """Return why the source's keys would identify the wrong rows of the copy, if the columns' names show that."""
     key = [column.name for column in layout.key]
-    is_misplaced = any(name in source.key and source.key.index(name) != place for place, name in enumerate(key))
-    if len(key) != len(source.key) or is_misplaced:
+    places = {name: place for place, name in enumerate(source.key)}
+    is_reordered = any(places.get(name, place) != place for place, name in enumerate(key))
+    own = [column for field, column in layout.copied.items() if field not in source.fields]
+    is_surrogate = any(column.name in places for column in (*own, *layout.others))
+    if len(key) != len(source.key) or is_reordered or is_surrogate:
         return f"its primary key is ({', '.join(key)}), but the source's is ({', '.join(source.key)})"
     return None
 
@@ -44,10 +59,11 @@ def due_resync(state: State, layout: Layout, source: Recording) -> Resync | None
     its own, or whose owner has let `consumer resync` delete them.
     """
     last = state.outcome
-    is_fill = last is None or not layout.identities(source.fields) <= state.complete
-    is_repair = last is not None and source.repaired > last.source.repaired
+    if last is None:
+        return _new(state, "fill", layout, source)
+    is_repair = source.repaired > last.source.repaired
     cause: Cause
-    if last is None or is_fill:
+    if source.listed != last.source.listed or not layout.identities(source.fields) <= state.complete:
         cause = "fill"
     elif is_repair:
         cause = "record-rows"
@@ -57,9 +73,33 @@ def due_resync(state: State, layout: Layout, source: Recording) -> Resync | None
         cause = "retry"
     else:
         return None
-    pure_table = last.pure_table if last else None
-    may_delete = is_repair and pure_table == layout.oid
-    return Resync(uuid.uuid4(), cause, source, is_fill=is_fill, may_delete=may_delete, pure_table=pure_table)
+    return replace(_new(state, cause, layout, source), may_delete=is_repair and last.pure_table == layout.oid)
+
+
+def commanded_resync(state: State, layout: Layout, source: Recording) -> Resync:
+    """Return the resync of `consumer resync`, which replaces any that is in progress."""
+    is_fill = state.outcome is None or bool(state.resync and state.resync.is_fill)
+    return replace(_new(state, "command", layout, source), is_fill=is_fill, may_delete=True)
+
+
+def _new(state: State, cause: Cause, layout: Layout, source: Recording) -> Resync:
+    pure_table = state.outcome.pure_table if state.outcome else None
+    return Resync(uuid.uuid4(), cause, source, layout.key_identity, is_fill=cause == "fill", pure_table=pure_table)
+
+
+def resumed(resync: Resync, layout: Layout, *, is_recent: bool) -> Resync:
+    """Return an abandoned resync for a worker. That deletes nothing for a command, which nobody may be watching."""
+    has_same_key = resync.key == layout.key_identity
+    may_delete = resync.may_delete and resync.cause != "command" and has_same_key
+    if not (is_recent and has_same_key):
+        resync = restarted(resync, floor=0, total=None)
+    return replace(resync, runner=uuid.uuid4(), key=layout.key_identity, may_delete=may_delete)
+
+
+def restarted(resync: Resync, floor: int, total: int | None) -> Resync:
+    """Return a resync at the beginning of another snapshot. The rows that it has not corrected will be found again."""
+    differences = dataclasses.replace(resync.differences, kept=0, rejected=0, rejected_key=None)
+    return replace(resync, floor=floor, position=0, total=total, swept=None, differences=differences, error=None)
 
 
 def is_retry_due(compared_seconds: float, failing_seconds: float) -> bool:
@@ -70,21 +110,7 @@ def is_retry_due(compared_seconds: float, failing_seconds: float) -> bool:
     return compared_seconds >= max(FIRST_RETRY_SECONDS, failing_seconds - compared_seconds)
 
 
-def commanded_resync(state: State, source: Recording) -> Resync:
-    """Return the resync of `consumer resync`, which replaces any that is in progress."""
-    is_fill = state.outcome is None or bool(state.resync and state.resync.is_fill)
-    pure_table = state.outcome.pure_table if state.outcome else None
-    return Resync(uuid.uuid4(), "command", source, is_fill=is_fill, may_delete=True, pure_table=pure_table)
-
-
-def resumed(resync: Resync, *, is_recent: bool) -> Resync:
-    """Return an abandoned resync for a new runner."""
-    if not is_recent:
-        resync = restarted(resync, floor=0, total=None)
-    return replace(resync, runner=uuid.uuid4())
-
-
-def restarted(resync: Resync, floor: int, total: int | None) -> Resync:
-    """Return a resync at the beginning of another snapshot. The rows that it has not corrected will be found again."""
-    differences = replace_fields(resync.differences, kept=0, rejected=0, rejected_key=None)
-    return replace(resync, floor=floor, position=0, total=total, swept=None, differences=differences, error=None)
+def next_rows(rows: int, seconds: float) -> int:
+    """Return the size of the step after one that has succeeded. It at most doubles, and aims at `STEP_SECONDS`."""
+    fitting = int(rows * STEP_SECONDS / max(seconds, 1e-6))
+    return min(2 * rows, max(fitting, FEWEST_ROWS))

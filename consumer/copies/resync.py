@@ -12,8 +12,9 @@ is therefore applied and counted once before the sweep begins, whichever process
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -23,10 +24,10 @@ from msgspec.structs import replace
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.pages import Page, PageRequests
-from consumer.copies.planning import restarted
+from consumer.copies.planning import next_rows, restarted
 from consumer.copies.rows import Change, write_rows
-from consumer.copies.state import CLAIM_SECONDS, Copies, Resync, State
-from consumer.copies.statements import query
+from consumer.copies.state import CLAIM_SECONDS, Copies, Marks, Resync, State
+from consumer.copies.statements import Transaction, query
 from consumer.copies.versions import CopyVersions
 from consumer.ledger import Connection
 from outbox import clock
@@ -36,10 +37,7 @@ from outbox.text.exceptions import SafeError, storable
 from outbox.transport.naming import qualified
 from outbox.transport.redis.snapshots import SnapshotChannel, SnapshotReply
 
-#: See `Processor.transaction`.
-Transaction = Callable[[], AbstractContextManager[Connection]]
-
-#: The most rows per transaction. Events of these keys, and the worker's other events, wait until it ends.
+#: The most rows per transaction. The first has a tenth as many, because the table's triggers may be slow.
 _MAX_ROWS: Final = 5000
 #: While it waits, the runner polls after this fraction of the time that it has waited, within these bounds.
 _POLL_FRACTION: Final = 0.1
@@ -47,10 +45,11 @@ _MIN_POLL_SECONDS: Final = 0.02
 _MAX_POLL_SECONDS: Final = CLAIM_SECONDS / 3
 #: A request without a reply for this long counts as stalled. A resting relay takes up to 20 s to notice a new table.
 SILENT_SECONDS: Final = 30.0
+_SILENCE: Final = "no relay answers"
 #: The SQLSTATE classes of errors that rows can cause: cardinality, data, integrity, size limits, and triggers' RAISE.
 _ROW_ERRORS: Final = ("21", "22", "23", "54", "P0")
-#: The timeouts keep a step from holding up events, even if its process is frozen. These statements are too short
-#: to gain from compilation.
+#: The timeouts keep a lock or a frozen process from holding up events. These statements are too short to gain from
+#: compilation.
 _PREPARE: Final = """
     SELECT set_config('lock_timeout', '500ms', true), set_config('idle_in_transaction_session_timeout', '30s', true),
         set_config('jit', 'off', true)
@@ -59,7 +58,7 @@ _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 class Superseded(Exception):
-    """The stored resync is not the runner's any more. The step was rolled back."""
+    """The stored resync is not the runner's any more, or the table's key has changed. The step was rolled back."""
 
 
 class Runner:
@@ -94,7 +93,7 @@ class Runner:
         self._requests = PageRequests(channel, copies.consumer, qualified(copy.topic, state.outbox))
         self._page: Page | None = None
         self._error: str | None = None  # of the last step
-        self._rows = _MAX_ROWS  # halved after a failure, to isolate the row that has caused it
+        self._rows = math.ceil(_MAX_ROWS / 10)
         self._progress_at = clock.monotonic()
         self._renewal = Timer(clock.monotonic() + _MAX_POLL_SECONDS)
 
@@ -130,7 +129,7 @@ class Runner:
     def _advance(self) -> bool:
         resync = self.resync
         if resync.position == resync.total:
-            self._attempt(self._sweep, self._reject_extra)
+            self._sweep()
         elif self._page and resync.position < self._page.end:
             self._attempt(self._apply, self._reject_entry)
         else:
@@ -160,7 +159,7 @@ class Runner:
         reply = self._requests.poll(resync.floor, resync.position)
         if reply is None:
             if self._requests.silent_seconds >= SILENT_SECONDS:
-                self._note_delay("no relay answers", is_stalled=True)
+                self._note_delay(_SILENCE, is_stalled=True)
             else:
                 self._note_delay(resync.delay, is_stalled=resync.is_stalled)
             return False
@@ -182,6 +181,8 @@ class Runner:
             self._note_delay("the source's versions are below those of its last snapshot", is_stalled=True)
         elif not self.resync.floor:
             self._commit(lambda _: replace(self.resync, floor=reply.floor, delay=reply.delay, is_stalled=False))
+        elif self.resync.is_stalled and self.resync.delay != _SILENCE:  # the scan that has failed may fail again
+            self._note_delay(self.resync.delay, is_stalled=True)
         else:
             self._note_delay(reply.delay, is_stalled=False)
 
@@ -192,8 +193,8 @@ class Runner:
 
     def _apply(self, connection: Connection) -> Resync:
         entries = self._next_entries()
-        layout, marks = self._copies.read_for_writing(connection, self.copy)
-        superseded, behind = self._versions(connection, layout).advance(entries, self.resync.floor)
+        layout, marks = self._read(connection)
+        superseded, behind = self._versions(connection, layout).list_entries(entries, self.resync.floor)
         late = []
         current = []
         for place, entry in enumerate(entries):
@@ -225,8 +226,8 @@ class Runner:
         later = _rejecting(later, entry.key, error)
 
         def mark_listed(connection: Connection) -> Resync:
-            layout, _ = self._copies.read_for_writing(connection, self.copy)
-            self._versions(connection, layout).advance([entry], later.floor)
+            layout, _ = self._read(connection)
+            self._versions(connection, layout).list_entries([entry], later.floor)
             return later
 
         try:
@@ -238,62 +239,68 @@ class Runner:
 
     # --- the sweep ---
 
-    def _sweep(self, connection: Connection) -> Resync:
+    def _sweep(self) -> None:
+        """Examine the next rows, and delete or count the unlisted ones."""
         resync = self.resync
-        layout, _ = self._copies.read_for_writing(connection, self.copy)
-        versions = self._versions(connection, layout)
-        keys, last = versions.unlisted_after(resync.swept, self._rows, resync.floor)
-        unlisted = [Change(key, resync.floor, "") for key in keys]
-        if unlisted or resync.swept is None:  # after the read, so that it includes every outbox that has written a row
-            outboxes = self._outboxes()
-            if outboxes != [self.outbox]:
-                return replace(resync, outboxes=outboxes, is_swept=True)
-        if last is None:
-            is_pure = not resync.differences.kept
-            return replace(resync, pure_table=layout.oid if is_pure else resync.pure_table, is_swept=True)
-        is_permitted = resync.cause == "command" or layout.oid == resync.pure_table  # it may have been replaced
-        if unlisted and resync.may_delete and is_permitted:
-            superseded = versions.advance(unlisted).superseded
-            extra = [change for place, change in enumerate(unlisted) if place not in superseded]
-            resync = _counting(resync, extra=write_rows(connection, layout, extra, ()).deleted)
+        with self._transaction() as connection:
+            query(connection, _PREPARE)
+            layout, _ = self._read(connection)
+            keys, last = self._versions(connection, layout).unlisted_after(resync.swept, self._rows, resync.floor)
+        # After that read, so that the answer includes every outbox that has written one of its rows.
+        if (keys or resync.swept is None) and (outboxes := self._outboxes()) != [self.outbox]:
+            self._commit(lambda _: _active(replace(resync, outboxes=outboxes, is_swept=True)))
+        elif last is None:
+            pure_table = resync.pure_table if resync.differences.kept else layout.oid
+            self._commit(lambda _: _active(replace(resync, pure_table=pure_table, is_swept=True)))
+        elif keys and resync.may_delete:
+            later = replace(resync, swept=last)
+            self._attempt(
+                lambda connection: _counting(later, extra=self._delete(connection, keys)),
+                lambda error: self._commit(lambda _: _rejecting(later, keys[0], error)),
+            )
         else:
-            resync = _counting(resync, kept=len(unlisted))
-        return replace(resync, swept=last)
+            self._commit(lambda _: _active(_counting(replace(resync, swept=last), kept=len(keys))))
+            self._rows = min(2 * self._rows, _MAX_ROWS)
 
-    def _reject_extra(self, error: Exception) -> None:
-        """Pass over a row that cannot be deleted."""
-
-        def skip(connection: Connection) -> Resync:
-            layout, _ = self._copies.read_for_writing(connection, self.copy)
-            keys, _ = self._versions(connection, layout).unlisted_after(self.resync.swept, 1, self.resync.floor)
-            for key in keys:
-                return replace(_rejecting(self.resync, key, error), swept=key)
-            return self.resync
-
-        self._commit(skip)
+    def _delete(self, connection: Connection, keys: Sequence[str]) -> int:
+        """Delete the rows that no event has changed since the floor, and return their number."""
+        layout, _ = self._read(connection)
+        unlisted = [Change(key, self.resync.floor, "") for key in keys]
+        superseded = self._versions(connection, layout).advance(unlisted)
+        extra = [change for place, change in enumerate(unlisted) if place not in superseded]
+        return write_rows(connection, layout, extra, ()).deleted
 
     # --- transactions ---
+
+    def _read(self, connection: Connection) -> tuple[Layout, Marks]:
+        layout, marks = self._copies.read_for_writing(connection, self.copy)
+        if layout.key_identity != self.resync.key:
+            raise Superseded
+        return layout, marks[self.outbox]
 
     def _versions(self, connection: Connection, layout: Layout) -> CopyVersions:
         return CopyVersions(connection, self._copies, self.copy.topic, layout)
 
     def _attempt(self, work: Callable[[Connection], Resync], reject: Callable[[Exception], None]) -> None:
-        """Commit the next rows. If one of them causes an error, take fewer next time, or else reject the only one."""
+        """Commit the next rows. If they fail or take too long, take fewer next time, or else reject the only one."""
 
         def prepared(connection: Connection) -> Resync:
             query(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # a deferred one would fail at COMMIT
             return _active(work(connection))
 
+        started = clock.monotonic()
         try:
             self._commit(prepared)
         except (psycopg.Error, ValueError) as error:
-            if not _is_caused_by_row(error):
-                raise
-            if self._rows == 1:
+            is_too_slow = isinstance(error, psycopg.errors.QueryCanceled)
+            if self._rows > 1 and (is_too_slow or _is_caused_by_row(error)):
+                self._rows //= 2
+            elif _is_caused_by_row(error):
                 reject(error)
-            self._rows = max(1, self._rows // 2)
+            else:
+                raise
         else:
-            self._rows = min(2 * self._rows, _MAX_ROWS)
+            self._rows = min(next_rows(self._rows, clock.monotonic() - started), _MAX_ROWS)
 
     def _commit(self, work: Callable[[Connection], Resync]) -> None:
         """Run `work`, and store the resync that it returns in the same transaction."""

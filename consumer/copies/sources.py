@@ -22,11 +22,15 @@ def active_outboxes(
     listing = or_raise(registry.listings([topic])[topic])
     known = [each for each in KnownOutboxes(copies.consumer, copies.schema).all(connection) if each.topic == topic]
     states = copies.survey(connection, []).states
-    names = {state.outbox for state in states if state.topic == topic and state.settings.source}
-    names |= {each.name for each in known} | listing.recordings.keys()
+    # The consumer's database.
+    names = {state.outbox for state in states if state.topic == topic and state.fit.source}
+    names |= {each.name for each in known}
+    # A retired outbox's description remains.
+    names |= listing.recordings.keys()
     names -= {each.name for each in known if each.retired}
+    # The registry has the last word, because an outbox can return. Only its streams show the unnamed one.
     if any(transport.info(stream).keep_seconds is not None for stream in first_streams([topic])):
-        names.add("")  # the unnamed outbox has no registration
+        names.add("")
     names |= listing.registrations.keys()
     names -= {name for name, each in listing.registrations.items() if each.registered_at is None}
     return sorted(names)

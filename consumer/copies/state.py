@@ -8,13 +8,15 @@ A transaction changes this table last, after the versions and the copy, so that 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
+from consumer.copies.catalog import describing, parse_layout
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Layout, describing, parse_layout
+from consumer.copies.layout import Layout
 from consumer.copies.statements import identifier, json_literal, literal, query
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
 from outbox.transport.copies import Cause, Comparison, CopySummary, Differences, Progress
@@ -27,8 +29,8 @@ CLAIM_SECONDS: Final = 15.0
 _IS_RECENT: Final = "begun_at > clock_timestamp() - interval '1 day'"
 
 
-class Settings(msgspec.Struct, frozen=True):
-    """What a worker or the command last found about a copy and its source. See `CopySummary`."""
+class Fit(msgspec.Struct, frozen=True):
+    """How a copy fits its source, as a worker or the command last found. See `CopySummary`."""
 
     table: str
     type: str
@@ -44,6 +46,7 @@ class Resync(msgspec.Struct, frozen=True):
     Attributes:
         runner: Identifies the one process that advances it.
         source: The description at its start.
+        key: The `Layout.key_identity` under which it marks rows as listed.
         is_fill: The copy lacks rows or a column until it finishes.
         pure_table: The OID of the table, if a resync has ever left it without other rows than the source's.
         floor: Of its snapshot, or the lowest that it accepts. 0 until a relay has replied.
@@ -57,6 +60,7 @@ class Resync(msgspec.Struct, frozen=True):
     runner: uuid.UUID
     cause: Cause
     source: Recording
+    key: str
     is_fill: bool = False
     may_delete: bool = False
     pure_table: int | None = None
@@ -85,7 +89,7 @@ class State(msgspec.Struct, frozen=True):
     consumer: str
     topic: str
     outbox: str
-    settings: Settings
+    fit: Fit
     complete: frozenset[str] = frozenset()
     floor: int = 0
     resync: Resync | None = None
@@ -97,7 +101,7 @@ class State(msgspec.Struct, frozen=True):
     failing_seconds: float = 0.0
 
     def summary(self) -> CopySummary:
-        settings = self.settings
+        fit = self.fit
         resync = self.resync
         outcome = self.outcome
         last = None
@@ -105,27 +109,30 @@ class State(msgspec.Struct, frozen=True):
             last = Comparison(outcome.cause, self.compared_at, outcome.differences, outcome.outboxes, outcome.is_fill)
         progress = None
         if resync:
-            progress = Progress(resync.cause, resync.position, resync.total, resync.delay, resync.is_stalled)
+            progress = Progress(
+                resync.cause, resync.position, resync.total, resync.delay, resync.is_stalled, resync.differences
+            )
         return CopySummary(
-            table=settings.table,
+            table=fit.table,
             topic=self.topic,
-            type=settings.type,
+            type=fit.type,
             outbox=self.outbox or None,
-            fields=settings.fields,
-            absent=settings.absent,
-            is_described=settings.source is not None,
-            mismatch=settings.mismatch,
+            fields=fit.fields,
+            absent=fit.absent,
+            is_described=fit.source is not None,
+            mismatch=fit.mismatch,
             is_filled=outcome is not None and not (resync and resync.is_fill),
             last=last,
             progress=progress,
         )
 
 
-class Marks(NamedTuple):
-    """The columns ``floor`` and ``complete`` of a copy, by outbox."""
+class Marks(msgspec.Struct, frozen=True, array_like=True):
+    """What a write needs from a `State`."""
 
-    floors: dict[str, int]
-    complete: dict[str, frozenset[str]]
+    source: Recording | None = None
+    floor: int = 0
+    complete: frozenset[str] = frozenset()
 
 
 def list_copies(connection: Connection, schema: str) -> list[State]:
@@ -138,7 +145,7 @@ def _states(schema: str, condition: str) -> str:
     """Return a subquery for the JSON of a list of `State`."""
     return f"""(
         SELECT coalesce(json_agg(state ORDER BY consumer, topic, outbox), '[]')::text FROM (
-            SELECT consumer, topic, outbox, settings, complete, floor, resync, outcome,
+            SELECT consumer, topic, outbox, fit, complete, floor, resync, outcome,
                 (claimed_until > clock_timestamp()) IS TRUE AS is_claimed, ({_IS_RECENT}) IS TRUE AS is_recent,
                 coalesce(date_part('epoch', compared_at), 0) AS compared_at,
                 coalesce(date_part('epoch', clock_timestamp() - compared_at), 0) AS compared_seconds,
@@ -174,13 +181,13 @@ class Copies(ConsumerQueries):
         [(found, *descriptions)] = execute(connection, f"SELECT {', '.join([states, *subqueries])}")
         return Survey(msgspec.json.decode(found, type=list[State]), descriptions)
 
-    def store_settings(self, connection: Connection, topic: str, outbox: str, settings: Settings) -> None:
+    def store_fit(self, connection: Connection, topic: str, outbox: str, fit: Fit) -> None:
         statement = """
-            INSERT INTO {consumer_copies} (consumer, topic, outbox, settings)
-            VALUES (%(consumer)s, %(topic)s, %(outbox)s, %(settings)s)
-            ON CONFLICT (consumer, topic, outbox) DO UPDATE SET settings = excluded.settings
+            INSERT INTO {consumer_copies} (consumer, topic, outbox, fit)
+            VALUES (%(consumer)s, %(topic)s, %(outbox)s, %(fit)s)
+            ON CONFLICT (consumer, topic, outbox) DO UPDATE SET fit = excluded.fit
         """
-        self._transact(connection, statement, topic=topic, outbox=outbox, settings=_encode(settings))
+        self._transact(connection, statement, topic=topic, outbox=outbox, fit=_encode(fit))
 
     def delete(self, connection: Connection, topic: str, outbox: str) -> None:
         statement = """
@@ -227,31 +234,30 @@ class Copies(ConsumerQueries):
         )
         return bool(claimed)
 
-    def release(self, connection: Connection, topic: str, outbox: str, runner: uuid.UUID, *, may_delete: bool) -> None:
-        """Let another process take a resync over at once. Without `may_delete`, it deletes no extra row."""
+    def release(self, connection: Connection, topic: str, outbox: str, runner: uuid.UUID) -> None:
+        """Let another process take a resync over at once."""
         statement = """
-            UPDATE {consumer_copies} SET claimed_until = NULL, resync = resync || %(changes)s::jsonb
+            UPDATE {consumer_copies} SET claimed_until = NULL
             WHERE (consumer, topic, outbox) = (%(consumer)s, %(topic)s, %(outbox)s) AND resync ->> 'runner' = %(runner)s
         """
-        changes = _encode({"may_delete": may_delete})
-        self._transact(connection, statement, topic=topic, outbox=outbox, runner=str(runner), changes=changes)
+        self._transact(connection, statement, topic=topic, outbox=outbox, runner=str(runner))
 
     # --- in a transaction on the connection that writes to the copy ---
 
-    def read_for_writing(self, connection: Connection, copy: KeptCopy) -> tuple[Layout, Marks]:
-        """Read the layout and the marks in one statement. See `parse_layout`."""
+    def read_for_writing(self, connection: Connection, copy: KeptCopy) -> tuple[Layout, Mapping[str, Marks]]:
+        """Read the layout, and the marks by outbox, in one statement. See `parse_layout`."""
         statement = f"""
-            SELECT {describing(copy)}, coalesce(json_object_agg(outbox, floor), '{{}}')::text,
-                coalesce(json_object_agg(outbox, complete), '{{}}')::text
+            SELECT {describing(copy)},
+                json_object_agg(outbox, json_build_array(fit -> 'source', floor, complete))::text
             FROM {self._table} WHERE {self._where(copy.topic)}
         """
-        [(description, floors, complete)] = query(connection, statement)
-        marks = Marks(msgspec.json.decode(floors), msgspec.json.decode(complete, type=dict[str, frozenset[str]]))
-        return parse_layout(copy, description), marks
+        [(description, marks)] = query(connection, statement)
+        by_outbox = msgspec.json.decode(marks or "{}", type=dict[str, Marks])
+        return parse_layout(copy, description), defaultdict(Marks, by_outbox)
 
     def keep_complete(self, connection: Connection, topic: str, outbox: str, marks: Marks, written: set[str]) -> None:
         """Note that only the `written` columns are still complete. A worker fills the others once it can."""
-        if not written.issuperset(marks.complete.get(outbox, ())):
+        if not written.issuperset(marks.complete):
             kept = f"ARRAY(SELECT unnest(complete) INTERSECT SELECT json_array_elements_text({json_literal(written)}))"
             query(connection, f"UPDATE {self._table} SET complete = {kept} WHERE {self._where(topic, outbox)}")
 

@@ -6,6 +6,8 @@ size, which a fill changes faster than ANALYZE notices.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import msgspec
@@ -14,6 +16,9 @@ from psycopg import sql
 from psycopg.rows import tuple_row
 
 from consumer.ledger.statements import ApplicationConnection, Connection
+
+#: See `Processor.transaction`.
+Transaction = Callable[[], AbstractContextManager[Connection]]
 
 
 def query(connection: Connection | ApplicationConnection, statement: str) -> list[tuple[Any, ...]]:

@@ -22,12 +22,12 @@ from consumer.ledger.statements import Connection, ConsumerQueries
 from consumer.ledger.versions import SHARED
 
 
-class Exceptions(NamedTuple):
-    """The places of the changes that `CopyVersions.advance` singles out, counted from 0.
+class Standing(NamedTuple):
+    """The places of some entries, counted from 0.
 
     Attributes:
         superseded: The copy has a newer version.
-        behind: The copy had not reached the change's own version.
+        behind: The copy had not reached the entry's own version.
     """
 
     superseded: set[int]
@@ -44,53 +44,37 @@ class CopyVersions:
         self._table = identifier(ledger.schema, "entity_versions")
         self._scope = f"{literal(ledger.consumer)}, {literal(topic)}, {literal(SHARED)}"
 
-    def advance(self, changes: Sequence[Change], floor: int | None = None) -> Exceptions:
-        """Raise the versions to those of the changes, whose keys are distinct. Locks them, and uses the primary key.
+    def advance(self, changes: Sequence[Change]) -> set[int]:
+        """Lock and raise the versions of distinct keys. Return the places of the changes that are superseded."""
+        statement = f"""
+            WITH given AS MATERIALIZED ({self._parsed(changes)}), advanced AS ({self._upsert("version", "true")})
+            SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)
+        """
+        [(superseded,)] = query(self._connection, statement)
+        return _places(superseded)
 
-        Args:
-            floor: For entries of a snapshot, its floor. The rows that it lists get at least that version, which marks
-                them as listed. A change's version is then 0 if the outbox has no event for it.
+    def list_entries(self, entries: Sequence[Change], floor: int) -> Standing:
+        """Like `advance`, for a snapshot. A row that it lists gets at least its floor, which marks the row as listed.
 
         Raises:
-            psycopg.errors.UniqueViolation: A concurrent event has given one of several entries its first version. They
+            psycopg.errors.UniqueViolation: A concurrent event has given one of several keys its first version. They
                 are inserted without ON CONFLICT, which would add a quarter to the cost of a fill. Try fewer entries.
         """
-        layout = self._layout
-        keys = layout.key_names()
-        versions = _array([change.version for change in changes])
-        target = "version"
-        is_behind = "false"
-        is_new = "false"
-        if floor is not None:
-            deletions = _array([place for place, change in enumerate(changes) if not change.payload])
-            target = f"CASE WHEN place - 1 = ANY ({deletions}) THEN version ELSE greatest(version, {floor}) END"
-            is_behind = f"version > 0 AND version > {self._stored('given.key')}"
-        if floor is not None and len(changes) > 1:
-            is_new = f"key NOT IN ({self._with_versions('ARRAY(SELECT key FROM parsed)')})"
-        insert = (
-            f"INSERT INTO {self._table} AS v (consumer, topic, type, key, version) SELECT {self._scope}, key, target"
-        )
+        deletions = _array([place for place, entry in enumerate(entries) if not entry.payload])
+        has_version = self._with_versions("ARRAY(SELECT key FROM parsed)")
         statement = f"""
-            WITH parsed AS MATERIALIZED (
-                SELECT {layout.key_text(keys, self._schema)} AS key, version, {target} AS target, place - 1 AS place
-                FROM ROWS FROM ({layout.key_records([change.key for change in changes])}, unnest({versions}))
-                    WITH ORDINALITY AS changes ({", ".join(keys)}, version, place)
-            ), given AS MATERIALIZED (
-                SELECT *, {is_new} AS is_new FROM parsed ORDER BY key COLLATE "C"
-            ), inserted AS (
-                {insert} FROM given WHERE is_new
-            ), advanced AS (
-                {insert} FROM given WHERE NOT is_new
-                ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, updated_at = now()
-                WHERE coalesce(v.version, 0) <= excluded.version
-                RETURNING key
-            )
+            WITH parsed AS MATERIALIZED ({self._parsed(entries)}), given AS MATERIALIZED (
+                SELECT *, {len(entries)} > 1 AND key NOT IN ({has_version}) AS is_new,
+                    CASE WHEN place = ANY ({deletions}) THEN version ELSE greatest(version, {floor}) END AS target
+                FROM parsed
+            ), inserted AS ({self._insert("target", "is_new")}
+            ), advanced AS ({self._upsert("target", "NOT is_new")})
             SELECT string_agg(place::text, ' ') FILTER (WHERE NOT is_new AND key NOT IN (TABLE advanced)),
-                string_agg(place::text, ' ') FILTER (WHERE {is_behind})
+                string_agg(place::text, ' ') FILTER (WHERE version > 0 AND version > {self._stored("given.key")})
             FROM given
         """
         [(superseded, behind)] = query(self._connection, statement)
-        return Exceptions(_places(superseded), _places(behind))
+        return Standing(_places(superseded), _places(behind))
 
     def unlisted_after(self, key: str | None, limit: int, floor: int) -> tuple[list[str], str | None]:
         """Examine the copy's next rows, in the order of its primary key.
@@ -114,6 +98,29 @@ class CopyVersions:
         """
         [(unlisted, last)] = query(self._connection, statement)
         return msgspec.json.decode(unlisted), last
+
+    def _parsed(self, changes: Sequence[Change]) -> str:
+        """Return a query for the key, version and place of each change."""
+        layout = self._layout
+        names = layout.key_names()
+        keys = layout.key_records([change.key for change in changes])
+        versions = _array([change.version for change in changes])
+        return f"""
+            SELECT {layout.key_text(names, self._schema)} AS key, version, place - 1 AS place
+            FROM ROWS FROM ({keys}, unnest({versions}))
+                WITH ORDINALITY AS changes ({", ".join(names)}, version, place)"""
+
+    def _insert(self, version: str, condition: str) -> str:
+        return f"""
+            INSERT INTO {self._table} AS v (consumer, topic, type, key, version)
+            SELECT {self._scope}, key, {version} FROM given WHERE {condition} ORDER BY key COLLATE "C"
+        """
+
+    def _upsert(self, version: str, condition: str) -> str:
+        """Return a statement that returns the keys that have no newer version."""
+        return f"""{self._insert(version, condition)}
+            ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, updated_at = now()
+            WHERE coalesce(v.version, 0) <= excluded.version RETURNING key"""
 
     def _with_versions(self, keys: str) -> str:
         """Return a query for the keys in an array that have a row. It is one index scan."""

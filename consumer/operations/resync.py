@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 
+from consumer.copies.catalog import check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import parse_layout
-from consumer.copies.planning import commanded_resync, settings_of
+from consumer.copies.planning import commanded_resync, fit_of
 from consumer.copies.resync import SILENT_SECONDS, Runner, Superseded
 from consumer.copies.sources import active_outboxes
 from consumer.copies.state import Copies, Resync, State
@@ -17,7 +17,6 @@ from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.processor import Processor
 from consumer.settings import ConsumerSettings
 from consumer.worker.connections import create_engine, create_transport
-from consumer.worker.copies import check_copies
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, OutboxError, SettingsError
 from outbox.postgres.schema import check_revision
@@ -71,7 +70,7 @@ class Resyncer:
         """
         deadline = clock.monotonic() + SILENT_SECONDS
         while True:
-            sources = {state.outbox: state.settings.source for state in self._states(copy)}
+            sources = {state.outbox: state.fit.source for state in self._states(copy)}
             sources |= or_raise(self._transport.streams.outboxes.listings([copy.topic])[copy.topic]).recordings
             active = self._active_outboxes(copy)
             if found := {outbox: source for outbox, source in sources.items() if source and outbox in active}:
@@ -100,17 +99,19 @@ class Resyncer:
                     raise Unfinished("it was interrupted")
         finally:
             with suppress(DatabaseUnavailable):
-                self._query(self._copies.release, copy.topic, outbox, runner.resync.runner, may_delete=False)
+                self._query(self._copies.release, copy.topic, outbox, runner.resync.runner)
 
     def _claim(self, copy: KeptCopy, outbox: str, source: Recording) -> Runner:
         [description] = self._query(self._copies.survey, [(copy, self.tables[copy])]).descriptions
-        settings = settings_of(copy, parse_layout(copy, description), source)
-        if settings.mismatch:
-            raise SettingsError(f"cannot keep the copy {settings.table}: {settings.mismatch}")
-        self._query(self._copies.store_settings, copy.topic, outbox, settings)
+        layout = parse_layout(copy, description)
+        fit = fit_of(copy, layout, source)
+        if fit.mismatch:
+            raise SettingsError(f"cannot keep the copy {fit.table}: {fit.mismatch}")
+        self._query(self._copies.store_fit, copy.topic, outbox, fit)
         states = [state for state in self._states(copy) if state.outbox == outbox]
-        state = states[0] if states else State(self._copies.consumer, copy.topic, outbox, settings)
-        resync = commanded_resync(state, source)
+        state = states[0] if states else State(self._copies.consumer, copy.topic, outbox, fit)
+        resync = commanded_resync(state, layout, source)
+        # It marks no column as complete. Before a worker's first start, nothing retains the events after its snapshot.
         self._query(self._copies.claim, state, resync, force=True)
         return Runner(
             copy,
@@ -126,7 +127,7 @@ class Resyncer:
         try:
             delay = runner.step()
         except Superseded:
-            raise Unfinished("another resync has replaced it") from None
+            raise Unfinished("another resync has replaced it, or the table's primary key has changed") from None
         if runner.resync.is_stalled:
             raise Unfinished(runner.delay)
         return delay

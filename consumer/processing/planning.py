@@ -65,7 +65,8 @@ def plan(items: Sequence[Item]) -> list[Unit]:
             continue
         # Versions are compared per type, so an ordered catch-all handler gets one type at a time. A kept copy gets
         # both of its types together.
-        batch_id = id(item.handler and (item.handler.copy or item.handler)), event.type if item.entity else ""
+        assert item.handler is not None
+        batch_id = id(item.handler.copy or item.handler), event.type if item.entity else ""
         if event.key is not None and batch_of_key.get(event.key, batch_id) != batch_id:
             batch = batches.pop(batch_of_key[event.key])
             for member in batch:

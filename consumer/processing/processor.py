@@ -271,7 +271,7 @@ class Processor:
         transactions = self._transactions
         with closing(transactions):
             try:
-                transactions.begin_own()
+                transactions.begin_without_unit()
                 yield transactions.raw
                 transactions.commit((), durable=True, following=None)
             except psycopg.Error as error:

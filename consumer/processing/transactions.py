@@ -108,7 +108,7 @@ class Transactions(ABC):
             DatabaseUnavailable: No connection can be had, or `abort` was called.
         """
 
-    def begin_own(self) -> None:
+    def begin_without_unit(self) -> None:
         """Begin a transaction that has no unit, for statements on `raw` that write to the application's tables.
 
         Raises:

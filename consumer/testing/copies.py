@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast
 
-from consumer.copies.changes import as_change, newest_by_key
+from consumer.copies.catalog import check_table
+from consumer.copies.changes import newest_by_key, write_events
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Layout, check_table
-from consumer.copies.rows import Change, write_rows
+from consumer.copies.layout import Layout
 from consumer.ledger import Connection
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing.transactions import CopyInvocation
@@ -40,18 +39,11 @@ def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query, *, i
 def _apply(
     copy: KeptCopy, versions: MemoryVersions, connection: Connection, layout: Layout, events: Sequence[Envelope]
 ) -> None:
-    deletions: list[Change] = []
-    saves: dict[tuple[str, ...], list[Change]] = defaultdict(list)  # by their fields
+    current = []
     for event in newest_by_key(copy, events):
-        change = as_change(copy, event)
-        row = copy.topic, change.key
-        if change.version < versions.of_rows.get(row, 0):
-            continue
-        versions.of_rows[row] = change.version
-        if change.payload:
-            saves[tuple(event.payload)].append(change)
-        else:
-            deletions.append(change)
-    write_rows(connection, layout, deletions, ())
-    for fields, changes in saves.items():
-        write_rows(connection, layout, changes, fields)
+        row = copy.topic, event.key or ""
+        version = event.version or 0
+        if version >= versions.of_rows.get(row, 0):
+            versions.of_rows[row] = version
+            current.append(event)
+    write_events(connection, copy, layout, current)

@@ -12,16 +12,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-import psycopg
 from msgspec.structs import replace
 
+from consumer.copies.catalog import check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Layout, check_table, parse_layout
-from consumer.copies.planning import due_resync, resumed, settings_of
-from consumer.copies.resync import Runner, Superseded, Transaction
+from consumer.copies.layout import Layout
+from consumer.copies.planning import due_resync, fit_of, resumed
+from consumer.copies.resync import Runner, Superseded
 from consumer.copies.sources import active_outboxes
-from consumer.copies.state import Copies, Resync, Settings, State
-from consumer.processing.failures.errors import brief
+from consumer.copies.state import Copies, Fit, Resync, State
+from consumer.copies.statements import Transaction
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
 from outbox import clock
@@ -87,8 +87,7 @@ class CopyKeeper:
         """Let other workers take the resyncs over at once."""
         with suppress(DatabaseUnavailable):
             for (topic, outbox), runner in self._runners.items():
-                resync = runner.resync
-                self._query(self._copies.release, topic, outbox, resync.runner, may_delete=resync.may_delete)
+                self._query(self._copies.release, topic, outbox, runner.resync.runner)
 
     # --- surveys ---
 
@@ -113,24 +112,25 @@ class CopyKeeper:
             layout = None
             try:
                 layout = parse_layout(copy, description)
-                settings = settings_of(copy, layout, source)
+                fit = fit_of(copy, layout, source)
             except SettingsError as error:
-                settings = Settings(name, copy.type, source, mismatch=str(error))
-            state = stored.get(outbox)
-            if state is None or state.settings != settings:
-                self._query(self._copies.store_settings, copy.topic, outbox, settings)
-                self._log_settings(settings)
-                state = replace(state or State(self._consumer.name, copy.topic, outbox, settings), settings=settings)
-            if layout and source and not settings.mismatch and (copy.topic, outbox) not in self._runners:
+                fit = Fit(name, copy.type, source, mismatch=str(error))
+            state = stored.get(outbox) or State(self._consumer.name, copy.topic, outbox, fit)
+            if outbox not in stored or state.fit != fit:
+                self._query(self._copies.store_fit, copy.topic, outbox, fit)
+                self._log_fit(fit)
+                state = replace(state, fit=fit)
+            if layout and source and not fit.mismatch and (copy.topic, outbox) not in self._runners:
                 state = self._claim_if_due(copy, layout, source, state)
             yield state
 
     def _sources(self, topic: str, stored: dict[str, State]) -> dict[str, Recording | None]:
         """Return each outbox's description. Redis may have lost it. Without any, the copy still gets a state."""
-        sources = {outbox: state.settings.source for outbox, state in stored.items() if state.settings.source}
+        sources = {outbox: state.fit.source for outbox, state in stored.items() if state.fit.source}
         sources |= self._outboxes.recordings.get(topic, {})
         retired = self._outboxes.retired(topic)
-        return {outbox: source for outbox, source in sources.items() if outbox not in retired} or {"": None}
+        active: dict[str, Recording | None] = {name: each for name, each in sources.items() if name not in retired}
+        return active or {"": None}
 
     def _claim_if_due(self, copy: KeptCopy, layout: Layout, source: Recording, state: State) -> State:
         channel = self._context.capabilities.snapshots
@@ -138,7 +138,7 @@ class CopyKeeper:
             return state
         resync: Resync | None
         if state.resync:
-            resync = resumed(state.resync, is_recent=state.is_recent)
+            resync = resumed(state.resync, layout, is_recent=state.is_recent)
             complete = None
         else:
             resync = due_resync(state, layout, source)
@@ -189,39 +189,17 @@ class CopyKeeper:
         del self._step_at[key]
         self._survey_timer.trigger()
 
-    def _log_settings(self, settings: Settings) -> None:
-        if settings.mismatch:
-            _log.error("cannot keep the copy %s: %s", settings.table, settings.mismatch, extra={"action": "copy_unfit"})
-        elif settings.absent:
+    def _log_fit(self, fit: Fit) -> None:
+        if fit.mismatch:
+            _log.error("cannot keep the copy %s: %s", fit.table, fit.mismatch, extra={"action": "copy_unfit"})
+        elif fit.absent:
             _log.warning(
                 "the source of the copy %s publishes no field for these columns, which keep their values: %s. Ask the "
                 "producer to list them, or leave them out with keep_copy(columns=[…])",
-                settings.table,
-                ", ".join(settings.absent),
+                fit.table,
+                ", ".join(fit.absent),
                 extra={"action": "copy_fields_absent"},
             )
-
-
-def check_copies(consumer: str, copies: list[KeptCopy], transaction: Transaction) -> list[tuple[KeptCopy, str]]:
-    """Return the copies with their qualified names.
-
-    Raises:
-        SettingsError: See `check_table`. Also if a name is invalid, or two copies have the same table.
-        DatabaseUnavailable: PostgreSQL failed.
-    """
-    tables: dict[str, KeptCopy] = {}
-    for copy in copies:
-        try:
-            with transaction() as connection:
-                name = check_table(connection, copy).name
-        except SettingsError as error:
-            raise SettingsError(f"consumer {consumer}: keep_copy: {error}") from None
-        except psycopg.Error as error:
-            raise SettingsError(f"consumer {consumer}: keep_copy: table {copy.table}: {brief(error)}") from None
-        if name in tables:
-            raise SettingsError(f"consumer {consumer}: keep_copy: table {name} is a copy of two topics")
-        tables[name] = copy
-    return [(copy, name) for name, copy in tables.items()]
 
 
 def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
@@ -233,7 +211,7 @@ def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
         text = "the copy %s has %d rows that its source lacks. To delete them, run `consumer resync`"
         _log.warning(text, copy.table, found.kept, extra={"action": "copy_rows_kept", "topic": copy.topic})
     if found.rejected:
-        text = "the copy %s could not store or delete %d rows, and will try again. The first has the key %r: %s"
+        text = "the copy %s could not store or delete %d rows. The first has the key %r: %s"
         extra = {"action": "copy_rows_rejected", "topic": copy.topic}
         _log.error(text, copy.table, found.rejected, found.rejected_key, resync.error, extra=extra)
     if resync.outboxes:

@@ -15,7 +15,7 @@ def upgrade(schema: str) -> None:
         consumer      text    NOT NULL,
         topic         text    NOT NULL,
         outbox        text    NOT NULL,
-        settings      jsonb   NOT NULL,
+        fit           jsonb   NOT NULL,
         complete      text[]  NOT NULL DEFAULT '{{}}',
         floor         bigint  NOT NULL DEFAULT 0,
         resync        jsonb,

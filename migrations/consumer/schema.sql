@@ -293,7 +293,7 @@ CREATE TABLE consumer_copies (
     consumer      text    NOT NULL,
     topic         text    NOT NULL,
     outbox        text    NOT NULL,  -- empty for the unnamed outbox, and while no outbox is known
-    settings      jsonb   NOT NULL,  -- the table, its fields and the relay's description of the source
+    fit           jsonb   NOT NULL,  -- the table, its fields and the relay's description of the source
     complete      text[]  NOT NULL DEFAULT '{}',  -- the columns that need no filling
     floor         bigint  NOT NULL DEFAULT 0,     -- a snapshot has superseded the events with lower versions
     resync        jsonb,             -- the resync in progress

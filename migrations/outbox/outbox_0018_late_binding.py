@@ -22,7 +22,8 @@ TABLES = """
         is_filled    boolean NOT NULL DEFAULT true,
         is_repairing boolean NOT NULL DEFAULT false,
         stopped      text,
-        repaired     bigint  NOT NULL DEFAULT 0
+        repaired     bigint  NOT NULL DEFAULT 0,
+        listed       bigint  NOT NULL DEFAULT 0
     );
     CREATE TABLE IF NOT EXISTS {s}.outbox_snapshots (
         topic    text        NOT NULL,
@@ -1267,6 +1268,7 @@ BEGIN
     PERFORM {s}._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
     UPDATE {s}.outbox_recordings
     SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
+        listed = CASE WHEN has_new_field THEN {s}._outbox_next_version() ELSE coalesce(earlier.listed, 0) END,
         is_filled = NOT has_rows
             OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
     WHERE topic = p_topic;

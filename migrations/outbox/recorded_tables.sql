@@ -1024,6 +1024,7 @@ CREATE TABLE outbox_recordings (
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
     stopped      text,                            -- _outbox_activity at the stop, unless there was a fault
     repaired     bigint  NOT NULL DEFAULT 0,      -- a version from the end of the last `outbox record-rows`
+    listed       bigint  NOT NULL DEFAULT 0,      -- a version from the last call that added a field
     CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
 );
 
@@ -1271,6 +1272,7 @@ BEGIN
     PERFORM "public"._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
     UPDATE "public".outbox_recordings
     SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
+        listed = CASE WHEN has_new_field THEN "public"._outbox_next_version() ELSE coalesce(earlier.listed, 0) END,
         is_filled = NOT has_rows
             OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
     WHERE topic = p_topic;

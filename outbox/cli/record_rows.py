@@ -41,7 +41,7 @@ def record_rows(
 ) -> None:
     """Record each existing row of a table with a new version, to fill or repair the copies of it.
 
-    Every kept copy then resyncs, which also removes the rows that the table has lost.
+    Every kept copy then resyncs; see docs/reference/kept-copies.md for the rows that this deletes.
 
     The application can keep writing. Prints the number of rows and prompts for confirmation. Waits while the relay is
     behind or has paused the topic. If interrupted, prints the command to resume.

@@ -177,7 +177,7 @@ class Relay:
     def close(self) -> None:
         """Close the connections."""
         self._seal_thread.shutdown(wait=True)
-        self._snapshots.close()
+        self._snapshots.scanner.close()
         self._sleeper.close()
         self._context.disconnect()
         self._context.transport.close()

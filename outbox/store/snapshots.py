@@ -28,13 +28,13 @@ _PAGE_BYTES: Final = 1 << 19
 _KEPT_SNAPSHOTS: Final = 3
 
 _DESCRIBE: Final = """
-    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired
+    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed
     FROM (SELECT) one_row LEFT JOIN (
-        SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, listed.*
+        SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, named.*
         FROM {schema}._outbox_definitions(), LATERAL (
             SELECT array_agg(name ORDER BY place) FILTER (WHERE field IS NULL AND name IS NOT NULL) AS key,
                    array_agg(field ORDER BY place) FILTER (WHERE field IS NOT NULL AND name IS NOT NULL) AS fields
-            FROM {schema}._outbox_columns(relation, definition)) listed
+            FROM {schema}._outbox_columns(relation, definition)) named
         WHERE relation IS NOT NULL
     ) recordings ON true
     LEFT JOIN {schema}.outbox_recordings USING (topic)
@@ -102,11 +102,15 @@ class Snapshots:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
         rows = self._execute(connection, _DESCRIBE).fetchall()
         recordings = {
-            topic: Recording(event_type, key or [], fields or [], epoch, repaired or 0)
-            for _, topic, event_type, key, fields, repaired in rows
+            topic: Recording(event_type, key or [], fields or [], epoch, repaired or 0, listed or 0)
+            for _, topic, event_type, key, fields, repaired, listed in rows
             if topic is not None
         }
         return recordings, rows[0][0]
+
+    def has_recordings(self, connection: Connection) -> bool:
+        """Return whether any table is recorded. Unlike `describe`, it needs no privilege."""
+        return any(table.is_recorded for table in recorded_tables(connection, self._schema))
 
     def source(self, connection: Connection, topic: str) -> RecordedTable:
         """Return a topic's table.
@@ -145,6 +149,7 @@ class Snapshots:
             if not is_alone:
                 return None
             self._execute(connection, "SET LOCAL jit = off")
+            self._execute(connection, "SET LOCAL statement_timeout = 0")  # a scan that is cut short would be repeated
             self._execute(connection, "SET LOCAL lock_timeout = '1s'")  # other tables' snapshots wait meanwhile
             # This locks the table. One that is rewritten after a statement has begun appears empty to that statement.
             self._execute(connection, "SELECT FROM {reader}(0)", **names)

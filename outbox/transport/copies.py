@@ -75,6 +75,7 @@ class Progress:
         done, total: Entries of the snapshot. `total` is None until its first page has arrived.
         delay: What it waits for, if anything.
         is_stalled: No relay answers, the relay refuses, or a statement keeps failing. `delay` says which.
+        differences: So far.
     """
 
     cause: Cause
@@ -82,6 +83,7 @@ class Progress:
     total: int | None = None
     delay: str | None = None
     is_stalled: bool = False
+    differences: Differences = Differences()
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +96,8 @@ class CopySummary:
         absent: Its columns whose fields the source does not publish. They keep their values.
         is_described: Whether a relay has described the source. Until then, it cannot be filled.
         mismatch: Why its definition or its table does not fit the source, or None.
-        is_filled: Whether a resync has finished since it was created or gained a column.
-        error: Why the first rejected row of `last` could not be stored. It may quote the row, so reports omit it.
+        is_filled: Whether a resync has finished since a column last needed filling.
+        error: Why the first rejected row could not be stored. It may quote the row, so reports omit it.
     """
 
     table: str

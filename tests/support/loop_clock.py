@@ -25,7 +25,8 @@ STOPPED_IN = ("tests/consumer/", "tests/outbox/", "tests/support/")
 #: The modules that decide when a loop's work is due, or when its time slice ends. None of them may wait in a loop until
 #: a deadline, which a stopped clock would never reach.
 TIMER_MODULES = (
-    "consumer.copies",
+    "consumer.copies.pages",
+    "consumer.copies.resync",
     "consumer.processing.durability",
     "consumer.worker.copies",
     "consumer.worker.crashes.peers",

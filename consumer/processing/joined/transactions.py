@@ -126,7 +126,7 @@ class JoinedTransactions(Transactions):
         self._first_savepoints = int(begun is not None)
         return begun.inserted if begun else None
 
-    def begin_own(self) -> None:
+    def begin_without_unit(self) -> None:
         self._can_chain = False
         self.connect()
         self._query(READ_COMMITTED)

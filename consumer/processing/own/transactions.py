@@ -113,7 +113,7 @@ class OwnTransactions(Transactions):
             return InsertResult.DUPLICATE
         return InsertResult(int(reply.get_value(0, 0) or b""))
 
-    def begin_own(self) -> None:
+    def begin_without_unit(self) -> None:
         self._connect()
         execute(self.raw, READ_COMMITTED)
         self._apply_settings()

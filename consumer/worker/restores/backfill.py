@@ -132,9 +132,9 @@ class Backfiller:
 
     def _store_count(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         sample = self._expected(reply)
-        copied = {type for copy in self._consumer.copies for type in copy.types}
-        is_copied = bool(reply.listed) and all(type in copied for _, type in reply.listed)
-        if not reply.events or is_copied:  # a kept copy is filled from a snapshot instead
+        handlers = self._consumer.handler_table.handlers.values()
+        has_only_copies = bool(handlers) and all(handler.copy for handler in handlers)  # snapshots fill those instead
+        if not reply.events or has_only_copies:
             has_skipped = False
         elif gap.through is None:  # without a known boundary the count is an estimate, which the sample must confirm
             has_skipped = bool(self._ledger.gaps.unprocessed(connection, sample))

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.text.counts import format_count
-from outbox.transport.copies import Comparison, CopySummary, Progress
+from outbox.transport.copies import Comparison, CopySummary, Differences, Progress
 from outbox.transport.reports import ConsumerStatus
 
 
@@ -53,6 +53,12 @@ def copy_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
             yield problem.about(consumer.name, [copy.topic])
 
 
+def _with_rejections(copy: CopySummary) -> Differences | None:
+    """Return the newest differences that have rejected rows. A resync that rejects every row takes long to finish."""
+    resyncs = [each for each in (copy.progress, copy.last) if each]
+    return next((each.differences for each in resyncs if each.differences.rejected), None)
+
+
 def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
     if copy.mismatch:
         what = f"{subject} cannot be kept: {copy.mismatch}"
@@ -73,14 +79,14 @@ def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
             "Check that the producer's relay is running, and read its log and the worker's. The resync continues "
             "when the cause is fixed.",
         )
-    if copy.last and copy.last.differences.rejected:
-        found = copy.last.differences
+    if found := _with_rejections(copy):
         cause = f": {copy.error}" if copy.error else ""
         yield error(
             "copy-unsynced",
             f"{subject} could not store or delete {format_count(found.rejected, 'row')}, starting with key "
             f"{found.rejected_key!r}{cause}",
-            "Correct the table or the source's row. A worker tries again, or you can run `consumer resync APP`.",
+            "Correct the table or the source's row, and run `consumer resync APP`. A worker also tries again to store "
+            "rows, at growing intervals.",
         )
     if copy.last and copy.last.differences.kept:
         what = f"{subject} has {format_count(copy.last.differences.kept, 'row')} that its source lacks"

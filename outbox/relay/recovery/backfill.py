@@ -63,7 +63,7 @@ class BackfillServer:
         self._full_poll = context.pace.timer(5)
         self._active_poll = Timer()
         self._failure_log = Throttle(_REMIND_SECONDS)
-        self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by consumer and stream
+        self._served_at: dict[tuple[str, str], float] = {}  # recent requests, by field and stream
 
     @property
     def due_at(self) -> float:
@@ -83,14 +83,14 @@ class BackfillServer:
             return
         requests = self._channel.requests(streams)
         until = self._context.slice_deadline()
-        for consumer, stream in sorted(requests, key=lambda key: self._served_at.get(key, 0.0)):
+        for field, stream in sorted(requests, key=lambda key: self._served_at.get(key, 0.0)):
             if clock.monotonic() >= until or self._context.stopping.is_set():
                 self._full_poll.trigger()
                 break
             try:
-                self._serve(self._channel, consumer, stream, requests[consumer, stream])
+                self._serve(self._channel, field, stream, requests[field, stream])
             except TransportError as error:  # the consumer repeats its request
-                self._log_failure(consumer.removesuffix(SNAPSHOT_SUFFIX), stream, error)
+                self._log_failure(field.removesuffix(SNAPSHOT_SUFFIX), stream, error)
             self._context.heartbeat.record_progress()
         self._active_poll.reset(_POLL_SECONDS)
 

@@ -2,5 +2,5 @@
 
 * `describer`: tells consumers which topics have a recorded table.
 * `server`: answers their requests for pages.
-* `scanner`: takes the snapshots, beside the relay's loop.
+* `scanner`: takes and deletes the snapshots, beside the relay's loop.
 """

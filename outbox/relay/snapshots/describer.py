@@ -25,13 +25,11 @@ _log = Logger("outbox.relay")
 _READ_SECONDS: Final = 5.0
 #: Interval for storing unchanged descriptions again, in case one node of a cluster has lost them.
 _REPEAT_SECONDS: Final = 60.0
-#: A snapshot is deleted when no copy has read it for this long.
-_UNREAD_SECONDS: Final = 600.0
 _REMIND_SECONDS: Final = 3600.0
 
 
 class Describer:
-    """Owns `Streams.recorded_topics` and this outbox's descriptions. It also deletes unread snapshots."""
+    """Owns `Streams.recorded_topics` and this outbox's descriptions."""
 
     def __init__(self, context: RelayContext, streams: Streams, epochs: EpochTracker, server: SnapshotServer) -> None:
         self._context = context
@@ -58,7 +56,9 @@ class Describer:
         try:
             self._describe(capabilities.outboxes)
         except psycopg.ProgrammingError as error:
-            self._log_failure(error)
+            self._timer.reset(_REPEAT_SECONDS)
+            if self._snapshots.has_recordings(self._context.connect()):
+                self._log_failure(error)
 
     def _describe(self, registry: OutboxRegistry) -> None:
         connection = self._context.connect()
@@ -72,7 +72,7 @@ class Describer:
         if is_repeating:
             self._repetition.reset(_REPEAT_SECONDS)
         if is_repeating and has_snapshots:
-            self._snapshots.delete_unread(connection, _UNREAD_SECONDS)
+            self._server.scanner.delete_unread()
 
     def _store(self, registry: OutboxRegistry, topic: str, recording: Recording | None) -> None:
         namespace = self._context.namespace

@@ -1,4 +1,4 @@
-"""Take one snapshot at a time, in a thread and on a connection of its own.
+"""Take and delete snapshots, one at a time, in a thread and on a connection of its own.
 
 Invariant: a scan is followed by a rest of `REST_FACTOR` times its duration, even if it fails. Whatever consumers
 request, a relay therefore scans for at most a fifth of the time.
@@ -7,7 +7,8 @@ request, a relay therefore scans for at most a fifth of the time.
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import psycopg
@@ -25,6 +26,8 @@ from outbox.text.exceptions import SafeError
 _log = Logger("outbox.relay")
 
 REST_FACTOR: Final = 4
+#: A snapshot is deleted when no copy has read it for this long.
+_UNREAD_SECONDS: Final = 600.0
 _CANCEL_SECONDS: Final = 2.0
 
 
@@ -56,6 +59,12 @@ class Scanner:
         self._thread = threading.Thread(target=self._scan, args=(table, floor), name="outbox-snapshot", daemon=True)
         self._thread.start()
 
+    def delete_unread(self) -> None:
+        """Begin to delete the snapshots that nobody reads, unless a scan is running."""
+        if not self.is_scanning:
+            self._thread = threading.Thread(target=self._delete_unread, name="outbox-snapshot", daemon=True)
+            self._thread.start()
+
     def close(self) -> None:
         """Cancel any scan. Its snapshot is rolled back."""
         self._is_closed = True
@@ -80,15 +89,26 @@ class Scanner:
                 extra = {"action": "snapshot_taken", "topic": table.topic}
                 _log.info("took a snapshot of table %s in %.1f s (pages: %d)", table.name, seconds, pages, extra=extra)
         finally:
-            self._connection = None
             self._rest.reset(REST_FACTOR * (clock.monotonic() - started))
 
     def _take(self, table: RecordedTable, floor: int) -> int | None:
+        with self._connect() as connection:
+            return Snapshots(self._context.store.schema).take(connection, table, floor)
+
+    def _delete_unread(self) -> None:
+        try:
+            with self._connect() as connection:
+                Snapshots(self._context.store.schema).delete_unread(connection, _UNREAD_SECONDS)
+        except psycopg.Error as error:
+            _log.debug("could not delete unread snapshots, which is tried again: %s", SafeError(error).summary())
+
+    @contextmanager
+    def _connect(self) -> Iterator[Connection]:
         url = self._context.settings.database_url.get_secret_value()
         with connections.connect(url, "outbox snapshot", autocommit=True) as connection:
             self._connection = connection
             watchdog.watch(connection, url=url)
-            return Snapshots(self._context.store.schema).take(connection, table, floor)
+            yield connection
 
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
         reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()

@@ -45,7 +45,7 @@ class SnapshotServer:
         self._context = context
         self._epochs = epochs
         self._snapshots = Snapshots(context.store.schema)
-        self._scanner = Scanner(context)
+        self.scanner = Scanner(context)
         self._plans: dict[str, _Plan] = {}  # by topic
 
     def is_own(self, topic: str) -> bool:
@@ -67,18 +67,15 @@ class SnapshotServer:
             reply = SnapshotReply(request, delay=SafeError(error).summary(), is_refused=True)
         channel.reply(consumer, topic, reply)
 
-    def close(self) -> None:
-        self._scanner.close()
-
     def _reply(self, connection: Connection, topic: str, request: SnapshotRequest) -> SnapshotReply:
-        was_scanning = self._scanner.is_scanning  # read first, so that a scan cannot end between the two checks
+        was_scanning = self.scanner.is_scanning  # read first, so that a scan cannot end between the two checks
         if request.floor and (page := self._snapshots.read(connection, topic, request.floor, request.position)):
             return SnapshotReply(request, page)
         plan = self._plans.get(topic)
         if plan is None or not 0 < request.floor <= plan.floor:
             plan = self._plan(connection, topic, request)
         elif plan.has_started and not was_scanning:  # the scan has left no snapshot
-            if failure := self._scanner.failures.get(topic):
+            if failure := self.scanner.failures.get(topic):
                 raise Unreadable(failure)
             plan = self._plan(connection, topic, request)
         self._plans[topic] = plan
@@ -97,8 +94,8 @@ class SnapshotServer:
             plan.writers &= open_writers(connection, plan.table)
         if plan.writers:
             return f"the relay is waiting for transaction {min(plan.writers)}, which has written to the table"
-        if not plan.has_started and self._scanner.is_ready:
-            self._scanner.start(plan.table, plan.floor)
+        if not plan.has_started and self.scanner.is_ready:
+            self.scanner.start(plan.table, plan.floor)
             plan.has_started = True
         if plan.has_started:
             return "the relay is reading the table"

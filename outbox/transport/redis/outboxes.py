@@ -60,6 +60,7 @@ class Recording(msgspec.Struct, frozen=True):
         fields: The fields of the payloads.
         epoch: The outbox's epoch, which changes if its database may have lost commits.
         repaired: Increases with each run of `outbox record-rows`.
+        listed: Changes whenever the producer adds a field, even one that it had listed before.
     """
 
     type: str
@@ -67,6 +68,7 @@ class Recording(msgspec.Struct, frozen=True):
     fields: list[str]
     epoch: int
     repaired: int
+    listed: int
 
 
 class Listing(NamedTuple):

@@ -4,6 +4,7 @@
 
 import pytest
 
+from consumer.operations.resync import Unfinished
 from outbox.transport.copies import Differences
 from tests.outbox.recorded_tables.database import PARTITIONED, connect
 
@@ -129,3 +130,16 @@ def test_extra_row_that_is_referenced_is_reported(services):
     services.write_unrecorded("DELETE FROM products")
     assert services.resync() == Differences(extra=2, rejected=1, rejected_key="2")
     assert _ids(services) == [2]
+
+
+def test_resync_starts_again_without_deleting_if_the_keys_change_their_text(services):
+    shape = "(shop int, id int, name text, PRIMARY KEY (shop, id))"
+    services.create(shape=shape, columns=["name"])
+    services.start()
+    steps = services.resync_steps()
+    next(step for step in steps if step.position == 3)
+    services.store.execute("ALTER TABLE prices ALTER shop TYPE text")
+    with pytest.raises(Unfinished, match="primary key has changed"):
+        list(steps)
+    assert services.until_compared("fill", after=services.summary().last.finished_at).differences == Differences()
+    assert not services.differing("shop, id, name")

@@ -6,7 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from consumer import Consumer
+from outbox.diagnostics.judge.copies import copy_problems
 from outbox.transport.copies import Differences
+from outbox.transport.reports import ConsumerStatus
 from tests.support import loop_clock
 from tests.support.copies import Services, copying
 from tests.support.waiting import eventually
@@ -110,14 +112,80 @@ def test_field_that_does_not_arrive_is_reported_and_filled_once_it_is_listed(ser
     assert services.summary().absent == []
 
 
-def test_dropped_field_leaves_a_required_column_alone(services):
+def test_dropped_field_leaves_a_required_column_alone_and_is_an_error(services):
     services.create(copy_shape="(id int PRIMARY KEY, cents int, name text NOT NULL)")
     services.start()
-    services.catalog.execute("ALTER TABLE products DROP name; UPDATE products SET cents = 7")
+    services.catalog.execute("ALTER TABLE products DROP name")
+    assert "publishes no field for name" in services.until(lambda: services.summary().mismatch)
+    services.catalog.execute("UPDATE products SET cents = 7")
     services.until_equal("id, cents")
-    services.until(lambda: services.summary().absent == ["name"])
     assert services.store.value("SELECT name FROM prices WHERE id = 2") == "p2"
+
+    services.store.execute("ALTER TABLE prices ALTER name DROP NOT NULL")
     assert services.resync() == Differences()
+    assert (services.summary().absent, services.summary().mismatch) == (["name"], None)
+
+
+def test_field_that_is_listed_again_is_filled_again(services):
+    services.create()
+    services.start()
+    services.catalog.record(columns=["cents"])
+    services.catalog.execute("UPDATE products SET name = 'new'")
+    services.catalog.record(columns=["cents", "name"])
+    services.until_equal()
+
+
+@pytest.mark.parametrize(
+    ("source_key", "copy_columns"),
+    [
+        ("product_id", "id serial PRIMARY KEY, product_id int"),
+        ("id, product_id", "id int, product_id int, PRIMARY KEY (product_id, id)"),
+    ],
+    ids=["surrogate", "reordered"],
+)
+def test_copy_with_another_key_is_not_written(services, source_key, copy_columns):
+    services.create(
+        0, f"(id int, product_id int, cents int, PRIMARY KEY ({source_key}))", f"({copy_columns}, cents int)", ["cents"]
+    )
+    services.relay()
+    services.worker()
+    assert f"but the source's is ({source_key})" in services.until(lambda: services.summary().mismatch)
+    services.catalog.execute("INSERT INTO products VALUES (1, 2, 3)")
+    services.until(lambda: services.store.value("SELECT count(*) FROM message_failures"))
+    assert services.store.value("SELECT count(*) FROM prices") == 0
+
+
+def test_rejected_rows_are_reported_before_the_resync_ends(services):
+    services.create(rows=20, copy_shape="(id int PRIMARY KEY, cents int CHECK (cents < 0), name text)")
+    services.relay()
+    services.worker()
+    summary = services.until(lambda: (each := services.summary()).progress and each.progress.done and each)
+    [problem] = copy_problems(ConsumerStatus("store", ["products"], copies=[summary]))
+    assert (summary.last, problem.level) == (None, "error")
+
+
+def test_slow_trigger_and_a_statement_timeout_only_make_the_steps_smaller(services):
+    services.create(rows=40)
+    services.store.execute(f"""
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.015); RETURN NEW; END';
+        CREATE TRIGGER slow BEFORE INSERT ON prices FOR EACH ROW EXECUTE FUNCTION slow();
+        ALTER DATABASE {services.store.info.dbname} SET statement_timeout = '500ms'
+    """)
+    services.start()
+    assert services.summary().last.differences == Differences(missing=40)
+
+
+def test_scan_that_keeps_failing_stays_reported(services):
+    services.create()
+    services.catalog.execute("ALTER TABLE outbox_snapshots ADD CONSTRAINT refusing CHECK (false)")
+    services.relay()
+    services.worker()
+    services.until(lambda: (progress := services.summary().progress) and progress.is_stalled)
+    for _ in range(40):
+        services.run_for(1)
+        assert services.summary().progress.is_stalled
+    services.catalog.execute("ALTER TABLE outbox_snapshots DROP CONSTRAINT refusing")
+    services.until_equal()
 
 
 def test_list_selects_and_renames_and_other_columns_keep_their_values(services):
@@ -158,7 +226,8 @@ def test_copy_that_was_not_kept_for_a_while_is_filled_again(services):
     services.until_equal()
 
 
-def test_events_that_preceded_the_first_start_are_not_reported_as_skipped(services):
+@pytest.mark.parametrize("has_handler", [False, True])
+def test_skipped_events_are_reported_only_if_a_handler_may_need_them(services, has_handler):
     services.create()
     services.relay(stream_keep_seconds=0)
     audit = Consumer("audit", topics=["products"])
@@ -168,11 +237,14 @@ def test_events_that_preceded_the_first_start_are_not_reported_as_skipped(servic
     services.run_for(2)
     services.catalog.execute("UPDATE products SET cents = 2")
     services.until(lambda: services.redis.xlen(f"{services.prefix}{{products}}") == 0)
-    services.worker()
+    consumer = copying()
+    if has_handler:
+        consumer.on("product.recalled")(lambda event: None)
+    services.worker(consumer)
     services.until_compared()
     services.run_for(10)
     assert not services.differing()
-    assert services.store.value("SELECT count(*) FROM consumer_gaps WHERE consumer = 'store'") == 0
+    assert services.store.value("SELECT count(*) FROM consumer_gaps WHERE consumer = 'store'") == has_handler
 
 
 def test_events_drain_while_redis_is_too_full_for_a_request(migrated_databases, own_valkey, caplog):

@@ -9,8 +9,8 @@ import sqlalchemy
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from consumer import Consumer
+from consumer.copies.catalog import check_table
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import check_table
 from outbox.errors import SettingsError
 from outbox.transport.copies import Differences
 from tests.outbox.recorded_tables.database import connect

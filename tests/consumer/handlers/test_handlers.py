@@ -268,7 +268,7 @@ def registered(consumer: Consumer, kind: str) -> Registered:
     return found
 
 
-@pytest.mark.parametrize("order", ["latest", "LATEST", None, True])
+@pytest.mark.parametrize("order", ["latest", "LATEST", 0, True])
 def test_invalid_order_is_rejected(wallet: Consumer, order: Any) -> None:
     with pytest.raises(SettingsError, match=r"must be Order.ANY, Order.KEY, Order.LATEST or Order.NEXT, got "):
         wallet.on("paid", order=order)

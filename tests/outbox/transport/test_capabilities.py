@@ -20,7 +20,7 @@ NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
 REPORTS = {"reports", "workers", "losses", "presence"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
-ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread"}
+ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread", "snapshots"}
 
 
 class Forwarding:
@@ -55,6 +55,7 @@ def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router.lists) == {
         *CHECKPOINTS,
         "backfills",
+        "snapshots",
         "leases",
         "delays",
         "drop_results",

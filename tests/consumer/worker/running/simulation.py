@@ -349,6 +349,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
     gaps: Any = _Inert(available_streams=lambda: sources, due_at=_NEVER)
     screens: Any = _Inert(check=lambda *arguments, **options: set(), mark=lambda found: set())
     poller: Any = _Inert(found=Findings(), due_at=_NEVER)
+    copies: Any = _Inert(due_at=_NEVER)
     fetcher = Fetcher(
         context,
         subscription,
@@ -360,6 +361,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
         None,
         poller=poller,
         start_times=screens,
+        copies=copies,
         suspects=False,
     )
     processor: Any = _Processor(servers, sizer, calls)

@@ -79,8 +79,8 @@ def test_unread_snapshot_is_deleted(services, ask):
     services.catalog.execute("UPDATE outbox_snapshots SET read_at = now() - interval '11 minutes'")
     assert ask(read.floor).page
     assert _floors(services) == [unread.floor, read.floor]
-    services.run_for(80, step_seconds=5)
-    assert _floors(services) == [read.floor]
+    loop_clock.advance(60)
+    services.until(lambda: _floors(services) == [read.floor])
 
 
 def test_snapshot_that_nobody_awaits_is_not_taken(services, ask):
@@ -96,7 +96,7 @@ def test_locked_table_delays_the_snapshot_without_a_refusal(services, ask):
     migration = services.connect(services.catalog.url)
     migration.execute("LOCK products")
     floor = ask().floor
-    scanner = services.loops[0]._snapshots._scanner
+    scanner = services.loops[0]._snapshots.scanner
     scanner._thread.join()
     assert not ask(floor).is_refused
     migration.commit()
