@@ -76,6 +76,10 @@ def _resync_copy(resyncer: Resyncer, copy: KeptCopy, stopping: Stop) -> int:
             outcome = _show_progress(label, resyncer.run(copy, outbox, source, stopping))
             for line in _result_lines(label, copy, outcome):
                 typer.echo(line)
+            if absent := resyncer.absent_columns(copy, outbox):
+                typer.echo(
+                    plain(f"  not compared, because the source publishes no field for them: {', '.join(absent)}")
+                )
             wrong += outcome.differences.wrong
     except Unfinished as error:
         typer.echo(plain(f"error: the resync of {table} has no result: {error}"), err=True)
@@ -107,9 +111,10 @@ def _result_lines(label: str, copy: KeptCopy, outcome: Resync) -> Iterator[str]:
     found = outcome.differences
     counts = f"{found.missing:,} missing, {found.extra:,} extra, {found.different:,} different"
     if found.missing or found.extra or found.different:
-        yield f"{label}: {counts}; these rows were corrected"
-    else:
-        yield f"{label}: {counts}"
+        counts += "; these rows were corrected"
+    if found.rejected or found.kept:
+        counts += f"; {format_count(found.rejected + found.kept, 'row')} still wrong"
+    yield f"{label}: {counts}"
     if found.behind:
         yield f"  {format_count(found.behind, 'row')} brought up to date ahead of events that had not been applied"
     if found.rejected:

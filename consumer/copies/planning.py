@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Layout
+from consumer.copies.layout import Column, Layout
 from consumer.copies.state import Fit, Resync, State
 from outbox.transport.copies import Cause
 from outbox.transport.redis.outboxes import Recording
@@ -27,17 +27,21 @@ def fit_of(copy: KeptCopy, layout: Layout, source: Recording | None) -> Fit:
     if source is None:
         return Fit(layout.name, copy.type, fields=list(layout.copied))
     fields = [field for field in layout.copied if field in source.fields]
-    absent = [column for field, column in layout.copied.items() if field not in source.fields]
-    required = [column.name for column in absent if column.is_required]
+    absent = {_as_listed(field, column): column for field, column in layout.copied.items() if field not in fields}
+    required = [listed for listed, column in absent.items() if column.is_required]
     mismatch = key_mismatch(layout, source)
     if source.type != copy.type:
         mismatch = f"keep_copy has type {copy.type!r}, but topic {copy.topic} is recorded with type {source.type!r}"
     elif required and not mismatch:
         mismatch = (
             f"it cannot store new rows, because its source publishes no field for {', '.join(required)}; such a column "
-            "needs a default in the database, or must allow NULL"
+            "needs a default in the database (db_default in Django), or must allow NULL"
         )
-    return Fit(layout.name, copy.type, source, fields, [column.name for column in absent], mismatch)
+    return Fit(layout.name, copy.type, source, fields, list(absent), mismatch)
+
+
+def _as_listed(field: str, column: Column) -> str:
+    return field if field == column.name else f"{field} AS {column.name}"
 
 
 def key_mismatch(layout: Layout, source: Recording) -> str | None:

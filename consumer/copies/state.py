@@ -105,7 +105,9 @@ class State(msgspec.Struct, frozen=True):
         resync = self.resync
         outcome = self.outcome
         last = None
+        is_filled = False
         if outcome:
+            is_filled = not (outcome.differences.rejected or (resync and resync.is_fill))
             last = Comparison(outcome.cause, self.compared_at, outcome.differences, outcome.outboxes, outcome.is_fill)
         progress = None
         if resync:
@@ -121,7 +123,7 @@ class State(msgspec.Struct, frozen=True):
             absent=fit.absent,
             is_described=fit.source is not None,
             mismatch=fit.mismatch,
-            is_filled=outcome is not None and not (resync and resync.is_fill),
+            is_filled=is_filled,
             last=last,
             progress=progress,
         )

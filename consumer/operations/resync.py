@@ -96,10 +96,14 @@ class Resyncer:
                 delay = self._step(runner)
                 yield runner.resync
                 if stopping.wait(delay) and not runner.resync.is_swept:
-                    raise Unfinished("it was interrupted")
+                    raise Unfinished("it was interrupted; a worker will finish it without deleting extra rows")
         finally:
             with suppress(DatabaseUnavailable):
                 self._query(self._copies.release, copy.topic, outbox, runner.resync.runner)
+
+    def absent_columns(self, copy: KeptCopy, outbox: str) -> list[str]:
+        """Return `CopySummary.absent`."""
+        return [name for state in self._states(copy) if state.outbox == outbox for name in state.fit.absent]
 
     def _claim(self, copy: KeptCopy, outbox: str, source: Recording) -> Runner:
         [description] = self._query(self._copies.survey, [(copy, self.tables[copy])]).descriptions

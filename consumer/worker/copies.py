@@ -27,6 +27,7 @@ from consumer.worker.outboxes import OutboxTracker
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.loggers import Logger
+from outbox.text.counts import format_count
 from outbox.transport.copies import CopySummary
 from outbox.transport.redis.outboxes import Recording
 
@@ -152,7 +153,7 @@ class CopyKeeper:
         )
         self._step_at[key] = 0.0
         extra = {"action": "resync_begun", "topic": copy.topic, "cause": resync.cause}
-        _log.info("comparing the copy %s with its source (%s)", layout.name, resync.cause, extra=extra)
+        _log.info("comparing the copy %s with its source (%s)", copy.table, resync.cause, extra=extra)
         return replace(state, resync=resync)
 
     def _active_outboxes(self, topic: str) -> list[str]:
@@ -205,15 +206,20 @@ class CopyKeeper:
 def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
     found = resync.differences
     extra = {"action": "resync_finished", "topic": copy.topic, "cause": resync.cause}
-    text = "compared the copy %s with its source: %d rows were missing, %d extra and %d different"
-    _log.info(text, copy.table, found.missing, found.extra + found.kept, found.different, extra=extra)
+    if resync.is_fill:
+        written = format_count(found.missing + found.different + found.behind, "row")
+        _log.info("the fill of the copy %s has written %s", copy.table, written, extra=extra)
+    else:
+        text = "compared the copy %s with its source, and corrected %d missing, %d extra and %d different rows"
+        _log.info(text, copy.table, found.missing, found.extra, found.different, extra=extra)
     if found.kept:
-        text = "the copy %s has %d rows that its source lacks. To delete them, run `consumer resync`"
-        _log.warning(text, copy.table, found.kept, extra={"action": "copy_rows_kept", "topic": copy.topic})
+        text = "the copy %s has %s that its source lacks. To delete such rows, run `consumer resync`"
+        extra = {"action": "copy_rows_kept", "topic": copy.topic}
+        _log.warning(text, copy.table, format_count(found.kept, "row"), extra=extra)
     if found.rejected:
-        text = "the copy %s could not store or delete %d rows. The first has the key %r: %s"
+        text = "the copy %s could not store or delete %s, starting with key %r: %s"
         extra = {"action": "copy_rows_rejected", "topic": copy.topic}
-        _log.error(text, copy.table, found.rejected, found.rejected_key, resync.error, extra=extra)
+        _log.error(text, copy.table, format_count(found.rejected, "row"), found.rejected_key, resync.error, extra=extra)
     if resync.outboxes:
         text = "the copy %s was not searched for extra rows, because several outboxes publish topic %s"
         _log.info(text, copy.table, copy.topic, extra={"action": "copy_not_swept", "topic": copy.topic})

@@ -93,10 +93,10 @@ class CopySummary:
     Attributes:
         outbox: None for the unnamed outbox, and while no outbox is known.
         fields: The source's fields that it uses.
-        absent: Its columns whose fields the source does not publish. They keep their values.
+        absent: Its columns whose fields the source does not publish, as `keep_copy` lists them.
         is_described: Whether a relay has described the source. Until then, it cannot be filled.
         mismatch: Why its definition or its table does not fit the source, or None.
-        is_filled: Whether a resync has finished since a column last needed filling.
+        is_filled: Whether a resync has finished since a column last needed filling, and rejected no row.
         error: Why the first rejected row could not be stored. It may quote the row, so reports omit it.
     """
 

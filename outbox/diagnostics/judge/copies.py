@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.text.counts import format_count
 from outbox.transport.copies import Comparison, CopySummary, Differences, Progress
 from outbox.transport.reports import ConsumerStatus
+
+#: The words for the keys of `Comparison.wrong_rows`.
+_RESULTS: Final = {
+    "missing": "missing (inserted)",
+    "different": "different (updated)",
+    "extra": "extra (deleted)",
+    "kept": "extra (not deleted)",
+    "rejected": "rejected",
+}
 
 
 def describe_source(copy: CopySummary) -> str:
@@ -38,7 +48,7 @@ def _describe_progress(progress: Progress) -> str:
 
 def _describe_comparison(last: Comparison) -> str:
     finished_at = datetime.fromtimestamp(last.finished_at, UTC)
-    counts = [f"{count:,} {result}" for result, count in last.wrong_rows.items() if count]
+    counts = [f"{count:,} {_RESULTS[result]}" for result, count in last.wrong_rows.items() if count]
     text = f"last compared {finished_at:%Y-%m-%d %H:%M:%S} UTC, wrong rows: {', '.join(counts) or 'none'}"
     if last.outboxes:
         text += " (not searched for extra rows, because several outboxes publish the topic)"

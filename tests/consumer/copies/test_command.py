@@ -66,7 +66,14 @@ def test_rejected_row_is_named(services, resync, relay):
     services.store.execute("ALTER TABLE prices ADD CONSTRAINT cheap CHECK (cents < 300)")
     result = resync("--yes")
     assert result.exit_code == 3
+    assert "these rows were corrected; 1 row still wrong\n" in result.stdout
+    assert not services.summary().is_filled
     assert "1 row could not be stored or deleted; the first has the key '3': CheckViolation" in result.stdout
+
+
+def test_column_without_a_field_is_named(resync, relay):
+    result = resync("--yes", consumer=copying(columns=["cents", "title AS name"]))
+    assert "not compared, because the source publishes no field for them: title AS name" in result.stdout
 
 
 def test_nothing_is_changed_without_confirmation(services, resync, relay):

@@ -27,7 +27,10 @@ LINES = {
     ),
     "filled": (kept_copy(found={"missing": 9, "different": 1}, is_fill=True), f"filled; {COMPARED} none"),
     "behind": (kept_copy(found={"behind": 9}), f"filled; {COMPARED} none"),
-    "corrected": (kept_copy(found={"missing": 2, "extra": 1}), f"filled; {COMPARED} 2 missing, 1 extra"),
+    "corrected": (
+        kept_copy(found={"missing": 2, "extra": 1}),
+        f"filled; {COMPARED} 2 missing (inserted), 1 extra (deleted)",
+    ),
 }
 
 
