@@ -17,7 +17,7 @@ from outbox.doctor.redis_checks import stream_unusable
 from outbox.errors import OtherOutbox, SettingsError, StreamUnusable, TransportError
 from outbox.extension import consumer_extension
 from outbox.postgres.partitioned_table import MOVED_ROWS
-from outbox.postgres.roles import DELAYING, MAINTENANCE, SNAPSHOTS, merge_privileges
+from outbox.postgres.roles import DELAYING, MAINTENANCE, merge_privileges
 from outbox.relay.recovery.lease import Candidate
 from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
@@ -49,8 +49,7 @@ class DatabaseState:
 def check_outbox(
     connection: Connection, store: Store, settings: RelaySettings, known: DatabaseState
 ) -> Iterator[Finding]:
-    optional = {**merge_privileges(MAINTENANCE, DELAYING), **SNAPSHOTS}
-    yield check_purge_privileges(connection, settings.schema_name, optional)
+    yield check_purge_privileges(connection, settings.schema_name, merge_privileges(MAINTENANCE, DELAYING))
     yield check_partition_privileges(connection, settings.schema_name, "outbox")
     yield from _partitions(connection, store, settings)
     known.candidate = Candidate.read(store, connection)

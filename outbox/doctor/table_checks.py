@@ -8,6 +8,7 @@ from contextlib import suppress
 from outbox.diagnostics.findings import Finding, ok, warning
 from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
 from outbox.errors import TransportError
+from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store
 from outbox.store.recorded_tables import recorded_tables
 from outbox.text.counts import format_count
@@ -32,6 +33,12 @@ def check_recorded_tables(connection: Connection, store: Store, router: Router) 
                 f"{table.new_partitions[0]}: a TRUNCATE that names only such a partition is not recorded",
                 "If you truncate single partitions, call outbox_record_changes for the table again.",
             )
+    count = sum(table.is_recorded for table in tables)
+    if count and (missing := missing_privileges(connection, store.schema, SNAPSHOTS)):
+        yield warning(
+            "snapshot-rights",
+            f"this role lacks {', '.join(missing)}: as a relay, it cannot fill or resync kept copies",
+            f"Grant these privileges in schema {store.schema}.",
+        )
     if not problems:
-        count = sum(table.is_recorded for table in tables)
         yield ok("table-unrecorded", f"{format_count(count, 'recorded table')} checked")

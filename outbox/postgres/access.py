@@ -21,12 +21,12 @@ _SEQUENCES: Final = {"outbox": ["outbox_version"], "consumer": []}
 #: Patterns for the functions that the migrations create. The names of private ones begin with an underscore.
 _FUNCTIONS: Final = {
     "outbox": ["^outbox_(record|json|rules|wake|record_changes|stop_recording)$", "^_outbox(_[a-z]+)+$"],
-    "consumer": [],
+    "consumer": ["^_consumer_key$"],
 }
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
 #: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges,
-#: except for one that only takes a version.
+#: except for one that only takes a version, and the readers of recorded tables, which check their caller's privileges.
 #: The triggers of a recorded table run as the role that owns their function, so that role counts as having a login.
 #: A kept role is marked by a column privilege on the version table, which default privileges cannot produce.
 _GRANTS: Final = """

@@ -146,6 +146,7 @@ class Relay:
             self._context.marker_check.due_at,
             self._inspector.timer.due_at,
             self._registrar.due_at,
+            self._describer.due_at,
             self._backfills.due_at,
             self._maintenance.due_at,
         ]

@@ -42,6 +42,11 @@ class Describer:
         self._described: dict[str, Recording] = {}
         self._failure_log = Throttle(_REMIND_SECONDS)
 
+    @property
+    def due_at(self) -> float:
+        """The time of the next read of the catalog."""
+        return self._timer.due_at
+
     def repeat(self) -> None:
         """Store every description again. Call it when Redis may have lost them."""
         self._timer.trigger()
@@ -49,10 +54,12 @@ class Describer:
 
     def run_due(self) -> None:
         """Store the descriptions that have changed. A failure here does not hold up publishing."""
-        capabilities = capabilities_of(self._context.transport) if self._timer.is_due() else None
-        if not (capabilities and capabilities.snapshots and capabilities.outboxes):
+        if not self._timer.is_due():
             return
         self._timer.reset(_READ_SECONDS)
+        capabilities = capabilities_of(self._context.transport)
+        if not (capabilities.snapshots and capabilities.outboxes):
+            return
         try:
             self._describe(capabilities.outboxes)
         except psycopg.ProgrammingError as error:

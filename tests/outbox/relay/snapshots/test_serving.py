@@ -1,9 +1,12 @@
 """What a relay answers to requests for snapshots, and what those can cost it."""
 
 import uuid
+from types import SimpleNamespace
 
 import pytest
 
+from outbox.doctor.table_checks import check_recorded_tables
+from outbox.store import Store
 from outbox.transport import Router
 from outbox.transport.redis.snapshots import SnapshotRequest
 from tests.support import loop_clock
@@ -153,3 +156,14 @@ def test_relay_publishes_without_the_table_of_snapshots(services, caplog):
     loop_clock.advance(6)
     services.until(lambda: services.redis.xlen(f"{services.prefix}{{products}}") == 3)
     assert "kept copies are not filled" in caplog.text
+
+
+def test_doctor_names_the_missing_privileges(services):
+    def findings():
+        found = check_recorded_tables(services.catalog, Store(), SimpleNamespace(reports=None))
+        return [each.what for each in found if each.code == "snapshot-rights"]
+
+    assert not findings()
+    services.catalog.execute("SET ROLE pg_read_all_data")
+    [what] = findings()
+    assert "INSERT on outbox_snapshots" in what
