@@ -283,14 +283,9 @@ class Runner:
 
     def _attempt(self, work: Callable[[Connection], Resync], reject: Callable[[Exception], None]) -> None:
         """Commit the next rows. If they fail or take too long, take fewer next time, or else reject the only one."""
-
-        def prepared(connection: Connection) -> Resync:
-            query(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # a deferred one would fail at COMMIT
-            return _active(work(connection))
-
         started = clock.monotonic()
         try:
-            self._commit(prepared)
+            self._commit(lambda connection: _active(work(connection)))
         except (psycopg.Error, ValueError) as error:
             is_too_slow = isinstance(error, psycopg.errors.QueryCanceled)
             if self._rows > 1 and (is_too_slow or _is_caused_by_row(error)):

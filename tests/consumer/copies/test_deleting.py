@@ -3,10 +3,12 @@
 # ruff: noqa: S608 - the tests choose every interpolated name
 
 import pytest
+from sqlalchemy import NullPool, create_engine, make_url
 
 from consumer.operations.resync import Unfinished
 from outbox.transport.copies import Differences
 from tests.outbox.recorded_tables.database import PARTITIONED, connect
+from tests.support.copies import copying
 
 pytestmark = pytest.mark.long
 
@@ -121,14 +123,18 @@ def test_row_that_cannot_be_stored_is_kept_and_holds_up_no_other(services):
     assert services.until_compared("retry").differences == Differences(different=1)
 
 
-def test_extra_row_that_is_referenced_is_reported(services):
+@pytest.mark.parametrize("driver", [None, "psycopg2"])
+def test_extra_row_whose_deletion_fails_at_commit_is_reported(services, driver):
+    engine = driver and create_engine(
+        make_url(services.store.url).set(drivername=f"postgresql+{driver}"), poolclass=NullPool
+    )
     services.create()
     services.start()
     services.store.execute("""
         CREATE TABLE orders (product int REFERENCES prices DEFERRABLE INITIALLY DEFERRED); INSERT INTO orders VALUES (2)
     """)
     services.write_unrecorded("DELETE FROM products")
-    assert services.resync() == Differences(extra=2, rejected=1, rejected_key="2")
+    assert services.resync(copying(database=engine)) == Differences(extra=2, rejected=1, rejected_key="2")
     assert _ids(services) == [2]
 
 
