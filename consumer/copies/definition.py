@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-import sqlalchemy
 from psycopg import sql
 
 from outbox.errors import SettingsError
+from outbox.postgres.drivers import is_instance
 
 #: As in ``outbox_record_changes``.
 _RENAMED: Final = re.compile(r"(.+) as (.+)", re.IGNORECASE | re.DOTALL)
@@ -72,7 +72,7 @@ def _name_of(table: Any) -> str:
     if isinstance(table, str) and table:
         return table
     table = getattr(table, "__table__", table)
-    if isinstance(table, sqlalchemy.TableClause):
+    if is_instance(table, "sqlalchemy", "TableClause"):
         return sql.Identifier(*filter(None, (table.schema, table.name))).as_string(None)
     if name := getattr(getattr(table, "_meta", None), "db_table", None):
         is_quoted = name.startswith('"') and name.endswith('"')  # as in Django's quote_name
