@@ -43,7 +43,9 @@ CURRENT_SCHEMA: Final = "SELECT pg_catalog.current_schema()::text"
 WAIT_SECONDS: Final = 60.0
 _NO_TABLE = "42P01", "3F000"  # undefined_table, invalid_schema_name
 #: Matches the start of a signature or a call. The application's own functions may also start with ``outbox_``.
-_MANAGED_FUNCTIONS = re.compile(r"(_outbox_\w+|outbox_(json|record|record_changes|rules|stop_recording|wake))\(")
+_MANAGED_FUNCTIONS = re.compile(
+    r"(_outbox_\w+|_consumer_key|outbox_(json|record|record_changes|rules|stop_recording|wake))\("
+)
 
 #: Alembic's `context` and `op` are global. To prevent deadlocks, never wait for `migration_lock` while holding this.
 _alembic_lock = threading.RLock()
