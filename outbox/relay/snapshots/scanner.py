@@ -35,7 +35,7 @@ class Scanner:
     """Runs the scans. Only the relay's own thread calls its methods.
 
     Attributes:
-        failures: By topic, why its last scan failed.
+        failures: By topic, why its last scan failed, if the one before failed too. A lost connection is routine.
     """
 
     def __init__(self, context: RelayContext) -> None:
@@ -44,6 +44,7 @@ class Scanner:
         self._connection: Connection | None = None
         self._rest = Timer()
         self._is_closed = False
+        self._failed_topics: set[str] = set()  # those whose last scan failed
         self.failures: dict[str, str] = {}
 
     @property
@@ -83,6 +84,7 @@ class Scanner:
         except (psycopg.Error, Unreadable) as error:
             self._record_failure(table, error)
         else:
+            self._failed_topics.discard(table.topic)
             self.failures.pop(table.topic, None)
             if pages is not None:
                 seconds = clock.monotonic() - started
@@ -111,6 +113,9 @@ class Scanner:
             yield connection
 
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
+        if table.topic not in self._failed_topics:
+            self._failed_topics.add(table.topic)
+            return
         reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
         if reason != self.failures.get(table.topic) and not self._is_closed:
             extra = {"action": "snapshot_failed", "topic": table.topic}

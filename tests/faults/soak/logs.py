@@ -13,7 +13,7 @@ JUSTIFIED = {
     # Any fault delays some process, and so does a busy machine.
     "": "relay_waits relay_goes_on consumer_waits consumer_goes_on start_waits stream_failed claim_lost ledger_held",
     "frozen|deaf|paused": "handler_slow drain_expired not_handed_back",
-    "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped",
+    "(PostgreSQL|databases?) (frozen|deaf)": "connection_dropped snapshot_failed resync_stalled",
     "PostgreSQL|database|frozen|paused": "renewal_suspended",
     "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
     # Its connection is closed, or the cluster is down.

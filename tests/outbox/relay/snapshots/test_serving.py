@@ -167,3 +167,15 @@ def test_doctor_names_the_missing_privileges(services):
     services.catalog.execute("SET ROLE pg_read_all_data")
     [what] = findings()
     assert "INSERT on outbox_snapshots" in what
+
+
+def test_scan_that_fails_once_is_repeated_without_a_refusal(services, ask, caplog):
+    services.catalog.execute("""
+        CREATE SEQUENCE scans;
+        ALTER TABLE outbox_snapshots ADD CHECK (nextval('scans') > 1)
+    """)
+    floor = ask().floor
+    reply = services.until(lambda: ((each := ask(floor)).page or each.is_refused) and each)
+    assert reply.page
+    assert services.catalog.value("SELECT last_value FROM scans") == 3  # two scans, and the update by the read
+    assert "cannot take a snapshot" not in caplog.text
