@@ -310,3 +310,18 @@ def test_locked_copy_delays_its_fill_without_an_alarm(services):
     assert not progress.is_stalled
     migration.commit()
     services.until_equal()
+
+
+def test_worker_that_stops_releases_its_resync_to_the_next(services):
+    services.create()
+    worker = services.worker()
+    services.relay()
+    writer = services.connect(services.catalog.url)
+    writer.execute("UPDATE products SET cents = 0 WHERE id = 1")  # keeps the fill waiting
+    services.until(lambda: any(state.is_claimed for state in services.states()))
+    services.stop(worker)
+    assert not any(state.is_claimed for state in services.states())
+    writer.commit()
+    services.worker()
+    services.until_compared()
+    assert not services.differing()

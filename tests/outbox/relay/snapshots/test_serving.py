@@ -11,6 +11,7 @@ from outbox.transport import Router
 from outbox.transport.redis.snapshots import SnapshotRequest
 from tests.support import loop_clock
 from tests.support.copies import Services
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -179,3 +180,17 @@ def test_scan_that_fails_once_is_repeated_without_a_refusal(services, ask, caplo
     assert reply.page
     assert services.catalog.value("SELECT last_value FROM scans") == 3  # two scans, and the update by the read
     assert "cannot take a snapshot" not in caplog.text
+
+
+def test_relay_that_stops_cancels_its_scan_and_the_next_one_serves_the_request(services, ask, caplog):
+    services.catalog.execute("ALTER TABLE outbox_snapshots ADD CONSTRAINT slow CHECK (pg_sleep(600) IS NOT NULL)")
+    scans = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
+    floor = ask().floor
+    services.until(lambda: services.catalog.value(scans))
+    services.stop(services.loops[0])
+    eventually(lambda: not services.catalog.value(scans))
+    assert _floors(services) == []
+    assert "cannot take a snapshot" not in caplog.text
+    services.catalog.execute("ALTER TABLE outbox_snapshots DROP CONSTRAINT slow")
+    services.relay()
+    assert _page(services, ask, floor).total == 3
