@@ -101,8 +101,11 @@ class Scanner:
         try:
             with self._connect() as connection:
                 Snapshots(self._context.store.schema).delete_unread(connection, _UNREAD_SECONDS)
-        except psycopg.Error as error:
+        except psycopg.OperationalError as error:
             _log.debug("could not delete unread snapshots, which is tried again: %s", SafeError(error).summary())
+        except psycopg.Error as error:  # such as a missing privilege, which leaves the rows' values stored
+            extra = {"action": "snapshot_failed"}
+            _log.warning("cannot delete unread snapshots: %s", SafeError(error).summary(), extra=extra)
 
     @contextmanager
     def _connect(self) -> Iterator[Connection]:

@@ -194,3 +194,17 @@ def test_relay_that_stops_cancels_its_scan_and_the_next_one_serves_the_request(s
     services.catalog.execute("ALTER TABLE outbox_snapshots DROP CONSTRAINT slow")
     services.relay()
     assert _page(services, ask, floor).total == 3
+
+
+def test_snapshot_that_cannot_be_deleted_is_reported(services, ask, caplog):
+    _page(services, ask)
+    services.catalog.execute("""
+        UPDATE outbox_snapshots SET read_at = now() - interval '11 minutes';
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE insufficient_privilege; END';
+        CREATE TRIGGER refuse BEFORE DELETE ON outbox_snapshots FOR EACH ROW EXECUTE FUNCTION refuse()
+    """)
+    scanner = services.loops[0]._snapshots.scanner
+    scanner._thread.join()
+    services.run_for(60, step_seconds=60)
+    scanner._thread.join()
+    assert [each for each in caplog.records if each.levelname == "WARNING" and "unread snapshots" in each.message]
