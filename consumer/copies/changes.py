@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
-from consumer.copies.planning import key_mismatch
+from consumer.copies.planning import check_key
 from consumer.copies.rows import Change, write_rows
 from consumer.copies.state import Copies, Marks
 from consumer.copies.versions import CopyVersions
@@ -26,7 +26,8 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
     copies = Copies(ledger.consumer, ledger.schema)
     try:
         layout, marks = copies.read_for_writing(connection, copy)
-        _check_key(layout, marks.values())
+        for each in marks.values():
+            check_key(layout, each.source)
     except SettingsError as error:  # the worker keeps running, and the events are retried
         raise HandlerMisuse(str(error)) from None
     newest = [event for event in newest_by_key(copy, events) if not _precedes_floor(copy, event, marks)]
@@ -74,12 +75,6 @@ def _as_change(copy: KeptCopy, event: Envelope) -> Change:
     """Convert a result of `newest_by_key`."""
     payload = event.data.decode() if event.type == copy.saved_type else ""
     return Change(event.key or "", event.version or 0, payload)
-
-
-def _check_key(layout: Layout, marks: Iterable[Marks]) -> None:
-    for each in marks:
-        if each.source and (mismatch := key_mismatch(layout, each.source)):
-            raise SettingsError(f"cannot keep the copy {layout.name}: {mismatch}")
 
 
 def _precedes_floor(copy: KeptCopy, event: Envelope, marks: Mapping[str, Marks]) -> bool:

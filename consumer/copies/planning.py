@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Column, Layout
 from consumer.copies.state import Fit, Resync, State
+from outbox.errors import SettingsError
 from outbox.transport.copies import Cause
 from outbox.transport.redis.outboxes import Recording
 
@@ -54,6 +55,12 @@ def key_mismatch(layout: Layout, source: Recording) -> str | None:
     if len(key) != len(source.key) or is_reordered or is_surrogate:
         return f"its primary key is ({', '.join(key)}), but the source's is ({', '.join(source.key)})"
     return None
+
+
+def check_key(layout: Layout, source: Recording | None) -> None:
+    """Raise SettingsError for a `key_mismatch`. Every write calls this, because either table can change at any time."""
+    if source and (mismatch := key_mismatch(layout, source)):
+        raise SettingsError(f"cannot keep the copy {layout.name}: {mismatch}")
 
 
 def due_resync(state: State, layout: Layout, source: Recording) -> Resync | None:

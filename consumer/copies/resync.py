@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.pages import Page, PageRequests
-from consumer.copies.planning import next_rows, restarted
+from consumer.copies.planning import check_key, next_rows, restarted
 from consumer.copies.rows import Change, write_rows
 from consumer.copies.state import CLAIM_SECONDS, Copies, Marks, Resync, State
 from consumer.copies.statements import Transaction, query
@@ -276,6 +276,7 @@ class Runner:
         layout, marks = self._copies.read_for_writing(connection, self.copy)
         if layout.key_identity != self.resync.key:
             raise Superseded
+        check_key(layout, marks[self.outbox].source)
         return layout, marks[self.outbox]
 
     def _versions(self, connection: Connection, layout: Layout) -> CopyVersions:

@@ -325,3 +325,36 @@ def test_worker_that_stops_releases_its_resync_to_the_next(services):
     services.worker()
     services.until_compared()
     assert not services.differing()
+
+
+def test_resync_in_progress_writes_nothing_once_the_source_has_another_key(services):
+    services.create()
+    relay = services.relay()
+    services.step()
+    services.stop(relay)
+    services.worker()
+    services.until(lambda: any(state.is_claimed for state in services.states()))
+    services.catalog.execute("""
+        SELECT outbox_stop_recording('products');
+        ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (cents)
+    """)
+    services.catalog.record(columns=["id", "name"])
+    services.store.execute("ALTER TABLE prices ADD CONSTRAINT waiting CHECK (pg_advisory_xact_lock(1) IS NOT NULL)")
+    lock = services.connect(services.store.url)
+    lock.execute("SELECT pg_advisory_xact_lock(1)")  # until the worker has seen the new description
+    services.relay()
+
+    def has_mismatch():
+        loop_clock.advance(1)
+        return services.states()[0].fit.mismatch
+
+    services.until(has_mismatch)
+    lock.commit()
+
+    def has_ended():
+        loop_clock.advance(1)
+        [state] = services.states()
+        return state.outcome or state.resync.is_stalled
+
+    services.until(has_ended)
+    assert services.store.value("SELECT count(*) FROM prices") == 0
