@@ -9,6 +9,7 @@ from outbox.transport.copies import Differences
 from tests.faults.recorded.services import client_programs
 from tests.faults.test_restore_in_place import SingleDatabase
 from tests.support.restore import expire_lease
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -42,7 +43,10 @@ def test_copy_follows_a_producer_that_has_lost_commits(services, tmp_path):
     services.until_equal()
 
     services.stop(services.loops[0])
+    lost = services.catalog.value("SELECT max(version) FROM outbox")
     backup.restore()
+    # Versions follow the clock to within a second, so a quicker restore would reuse the lost ones.
+    eventually(lambda: services.catalog.value("SELECT date_part('epoch', now()) - 1") > lost / 1e6)
     expire_lease(services)
     services.relay()
     assert services.until_compared("restore").differences == Differences(missing=1, different=1, kept=1)
