@@ -182,7 +182,15 @@ def test_rows_that_a_policy_hides_from_the_reader_are_not_deleted(services, own_
 
 
 def test_snapshot_with_keys_that_the_copy_cannot_store_deletes_nothing(services):
-    """The source gets another key after the resync has checked its description."""
+    services.create()
+    services.start()
+    services.catalog.execute("ALTER TABLE products ALTER id DROP DEFAULT, ALTER id TYPE text USING 'p' || id")
+    differences = services.resync()
+    assert (differences.rejected, differences.kept) == (3, 3)
+    assert not services.differing("cents, name")
+
+
+def test_command_stops_if_the_source_gets_another_key(services):
     services.create()
     services.start()
     steps = services.resync_steps()
@@ -192,8 +200,9 @@ def test_snapshot_with_keys_that_the_copy_cannot_store_deletes_nothing(services)
         ALTER TABLE products DROP CONSTRAINT products_pkey, ADD PRIMARY KEY (name)
     """)
     services.catalog.record(columns=["id", "cents"])
-    *_, outcome = steps
-    assert (outcome.differences.rejected, outcome.differences.kept) == (3, 3)
+    services.until(lambda: services.summary().mismatch)
+    with pytest.raises(Unfinished, match=r"its primary key is \(id\), but the source's is \(name\)"):
+        list(steps)
     assert not services.differing()
 
 
