@@ -15,6 +15,8 @@ from consumer.ledger import Connection, Ledger
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject, SettingsError
 
+_Shape = tuple[str, tuple[str, ...]]  # an outbox, and the fields of a payload
+
 
 def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events: Sequence[Envelope]) -> None:
     """Write the newest event of each key, unless the copy has something newer.
@@ -30,31 +32,37 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
             check_key(layout, each.source)
     except SettingsError as error:  # the worker keeps running, and the events are retried
         raise HandlerMisuse(str(error)) from None
-    newest = [event for event in newest_by_key(copy, events) if not _precedes_floor(copy, event, marks)]
+    newest = _since_floors(copy, newest_by_key(copy, events), marks)
     if not newest:
         return
-    changes = [_as_change(copy, event) for event in newest]
-    superseded = CopyVersions(connection, copies, copy.topic, layout).advance(changes)
+    keys = [event.key or "" for event in newest]
+    versions = [event.version or 0 for event in newest]
+    superseded = CopyVersions(connection, copies, copy.topic, layout).advance(keys, versions)
     current = [event for place, event in enumerate(newest) if place not in superseded]
-    write_events(connection, copy, layout, current)
-    saved = {(event.outbox or "", tuple(event.payload)) for event in current if event.type == copy.saved_type}
-    for outbox, fields in sorted(saved):
+    for outbox, fields in write_events(connection, copy, layout, current):
         copies.keep_complete(connection, copy.topic, outbox, marks[outbox], layout.identities(fields))
 
 
-def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> None:
-    """Write results of `newest_by_key`. Deletions come first, because they can free a unique value."""
+def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> list[_Shape]:
+    """Write results of `newest_by_key`, and return the shapes of the saved rows in order.
+
+    Deletions come first, because they can free a unique value.
+    """
+    saved_type = copy.saved_type
     deletions: list[Change] = []
-    saves: dict[tuple[str, ...], list[Change]] = defaultdict(list)  # by their fields
+    saves: dict[_Shape, list[Change]] = defaultdict(list)
     for event in events:
-        change = _as_change(copy, event)
-        if change.payload:
-            saves[tuple(event.payload)].append(change)
+        key = event.key or ""
+        version = event.version or 0
+        if event.type == saved_type:
+            shape = event.outbox or "", tuple(event.payload)
+            saves[shape].append(Change(key, version, event.data.decode()))
         else:
-            deletions.append(change)
+            deletions.append(Change(key, version, ""))
     write_rows(connection, layout, deletions, ())
-    for fields, changes in saves.items():
+    for (_, fields), changes in saves.items():
         write_rows(connection, layout, changes, fields)
+    return sorted(saves)
 
 
 def newest_by_key(copy: KeptCopy, events: Iterable[Envelope]) -> Collection[Envelope]:
@@ -71,12 +79,10 @@ def newest_by_key(copy: KeptCopy, events: Iterable[Envelope]) -> Collection[Enve
     return newest.values()
 
 
-def _as_change(copy: KeptCopy, event: Envelope) -> Change:
-    """Convert a result of `newest_by_key`."""
-    payload = event.data.decode() if event.type == copy.saved_type else ""
-    return Change(event.key or "", event.version or 0, payload)
-
-
-def _precedes_floor(copy: KeptCopy, event: Envelope, marks: Mapping[str, Marks]) -> bool:
-    """Whether a snapshot has superseded the event. It could otherwise bring back a row that no event has deleted."""
-    return event.type == copy.saved_type and (event.version or 0) < marks[event.outbox or ""].floor
+def _since_floors(copy: KeptCopy, events: Iterable[Envelope], marks: Mapping[str, Marks]) -> list[Envelope]:
+    """Omit the saves that a snapshot has superseded. They could bring back a row that no event has deleted."""
+    return [
+        event
+        for event in events
+        if (event.version or 0) >= marks[event.outbox or ""].floor or event.type != copy.saved_type
+    ]

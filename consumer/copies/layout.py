@@ -13,10 +13,14 @@ from typing import Final
 
 import msgspec
 
-from consumer.copies.statements import identifier, json_literal
+from consumer.copies.statements import identifier, json_literal, literal
+from consumer.ledger.statements import text_array
 
-#: A type's output function identifies its base type, through any domains. Each value of these has one text.
-_PLAIN: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout", "varcharout"})
+#: A type's output function identifies its base type, through any domains. These have no length to which a cast would
+#: silently cut a value.
+_UNMODIFIED: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout"})
+#: Each value of these has one text.
+_PLAIN: Final = _UNMODIFIED | {"varcharout"}
 #: The key of an event has these as JSON instead of as text.
 _STRUCTURED: Final = frozenset({"array_out", "record_out", "jsonb_out"})
 #: The input of money depends on the locale, and that of hstore is not JSON.
@@ -113,12 +117,14 @@ class Layout:
         return {self.key_identity, *written}
 
     def key_records(self, keys: Sequence[str]) -> str:
-        """Return a function call for ROWS FROM that parses the keys of events into the columns k0, k1 and so on.
+        """Return a function call for ROWS FROM that parses the keys of events into the key's columns.
 
         Raises:
             ValueError: A key has another number of columns.
         """
-        names = [f"k{place}" for place in range(len(self.key))]
+        if len(self.key) == 1 and self.key[0].output in _UNMODIFIED:  # a third of the cost of parsing records
+            return f"unnest({literal(text_array(keys))}::{self.key[0].type}[])"
+        names = self.key_names()
         records: list[dict[str, object]]
         if len(self.key) > 1:
             records = [dict(zip(names, self._split(key), strict=True)) for key in keys]
@@ -128,6 +134,11 @@ class Layout:
             records = [{"k0": key} for key in keys]
         definitions = ", ".join(f"{name} {column.type}" for name, column in zip(names, self.key, strict=True))
         return f"json_to_recordset({json_literal(records)}) AS ({definitions})"
+
+    def key_rows(self, keys: Sequence[str]) -> str:
+        """Return a query for `key_records`, with the columns k0, k1 and so on."""
+        names = ", ".join(self.key_names())
+        return f"SELECT * FROM ROWS FROM ({self.key_records(keys)}) AS parsed ({names}) LIMIT {len(keys)}"
 
     def _split(self, key: str) -> list[msgspec.Raw]:
         try:
@@ -139,7 +150,7 @@ class Layout:
         return parts
 
     def key_names(self, alias: str = "") -> list[str]:
-        """Return the names of the key's columns in the table with this alias, or else those of `key_records`."""
+        """Return the names of the key's columns in the table with this alias, or else those of `key_rows`."""
         if alias:
             return [f"{alias}.{column.quoted}" for column in self.key]
         return [f"k{place}" for place in range(len(self.key))]
@@ -159,7 +170,7 @@ class Layout:
         return f'(({text}) COLLATE "default")'
 
     def same_key(self, alias: str) -> str:
-        """Return a condition that compares the table's row with `key_records`.
+        """Return a condition that compares the table's row with `key_rows`, which has the alias g.
 
         Values that are equal can still be different keys, as with citext.
         """
@@ -172,7 +183,7 @@ class Layout:
         """Return a condition that the table's row comes after a key in the order of the primary key."""
         own = self._operands(self.key_names(alias))
         given = self._operands(self.key_names())
-        return f"({own}) > (SELECT {given} FROM {self.key_records([key])})"
+        return f"({own}) > (SELECT {given} FROM ({self.key_rows([key])}) g)"
 
     def _operands(self, values: Sequence[str]) -> str:
         return ", ".join(column.operand(value) for column, value in zip(self.key, values, strict=True))

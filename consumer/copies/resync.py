@@ -265,9 +265,9 @@ class Runner:
     def _delete(self, connection: Connection, keys: Sequence[str]) -> int:
         """Delete the rows that no event has changed since the floor, and return their number."""
         layout, _ = self._read(connection)
-        unlisted = [Change(key, self.resync.floor, "") for key in keys]
-        superseded = self._versions(connection, layout).advance(unlisted)
-        extra = [change for place, change in enumerate(unlisted) if place not in superseded]
+        floor = self.resync.floor
+        superseded = self._versions(connection, layout).advance(keys, [floor] * len(keys))
+        extra = [Change(key, floor, "") for place, key in enumerate(keys) if place not in superseded]
         return write_rows(connection, layout, extra, ()).deleted
 
     # --- transactions ---

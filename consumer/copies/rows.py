@@ -10,12 +10,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from consumer.copies.layout import Layout
 from consumer.copies.statements import identifier, literal, query
 from consumer.ledger.statements import Connection
 
 
-class Change(NamedTuple):
+class Change(msgspec.Struct, frozen=True, gc=False):
     """The state of a row in the source.
 
     Attributes:
@@ -53,7 +55,7 @@ def write_rows(connection: Connection, layout: Layout, changes: Sequence[Change]
 def _delete(connection: Connection, layout: Layout, keys: Sequence[str]) -> int:
     statement = f"""
         WITH deleted AS (
-            DELETE FROM {layout.name} c USING (SELECT * FROM {layout.key_records(keys)} LIMIT {len(keys)}) g
+            DELETE FROM {layout.name} c USING ({layout.key_rows(keys)}) g
             WHERE {layout.same_key("c")} RETURNING true
         )
         SELECT count(*) FROM deleted

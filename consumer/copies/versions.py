@@ -44,10 +44,11 @@ class CopyVersions:
         self._table = identifier(ledger.schema, "entity_versions")
         self._scope = f"{literal(ledger.consumer)}, {literal(topic)}, {literal(SHARED)}"
 
-    def advance(self, changes: Sequence[Change]) -> set[int]:
-        """Lock and raise the versions of distinct keys. Return the places of the changes that are superseded."""
+    def advance(self, keys: Sequence[str], versions: Sequence[int]) -> set[int]:
+        """Lock and raise the versions of distinct keys. Return the places of those that have a newer version."""
+        given = self._parsed(keys, versions)
         statement = f"""
-            WITH given AS MATERIALIZED ({self._parsed(changes)}), advanced AS ({self._upsert("version", "true")})
+            WITH given AS MATERIALIZED ({given}), advanced AS ({self._upsert("version", "true")})
             SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)
         """
         [(superseded,)] = query(self._connection, statement)
@@ -61,9 +62,10 @@ class CopyVersions:
                 are inserted without ON CONFLICT, which would add a quarter to the cost of a fill. Try fewer entries.
         """
         deletions = _array([place for place, entry in enumerate(entries) if not entry.payload])
+        parsed = self._parsed([entry.key for entry in entries], [entry.version for entry in entries])
         has_version = self._with_versions("ARRAY(SELECT key FROM parsed)")
         statement = f"""
-            WITH parsed AS MATERIALIZED ({self._parsed(entries)}), given AS MATERIALIZED (
+            WITH parsed AS MATERIALIZED ({parsed}), given AS MATERIALIZED (
                 SELECT *, {len(entries)} > 1 AND key NOT IN ({has_version}) AS is_new,
                     CASE WHEN place = ANY ({deletions}) THEN version ELSE greatest(version, {floor}) END AS target
                 FROM parsed
@@ -99,15 +101,13 @@ class CopyVersions:
         [(unlisted, last)] = query(self._connection, statement)
         return msgspec.json.decode(unlisted), last
 
-    def _parsed(self, changes: Sequence[Change]) -> str:
-        """Return a query for the key, version and place of each change."""
+    def _parsed(self, keys: Sequence[str], versions: Sequence[int]) -> str:
+        """Return a query for each key, its version and its place."""
         layout = self._layout
         names = layout.key_names()
-        keys = layout.key_records([change.key for change in changes])
-        versions = _array([change.version for change in changes])
         return f"""
             SELECT {layout.key_text(names, self._schema)} AS key, version, place - 1 AS place
-            FROM ROWS FROM ({keys}, unnest({versions}))
+            FROM ROWS FROM ({layout.key_records(keys)}, unnest({_array(versions)}))
                 WITH ORDINALITY AS changes ({", ".join(names)}, version, place)"""
 
     def _insert(self, version: str, condition: str) -> str:
