@@ -306,20 +306,18 @@ class ProcessedMessages(ConsumerQueries):
         }
 
     def barrier(self, ids: Sequence[uuid.UUID], lock_timeout_seconds: float) -> tuple[str, dict[str, str]]:
-        """Return a statement and its values, yielding the position in `ids` and the outcome of each stored event.
+        """Return a statement and its values, yielding a JSON array with each event's outcome, or null if it has no row.
 
         Its row locks are written to the WAL, so its COMMIT waits for the disk, and thereby for every earlier commit.
         A transaction that only reads would not. FOR KEY SHARE does not conflict with any statement of another worker.
         """
         statement = """
-            SELECT n - 1, outcome
-            FROM set_config('lock_timeout', %(lock_timeout)s, true),
-                 unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (event_id, n),
-                 LATERAL (
-                     SELECT outcome FROM {processed_messages} p
-                     WHERE consumer = %(consumer)s AND p.event_id = batch.event_id
-                     FOR KEY SHARE
-                 ) AS stored
+            SELECT to_json(ARRAY(
+                SELECT (
+                    SELECT outcome FROM {processed_messages} WHERE consumer = %(consumer)s AND event_id = batch.id
+                    FOR KEY SHARE)
+                FROM unnest(%(ids)s::uuid[]) AS batch (id)))
+            FROM set_config('lock_timeout', %(lock_timeout)s, true)
         """
         values = {
             "consumer": self.consumer,

@@ -10,8 +10,7 @@ acknowledged. Nothing else would show it, because behind a pooler a crash does n
 
 from __future__ import annotations
 
-import uuid
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import psycopg
 
@@ -22,7 +21,7 @@ from consumer.processing.outcomes import DUPLICATE, LOCKED, Item
 from consumer.processing.transactions import Transactions
 
 #: `Gateway.execute_barrier`, or its substitute in a rehearsal.
-Execute = Callable[..., Mapping[uuid.UUID, str]]
+Execute = Callable[..., Sequence[str | None]]
 
 
 class Barrier:
@@ -89,10 +88,10 @@ class Barrier:
     ) -> dict[Item, str]:
         """Return the outcome in the ledger of each item that has a row."""
         ids = {item: item.event.id for item in items if item.event}
-        stored = self._execute(
+        outcomes = self._execute(
             list(ids.values()), lock_seconds, after_cancellations=after_cancellations, may_repeat=may_repeat
         )
-        return {item: stored[event_id] for item, event_id in ids.items() if event_id in stored}
+        return {item: outcome for item, outcome in zip(ids, outcomes, strict=True) if outcome}
 
 
 def _check_same_server(transactions: Transactions) -> None:

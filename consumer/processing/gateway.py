@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, TypeVar
 
+import msgspec
 import psycopg
 import sqlalchemy
 from psycopg.pq.abc import PGresult
@@ -48,8 +49,8 @@ class Gateway:
 
     def execute_barrier(
         self, ids: Sequence[uuid.UUID], lock_seconds: float, *, after_cancellations: bool, may_repeat: bool
-    ) -> dict[uuid.UUID, str]:
-        """Execute the transaction of `Barrier` in one round trip, and return the outcome of each stored event."""
+    ) -> list[str | None]:
+        """Execute the transaction of `Barrier` in one round trip. Return each event's outcome, if it has a row."""
 
         def execute(connection: sqlalchemy.Connection) -> PGresult:
             pipeline = pipeline_of(connection)
@@ -62,13 +63,8 @@ class Gateway:
                 raise error
             return results[len(statements)]
 
-        rows = self._call(execute, may_repeat=may_repeat)
-        stored = {}
-        for row in range(rows.ntuples):
-            position = int(rows.get_value(row, 0) or b"")
-            outcome = rows.get_value(row, 1) or b""
-            stored[ids[position]] = outcome.decode()
-        return stored
+        result = self._call(execute, may_repeat=may_repeat)
+        return msgspec.json.decode(result.get_value(0, 0) or b"", type=list[str | None])
 
     def lease(
         self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None

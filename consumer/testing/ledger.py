@@ -34,6 +34,10 @@ class MemoryProcessedMessages:
     def would_remember(self, _: object, _event: Origin, _applied: Origin) -> bool:
         return True  # nothing is purged
 
+    def outcomes_of(self, ids: Iterable[uuid.UUID]) -> list[str | None]:
+        """Return what the barrier would."""
+        return [self.outcomes.get(event_id) for event_id in ids]
+
     def mark(self, _: object, ids: Iterable[uuid.UUID], outcome: str) -> None:
         self.outcomes |= dict.fromkeys(ids, outcome)
 

@@ -61,7 +61,7 @@ class Rehearsal:
         self._reporter = ResultReporter(consumer, ProcessingLimits())
         self._reporter.advise_on_parameters()
         bookkeeper = Bookkeeper(consumer, cast(Ledger, self._ledger), ProcessingLimits(), LockWait(0))
-        barrier = Barrier(lambda *_, **__: self._ledger.processed.outcomes, LockWait(0), self._reporter)
+        barrier = Barrier(lambda ids, *_, **__: self._ledger.processed.outcomes_of(ids), LockWait(0), self._reporter)
         recovery = Recovery(consumer, LockWait(0), self._reporter)
         self._steps = Steps(consumer, bookkeeper, barrier, recovery, self._reporter)
         self._receipts = 0

@@ -108,7 +108,7 @@ def skips_row_check() -> None:
     _patch(Barrier, "confirm", lambda self, transactions, items, **_: confirm(self, transactions, items))
 
     def find_all(self: Gateway, ids: Any, *arguments: Any, **options: Any) -> Any:
-        return dict.fromkeys(ids, "applied") | execute(self, ids, *arguments, **options)
+        return [outcome or "applied" for outcome in execute(self, ids, *arguments, **options)]
 
     _patch(Gateway, "execute_barrier", find_all)
 

@@ -102,7 +102,8 @@ def stored_outcomes(
 ) -> dict[uuid.UUID, str]:
     """Look up events with the barrier's statement."""
     statement, values = ledger.processed.barrier(ids, 2.0)
-    return {ids[position]: outcome for position, outcome in connection.execute(statement, values)}
+    [(outcomes,)] = connection.execute(statement, values)
+    return {event_id: outcome for event_id, outcome in zip(ids, outcomes, strict=True) if outcome}
 
 
 def again(processor: Processor, database: Database) -> list[Outcome | None]:
