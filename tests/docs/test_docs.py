@@ -82,14 +82,19 @@ def test_readme_example_runs_verbatim(tmp_path: Path) -> None:
     assert [log.read_text().count(line) for line in expected] == [1, 2]
 
 
-def test_readme_ledger_insert_detects_a_duplicate(database_url: str) -> None:
-    transaction = shown("README.md", "ledger")
+def test_documented_ledger_insert_detects_a_duplicate(database_url: str) -> None:
+    transaction = shown("docs/explanation/architecture.md", "ledger")
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE wallets AS SELECT 'w1' AS id, 0 AS points")
         connection.execute(transaction.encode())
         assert connection.execute("SELECT points FROM wallets").fetchall() == [(50,)]
         _, ledger_insert, *_ = transaction.split(";")
         assert connection.execute(ledger_insert.encode()).rowcount == 0
+
+
+def test_readme_is_a_front_page() -> None:
+    assert len((ROOT / "README.md").read_text().split()) <= 1400
+    assert next(blocks(ROOT / "README.md")).name == "shop.py"
 
 
 def test_readme_code_fits_the_site_width() -> None:
