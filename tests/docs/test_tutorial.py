@@ -117,7 +117,7 @@ def test_tutorial_runs_verbatim(distributions: Path, tmp_path: Path) -> None:
     (wheel,) = distributions.glob("*.whl")
     servers, user = Terminal(tmp_path, environment), Terminal(tmp_path, environment)
     # Substitute the install source, and the URLs if a default port is in use.
-    install = "pip install '/path/to/outbox-consumer[embedded]'"
+    install = "pip install '../outbox-consumer[embedded]'"
     # --no-compile avoids compiling modules that are never imported.
     quiet_install = f"pip install -q --no-compile 'outbox-consumer[embedded] @ {wheel.as_uri()}'"
     substitutions = {install: f"{quiet_install} >pip.log 2>&1 || cat pip.log"}
