@@ -14,12 +14,14 @@ from psycopg.pq.abc import PGresult
 
 from consumer.ledger import Connection, LeasedRetry, Ledger
 from consumer.processing.failures.errors import DATABASE_ERRORS, unavailable
-from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Pipeline
+from consumer.processing.sql.pipeline import BEGIN_READ_COMMITTED, COMMIT, Pipeline, Statement
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.postgres import watchdog
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+#: A plan that is prepared while a partition of the ledger is small would later scan it once per event.
+_AVOID_SCANS = Statement(b"SET LOCAL enable_seqscan = off")
 
 
 class Gateway:
@@ -54,7 +56,7 @@ class Gateway:
 
         def execute(connection: sqlalchemy.Connection) -> PGresult:
             pipeline = pipeline_of(connection)
-            statements = [BEGIN_READ_COMMITTED]
+            statements = [BEGIN_READ_COMMITTED, _AVOID_SCANS]
             if after_cancellations:  # the rows of a cancellation in progress are not visible yet
                 statements.append(pipeline.encode(*self.ledger.processed.wait_for_cancellations()))
             check = pipeline.encode(*self.ledger.processed.barrier(ids, lock_seconds))
