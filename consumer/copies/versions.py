@@ -18,7 +18,7 @@ import msgspec
 from consumer.copies.layout import Layout
 from consumer.copies.rows import Change
 from consumer.copies.statements import identifier, literal, query
-from consumer.ledger.statements import Connection, ConsumerQueries
+from consumer.ledger.statements import Connection, ConsumerQueries, number_array
 from consumer.ledger.versions import SHARED
 
 
@@ -134,7 +134,7 @@ class CopyVersions:
 
 
 def _array(numbers: Sequence[int]) -> str:
-    return "'{" + ",".join(map(str, numbers)) + "}'::bigint[]"
+    return f"'{number_array(numbers)}'::bigint[]"
 
 
 def _places(text: str | None) -> set[int]:

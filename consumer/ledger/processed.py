@@ -28,6 +28,7 @@ from consumer.ledger.key_backlog import OrderingKey, lock_id
 from consumer.ledger.origins import Origin
 from consumer.ledger.retries import LeasedRetry
 from consumer.ledger.statements import (
+    COUNT_AND_IDS,
     LOCK_TIMEOUT_SECONDS,
     Connection,
     ConsumerQueries,
@@ -183,8 +184,6 @@ _BATCH_ROWS = """
     FROM before, (SELECT set_config('application_name', %(tag)s, true)) AS tagged,
         unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (event_id, n)
     ORDER BY n"""
-#: The IDs are returned only if some were duplicates: transferring them all costs as much as inserting them.
-_COUNT_AND_IDS = "count(event_id), CASE WHEN count(event_id) < %(batch_size)s THEN array_agg(event_id)::text[] END"
 
 #: New deliveries: an event that has a row is a duplicate.
 _INSERT_BATCH = with_lock_timeout(
@@ -192,7 +191,7 @@ _INSERT_BATCH = with_lock_timeout(
     ON CONFLICT (consumer, event_id) DO NOTHING
     RETURNING event_id
     """,
-    columns=_COUNT_AND_IDS,
+    columns=COUNT_AND_IDS,
 )
 
 #: Leased events: an event is a duplicate only if its row has a final outcome.
@@ -202,7 +201,7 @@ _INSERT_WAITING_BATCH = with_lock_timeout(
     WHERE p.outcome = 'waiting'
     RETURNING event_id
     """,
-    columns=_COUNT_AND_IDS,
+    columns=COUNT_AND_IDS,
 )
 
 

@@ -33,6 +33,8 @@ Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
+#: The result of a batch's write. It has the IDs only if some are missing: transferring them costs as much as the write.
+COUNT_AND_IDS = "count(event_id), CASE WHEN count(event_id) < %(batch_size)s THEN array_agg(event_id)::text[] END"
 #: Hides the consumer's name from the planner, which then expects as many rows as for an average consumer.
 _OPAQUE_CONSUMER = sql.SQL("(SELECT %(consumer)s::text)")
 _PLACEHOLDER = re.compile(r"%(?:\(([^)]+)\))?(.?)")
@@ -95,9 +97,9 @@ class ConsumerQueries:
         self.schema = schema
 
     def _run(
-        self, connection: Connection, statement: str, parameters: Any = None, *, binary: bool = False
+        self, connection: Connection, statement: str, parameters: Any = None, **options: Any
     ) -> psycopg.Cursor[tuple[Any, ...]]:
-        return execute(connection, qualify(self.schema, statement), parameters, binary=binary)
+        return execute(connection, qualify(self.schema, statement), parameters, **options)
 
     def _write_payloads(self, connection: Connection, statement: str, parameters: dict[str, Any]) -> None:
         """Like `_run`, for a statement that carries payloads and whose rows are not needed.
@@ -142,16 +144,19 @@ def qualify(schema: str, statement: str) -> str:
     return sql.SQL(statement).format(opaque_consumer=_OPAQUE_CONSUMER, **tables).as_string(None)
 
 
-def with_lock_timeout(statement: str, columns: str = "work.*") -> str:
+def with_lock_timeout(statement: str, columns: str = "work.*", *, steps: str = "") -> str:
     """Wrap a statement to set and restore lock_timeout without an extra round trip.
 
     The timeout is the parameter ``lock_timeout``. The statement must select from `before`. An empty result becomes one
     row of NULLs: an inner join could short-circuit and never restore the setting.
+
+    Args:
+        steps: Further WITH queries for the statement to read, each followed by a comma.
     """
     return f"""
         WITH before AS MATERIALIZED (
             SELECT current_setting('lock_timeout') AS lock_timeout, set_config('lock_timeout', %(lock_timeout)s, true)
-        ), work AS ({statement}), after AS MATERIALIZED (
+        ), {steps} work AS ({statement}), after AS MATERIALIZED (
             SELECT set_config('lock_timeout', lock_timeout, true) FROM before, (SELECT count(*) FROM work) AS finished
         )
         SELECT {columns} FROM after LEFT JOIN work ON true
@@ -159,16 +164,16 @@ def with_lock_timeout(statement: str, columns: str = "work.*") -> str:
 
 
 def execute(
-    connection: Connection | ApplicationConnection, query: Any, parameters: Any = None, *, binary: bool = False
+    connection: Connection | ApplicationConnection, query: Any, parameters: Any = None, **options: Any
 ) -> psycopg.Cursor[tuple[Any, ...]]:
     """Execute with tuple rows. A `row_factory` set by a handler could make a duplicate appear new.
 
     Args:
-        binary: Required for dates, whose text form psycopg parses only in the ISO DateStyle.
+        options: For psycopg. Dates require ``binary``, because it parses their text only in the ISO DateStyle.
     """
     if isinstance(connection, ApplicationConnection):
         return connection.execute(query, parameters)  # type: ignore[no-any-return]  # iterated like a cursor
-    return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, binary=binary)
+    return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, **options)
 
 
 @lru_cache(maxsize=1024)
@@ -225,6 +230,11 @@ def uuid_array(ids: Iterable[uuid.UUID]) -> str:
 def unsorted_uuid_array(ids: Iterable[uuid.UUID]) -> str:
     """Like `uuid_array`, for statements that depend on the given order."""
     return "{" + ",".join([event_id.hex for event_id in ids]) + "}"
+
+
+def number_array(numbers: Iterable[int]) -> str:
+    """Like `text_array`, for integers."""
+    return "{" + ",".join(map(str, numbers)) + "}"
 
 
 def text_array(values: Iterable[str]) -> str:

@@ -9,7 +9,8 @@ Invariants:
 * With ``across_types``, an event advances both its key's `SHARED` row and its own type's row, and must be newer than
   the rows of all the sharing types. Workers with and without the option can therefore run together.
 
-For a single event in order, `ProcessedMessages.insert_versioned` does this in the statement of the ledger insert.
+Events that are plainly in order take one statement: `ProcessedMessages.insert_versioned` for a single event, and
+`Versions.advance_in_order` for a batch.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -24,10 +25,12 @@ import msgspec
 
 from consumer.ledger.origins import Origin
 from consumer.ledger.statements import (
+    COUNT_AND_IDS,
     LOCK_TIMEOUT_SECONDS,
     Connection,
     ConsumerQueries,
     milliseconds,
+    number_array,
     text_array,
     with_lock_timeout,
 )
@@ -35,6 +38,8 @@ from consumer.ledger.statements import (
 #: The ``type`` of the rows that span event types: for `Order.NEXT`, and for `Order.LATEST` with ``across_types``.
 SEQUENCE: Final = ""
 SHARED: Final = "*"
+#: The most rows that one event advances.
+_SCOPES_PER_EVENT: Final = 2
 
 #: The columns that every insert fills in the same way, and their values for a single event.
 EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id"
@@ -90,6 +95,41 @@ _ADVANCE = f"""
     SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
 """
 
+#: A higher version that was not also recorded later may be a reuse, which `VersionRules` must examine.
+_IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v.recorded_at) IS NOT TRUE"
+#: Locks each entity in the order of the arrays, and advances it if it is plainly in order. An event that is not plainly
+#: newer than the row of each sharing type offers no version, so it only takes the lock.
+_ADVANCE_ENTITIES = f"""
+    INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
+    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, %(scope)s,
+        CASE WHEN NOT EXISTS (
+            SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
+                SELECT version >= batch.version OR recorded_at >= batch.recorded_at
+                FROM {{entity_versions}}
+                WHERE consumer = %(consumer)s AND topic = batch.topic AND type = sharing.type AND key = batch.key)
+        ) THEN version END
+    FROM before, (
+        -- Hiding the number of keys keeps the estimated cost too low for JIT compilation.
+        SELECT *, to_timestamp(microseconds / 1e6::float8) AS recorded_at FROM unnest(
+            (SELECT %(topics)s::text[]), (SELECT %(keys)s::text[]), (SELECT %(versions)s::bigint[]),
+            (SELECT %(ids)s::uuid[]), (SELECT %(microseconds)s::bigint[]), (SELECT %(stream_ids)s::text[])
+        ) WITH ORDINALITY AS events (topic, key, version, event_id, microseconds, stream_id, n)
+    ) AS batch
+    ORDER BY n
+    ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, {STORE_EVENT}
+    WHERE {_IS_PLAINLY_NEWER}
+    RETURNING {EVENT_COLUMNS}, version"""
+#: With ``across_types``, the events that have advanced their `SHARED` rows then advance those of their own type.
+_ADVANCE_OWN_TYPE = f"""
+    INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
+    SELECT {EVENT_COLUMNS}, %(type)s, version FROM shared WHERE version IS NOT NULL
+    ORDER BY topic COLLATE "C", key COLLATE "C"
+    ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, {STORE_EVENT}
+    WHERE v.version < excluded.version OR v.version IS NULL
+    RETURNING event_id"""
+_ADVANCE_LATEST = with_lock_timeout(_ADVANCE_ENTITIES, COUNT_AND_IDS)
+_ADVANCE_SHARED = with_lock_timeout(_ADVANCE_OWN_TYPE, COUNT_AND_IDS, steps=f"shared AS ({_ADVANCE_ENTITIES}),")
+
 
 class Entity(NamedTuple):
     """The scope of a version. `type` is an event type, `SEQUENCE` or `SHARED`."""
@@ -142,7 +182,7 @@ class Versions(ConsumerQueries):
         locked: dict[Entity, StoredVersion | None] = {}
         for _ in range(2):  # a reinserted row is too recent to be deleted again
             self._run(connection, _INSERT_MISSING, parameters)
-            locked = stored_versions(self._run(connection, _LOCK, parameters).fetchall())
+            locked = stored_versions(self._look_up(connection, _LOCK, parameters, len(ordered)))
             if len(locked) == len(ordered):
                 break
         return locked
@@ -156,7 +196,7 @@ class Versions(ConsumerQueries):
             FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) AS batch (topic, type, key),
                 LATERAL ({_LOOKUP}) AS stored
         """
-        return stored_versions(self._run(connection, statement, self._batch_parameters(entities)).fetchall())
+        return stored_versions(self._look_up(connection, statement, self._batch_parameters(entities), len(entities)))
 
     def of_each_type(
         self, connection: Connection, topic: str, keys: Sequence[str]
@@ -178,7 +218,7 @@ class Versions(ConsumerQueries):
             SELECT stored.* FROM batch, LATERAL ({_LOOKUP}) AS stored
         """
         parameters = {"consumer": self.consumer, "topic": topic, "keys": text_array(keys)}
-        return stored_versions(self._run(connection, statement, parameters).fetchall())
+        return stored_versions(self._look_up(connection, statement, parameters, len(keys)))
 
     def advance(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
         """Store the versions of entities that this transaction has locked. Uses the primary key."""
@@ -196,6 +236,43 @@ class Versions(ConsumerQueries):
             for entity, stored in versions.items()
         ]
         self._run(connection, _ADVANCE, {"consumer": self.consumer, "rows": msgspec.json.encode(rows).decode()})
+
+    def advance_in_order(
+        self,
+        connection: Connection,
+        newest: Mapping[Entity, StoredVersion],
+        event_type: str,
+        sharing_types: Sequence[str],
+        lock_timeout_seconds: float,
+    ) -> set[Entity]:
+        """Lock the entities of events of one type, advance those that are plainly in order, and return the others.
+
+        Waits up to `lock_timeout_seconds` per lock. Uses the primary key.
+        """
+        entities = sorted(newest)
+        topics, scopes, keys = zip(*entities, strict=True)
+        versions, origins, _ = zip(*[newest[entity] for entity in entities], strict=True)
+        microseconds, ids, stream_ids = zip(*origins, strict=True)
+        parameters = {
+            "consumer": self.consumer,
+            "scope": scopes[0],
+            "type": event_type,
+            "sharing_types": text_array(sharing_types),
+            "topics": text_array(topics),
+            "keys": text_array(keys),
+            "versions": number_array(versions),
+            "ids": text_array(ids),
+            "microseconds": number_array(microseconds),
+            "stream_ids": text_array(stream_ids),
+            "batch_size": len(entities),
+            "lock_timeout": milliseconds(lock_timeout_seconds),
+        }
+        statement = _ADVANCE_SHARED if entities[0].is_shared else _ADVANCE_LATEST
+        [(count, advanced_ids)] = self._look_up(connection, statement, parameters, len(entities))
+        if count == len(entities):
+            return set()
+        advanced = {event_id.replace("-", "") for event_id in advanced_ids if event_id}  # an empty result is one NULL
+        return {entity for entity, event_id in zip(entities, ids, strict=True) if event_id not in advanced}
 
     def mark_skipped(self, connection: Connection, entity: Entity, versions: range) -> None:
         """Record that an operator has skipped versions of a locked sequence. Uses the primary key."""
@@ -229,6 +306,16 @@ class Versions(ConsumerQueries):
         parameters = self._batch_parameters(latest)
         parameters["microseconds"] = [origin.microseconds for origin in latest.values()]
         self._run(connection, statement, parameters)
+
+    def _look_up(
+        self, connection: Connection, statement: str, parameters: Mapping[str, object], count: int
+    ) -> list[tuple[Any, ...]]:
+        """Run a statement that looks up `count` keys or entities.
+
+        A batch is planned anew. A plan that was prepared while the table was small would scan it for every key.
+        """
+        prepare = False if count > _SCOPES_PER_EVENT else None
+        return self._run(connection, statement, parameters, prepare=prepare).fetchall()
 
     def _batch_parameters(self, entities: Iterable[Entity]) -> dict[str, object]:
         """Return the consumer, and the parallel arrays that identify one or more entities."""

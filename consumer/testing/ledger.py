@@ -59,6 +59,10 @@ class MemoryVersions:
     def advance(self, _: object, reached: Mapping[Entity, StoredVersion]) -> None:
         self.applied |= reached
 
+    def advance_in_order(self, _: object, newest: Mapping[Entity, StoredVersion], *_rest: object) -> set[Entity]:
+        """Leave every entity to `VersionRules`."""
+        return set(newest)
+
     def was_skipped(self, _: object, _entity: Entity, _version: int) -> bool:
         return False  # a rehearsal has no operator
 

@@ -92,6 +92,7 @@ def _misread_versions(change: Callable[[int], int | None]) -> None:
         return versions
 
     _patch(Versions, "lock", misread)
+    _patch(Versions, "advance_in_order", lambda _self, _connection, newest, *_: set(newest))
 
 
 def skips_barrier() -> None:

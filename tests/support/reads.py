@@ -21,9 +21,9 @@ def disable_autovacuum(connection: Connection) -> None:
         connection.execute(sql.SQL("ALTER TABLE {} SET (autovacuum_enabled = false)").format(sql.Identifier(table)))
 
 
-def count_reads(connection: Connection, call: Callable[[], object]) -> int:
-    """Return the sum of the pages and rows that a call reads in tables and indexes, and roll back its changes."""
-    with connection.transaction(force_rollback=True):
+def count_reads(connection: Connection, call: Callable[[], object], *, commit: bool = False) -> int:
+    """Return the sum of the pages and rows that a call reads in tables and indexes. By default, roll it back."""
+    with connection.transaction(force_rollback=not commit):
         [(before,)] = connection.execute(_READS)
         call()
         [(after,)] = connection.execute(_READS)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from consumer.handlers import Consumer
+from consumer.handlers.table import CATCH_ALL
 from consumer.ledger import Connection, DeadLetter, Entity, Ledger
 from consumer.ledger.origins import Origin
 from consumer.ledger.versions import SHARED, StoredVersion
@@ -30,6 +31,12 @@ class VersionRules:
 
     def admit(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
         """Lock the versions of one unit, and advance them for the items that are in order."""
+        if len(items) == 1 or CATCH_ALL in items[0].sharing_types or any(item.leased_retry for item in items):
+            return self._examine(raw, items, lock_seconds)
+        return self._admit_batch(raw, items, lock_seconds)
+
+    def _examine(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
+        """Lock and read the stored versions, and decide by them."""
         scopes = [scope for item in items for scope in item.version_scopes]
         stored = self._ledger.versions.lock(raw, scopes, lock_seconds)
         entity = scopes[0]
@@ -41,6 +48,29 @@ class VersionRules:
         return self._admit_latest(raw, items, stored)
 
     # --- Order.LATEST ---
+
+    def _admit_batch(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
+        """Admit each entity's newest item in one statement, and `_examine` those that are not plainly in order."""
+        newest: dict[Entity, Item] = {}
+        for item in items:
+            assert item.entity is not None
+            other = newest.get(item.entity)
+            if other is None or other.version < item.version:
+                newest[item.entity] = item
+        reached = {entity: StoredVersion(item.version, item.origin) for entity, item in newest.items()}
+        first = items[0]
+        assert first.event is not None
+        versions = self._ledger.versions
+        doubtful = versions.advance_in_order(raw, reached, first.event.type, first.sharing_types, lock_seconds)
+        outcomes = {item: APPLIED for entity, item in newest.items() if entity not in doubtful}
+        for item in outcomes:
+            item.conflict = None
+        rest = [item for item in items if item not in outcomes]
+        superseded = [item for item in rest if item.entity not in doubtful]
+        outcomes |= self._admit_latest(raw, superseded, reached)
+        if doubtful:
+            outcomes |= self._examine(raw, [item for item in rest if item.entity in doubtful], lock_seconds)
+        return outcomes
 
     def _admit_latest(
         self, raw: Connection, items: Sequence[Item], stored: Mapping[Entity, StoredVersion | None]

@@ -8,9 +8,11 @@ from __future__ import annotations
 import hashlib
 import uuid
 from collections.abc import Callable
+from contextlib import closing
 
 import psycopg
 import pytest
+import sqlalchemy
 from msgspec.structs import replace
 
 from consumer.ledger import Connection, DeadLetter, Entity, LeasedRetry, Ledger, ScheduledRetry
@@ -19,6 +21,7 @@ from consumer.ledger.origins import Origin
 from consumer.ledger.polls import Polls
 from consumer.ledger.statements import TABLES
 from consumer.ledger.versions import SEQUENCE, SHARED, StoredVersion
+from consumer.processing.gateway import Gateway
 from tests.support.reads import count_reads, disable_autovacuum
 from tests.support.wallet import deliveries, entry
 
@@ -121,6 +124,9 @@ def statements(connection: Connection, number: int) -> dict[str, Callable[[], ob
         "read_versions": lambda: versions.read(connection, entities),
         "of_each_type": lambda: versions.of_each_type(connection, TOPIC, [name, "9"]),
         "advance": lambda: versions.advance(connection, dict.fromkeys(entities, StoredVersion(2, origin))),
+        "advance_in_order": lambda: versions.advance_in_order(
+            connection, {shared: StoredVersion(2, origin)}, "saved", ["saved", "deleted"], 1
+        ),
         "mark_skipped": lambda: versions.mark_skipped(connection, sequence, range(2, 3)),
         "was_skipped": lambda: versions.was_skipped(connection, sequence, 2),
         "mark_reused": lambda: versions.mark_reused(connection, dict.fromkeys(entities, origin)),
@@ -181,3 +187,47 @@ def test_no_statement_scans_the_consumers_rows(connect: Callable[[], Connection]
                 if reads > max_reads:
                     scans[name, plans, number] = reads
     assert not scans, "\n".join(f"{each}: {reads}" for each, reads in sorted(scans.items()))
+
+
+def test_batch_does_not_keep_a_plan_from_when_the_tables_were_small(connect: Callable[[], Connection]) -> None:
+    connection = connect()
+    disable_autovacuum(connection)
+    types = ["saved", SHARED]
+    fill(connection, "other", 2, types)
+    connection.execute(f"VACUUM ANALYZE {', '.join(TABLES)}")
+    connection.prepare_threshold = 0
+    connection.execute("SET plan_cache_mode = force_generic_plan")
+    versions = Ledger(CONSUMER).versions
+    keys = ["1", "2", "3"]
+    newest = {Entity(TOPIC, SHARED, key): StoredVersion(2, Origin(1, uuid.uuid4().hex, "1-0")) for key in keys}
+    calls = {
+        "advance_in_order": lambda: versions.advance_in_order(connection, newest, "saved", ["saved", "deleted"], 1),
+        "lock": lambda: versions.lock(connection, newest),
+        "read": lambda: versions.read(connection, newest),
+        "of_each_type": lambda: versions.of_each_type(connection, TOPIC, keys),
+    }
+    for call in calls.values():
+        call()
+    connection.execute("DELETE FROM entity_versions WHERE consumer = %s", (CONSUMER,))
+    fill(connection, CONSUMER, ROWS, types)
+    # A rollback would make psycopg discard its prepared statements.
+    reads = {name: count_reads(connection, call, commit=True) for name, call in calls.items()}
+    assert max(reads.values()) <= MAX_READS, reads
+
+
+def test_barrier_does_not_prepare_a_scan_of_a_small_ledger(database_url: str) -> None:
+    engine = sqlalchemy.create_engine(
+        "postgresql+psycopg://", creator=lambda: psycopg.connect(database_url), poolclass=sqlalchemy.StaticPool
+    )
+    gateway = Gateway(engine, Ledger(CONSUMER))
+    with closing(engine.raw_connection().driver_connection) as connection:
+        fill(connection, CONSUMER, 2, [])
+        connection.execute("ANALYZE processed_messages; SET plan_cache_mode = force_generic_plan")
+        connection.commit()
+        assert gateway.execute_barrier([stored_id("gap", 1)], 1, after_cancellations=False, may_repeat=False) == [
+            "waiting"
+        ]
+        [(name,)] = connection.execute("SELECT name FROM pg_prepared_statements WHERE statement ~ 'KEY SHARE'")
+        plan = str(connection.execute(f"EXPLAIN EXECUTE {name} ('', '{{}}', '1')").fetchall())
+    assert "Index Scan" in plan
+    assert "Seq Scan" not in plan

@@ -1,0 +1,101 @@
+"""A batch's versions advance in one statement, with the same result as an examination of each."""
+
+import random
+import uuid
+from unittest import mock
+
+import pytest
+
+from consumer import Consumer
+from consumer.ledger.versions import Versions
+from consumer.processing.ordering.version_rules import VersionRules
+from consumer.processing.processor import Processor
+from outbox.transport import Delivery
+from tests.consumer.processing.application import ASYNC_DRIVERS, SYNC_DRIVERS, Application
+from tests.consumer.processing.versions.catalog import PER_TYPE, SHARED, change
+from tests.support.bank import delivery
+from tests.support.wallet import TOPIC, entry
+
+#: The columns that describe an event count only if the row has a version.
+VERSIONS = """
+    SELECT type, key, version, reused_at::text,
+        CASE WHEN event_version = version THEN (event_id, recorded_at, stream_id)::text END
+    FROM entity_versions WHERE version IS NOT NULL OR reused_at IS NOT NULL
+"""
+
+
+def random_fetches(seed):
+    """Return options and deliveries. Most versions rise; some repeat, fall, or contradict the producers' clocks."""
+    generator = random.Random(seed)
+    fetches = []
+    for number in range(12):
+        fetch = []
+        for place in range(10):
+            milliseconds = 1_800_000_000_000 + 1000 * number + generator.choice([0, 0, 1, 2, -20_000])
+            event_id = uuid.UUID(f"{milliseconds:012x}7000800000000000{number:02x}{place:02x}")
+            type = generator.choice(["updated", "updated", "updated", "deleted"])
+            version = 3 * number + generator.randint(-2, 5)
+            fields = entry(type, id=event_id, subject=generator.choice("abcdefgh"), version=version)
+            fetch.append(Delivery(TOPIC, f"{number}-{place}", fields))
+        fetches.append((generator.choice([SHARED, SHARED, PER_TYPE]), fetch))
+    return fetches
+
+
+def history(catalog, fetches):
+    """Return the outcomes and the stored versions after each fetch."""
+    catalog.sql("TRUNCATE processed_messages, entity_versions")
+    steps = []
+    for options, fetch in fetches:
+        catalog.deploy(options, batch=True)
+        steps.append((catalog.processor.process(fetch), set(catalog.database.all(VERSIONS))))
+    return steps
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
+def test_result_equals_that_of_examining_every_event(catalog, seed):
+    fetches = random_fetches(seed)
+    with mock.patch.object(VersionRules, "_admit_batch", VersionRules._examine):
+        examined = history(catalog, fetches)
+    for (outcomes, rows), expected in zip(history(catalog, fetches), examined, strict=True):
+        assert (outcomes, rows) == expected, rows ^ expected[1]
+    assert catalog.reported_keys
+
+
+@pytest.mark.parametrize("options", [SHARED, PER_TYPE], ids=["shared", "per_type"])
+def test_batch_in_order_needs_no_examination(catalog, options):
+    catalog.deploy(options, batch=True)
+    with mock.patch.object(Versions, "lock", side_effect=AssertionError):
+        for version in (2, 4):
+            fetch = [change(version - age, key=key, clock_error=version) for age in (1, 0) for key in "ab"]
+            assert catalog.processor.process(fetch) == ["stale", "stale", "applied", "applied"]
+
+
+@pytest.mark.parametrize("version", [1, 9], ids=["stale", "newer"])
+def test_batch_waits_for_a_handler_of_another_type(catalog, engine, version):
+    catalog.deploy(SHARED, batch=True)
+    catalog.deliver(change(2))
+    other_worker = Processor(catalog.consumer, engine, lock_wait_seconds=0.01)
+    updates = [change(version), change(version, key="desk")]
+    outcomes = []
+    deleting = Consumer("ledger", topics=[TOPIC])
+    deleting.on("deleted", **SHARED)(lambda event: outcomes.extend(other_worker.process(updates)))
+    Processor(deleting, engine).process([change(10, "deleted")])
+    assert outcomes[0] == "held"
+    assert other_worker.process(updates[:1]) == ["stale"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("driver", [*SYNC_DRIVERS, *ASYNC_DRIVERS])
+def test_batch_advances_on_the_applications_driver(bank, driver):
+    app = Application(bank, driver)
+    consumer = app.consumer()
+    awkward = 'it\'s "100%", \\ {NULL} $1'
+    consumer.on_batch(awkward, **SHARED)(app.adapted(lambda events: app.add_note(events[0].payload)))
+    processor = Processor(consumer, bank.engine())
+    bank.callback(processor.close)
+    for note, (versions, outcomes) in enumerate(
+        [((5, 5), ["applied", "applied"]), ((4, 6), ["stale", "applied"]), ((3, 3), ["stale", "stale"])]
+    ):
+        keys = zip((awkward, "NULL"), versions, strict=True)
+        assert processor.process([delivery(awkward, note, key, version) for key, version in keys]) == outcomes
