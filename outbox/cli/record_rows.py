@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from outbox.cli.commands import Rate, WrongCommandLine, confirmed, report_elapsed, signal_flag, with_progress
+from outbox.cli.commands import WrongCommandLine, confirmed, report_elapsed, signal_flag, with_progress
 from outbox.cli.options import Schema, outbox_schema_name
 from outbox.defaults import EVENTS_PER_SECOND
+from outbox.errors import SettingsError
 from outbox.text.counts import format_count
 
 if TYPE_CHECKING:
-    from outbox.operations.record_rows import Progress, RowRecorder
+    from outbox.operations.record_rows import Pace, Progress, RowRecorder
+    from outbox.store import Connection, Store
     from outbox.store.existing_rows import ExistingRows
 
 _CANNOT_NOTE = (
@@ -35,7 +38,12 @@ def record_rows(
         list[str] | None,
         typer.Option(metavar="VALUE", help="Resume after this primary key; repeat it for each column of the key."),
     ] = None,
-    rate: Rate = EVENTS_PER_SECOND,
+    rate: Annotated[
+        float | None,
+        typer.Option(
+            min=0, help="Maximum events per second; 0 for no limit. By default, the slowest running consumer decides."
+        ),
+    ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     schema: Schema = None,
 ) -> None:
@@ -43,8 +51,9 @@ def record_rows(
 
     Every kept copy then resyncs; see docs/reference/kept-copies.md for the rows that this deletes.
 
-    The application can keep writing. Prints the number of rows and prompts for confirmation. Waits while the relay is
-    behind or has paused the topic. If interrupted, prints the command to resume.
+    The application can keep writing. Prints the number of rows and prompts for confirmation. Keeps pace with the
+    slowest running consumer if REDIS_URL is set, and waits while the relay is behind or has paused the topic. If
+    interrupted, prints the command to resume.
 
     Example: outbox record-rows products
     """
@@ -54,7 +63,8 @@ def record_rows(
     from outbox.store import Store
 
     store = Store(check_schema(outbox_schema_name(schema)))
-    with connections.connect(database_url_from_environment(), "outbox record-rows", autocommit=True) as connection:
+    database_url = database_url_from_environment()
+    with connections.connect(database_url, "outbox record-rows", autocommit=True) as connection:
         rows = open_table(connection, store.schema, table)
         total = _count(rows, after or None)
         typer.echo(f"{format_count(total, 'row')} of {rows.table.name} selected for topic {rows.topic}")
@@ -63,12 +73,44 @@ def record_rows(
         stopping = signal_flag()
         if not after:
             typer.echo(f"each row gets a version above {rows.next_version()}")
-        recorder = RowRecorder(store, connection, rows, rate, stopping)
-        _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
+        with ExitStack() as stack:
+            if rate is None:
+                pace = _open_pace(stack, database_url, store, connection, rows.topic)
+                recorder = RowRecorder(store, connection, rows, EVENTS_PER_SECOND, stopping, pace)
+            else:
+                recorder = RowRecorder(store, connection, rows, rate, stopping)
+            _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
         if not rows.can_note_repair():
             typer.echo(_CANNOT_NOTE, err=True)
         elif rows.table.stale:
             typer.echo(_AFTER_REPAIR)
+
+
+def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Connection, topic: str) -> Pace | None:
+    """Return the pace of a topic's consumers, or None if the settings do not lead to Redis. Warns at most once."""
+    from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, open_transport
+    from outbox.operations.record_rows import Pace
+    from outbox.operations.topic_backlog import TopicBacklog
+    from outbox.settings import RelaySettings
+    from outbox.telemetry.repeats import Throttle
+
+    warnings = Throttle()
+
+    def warn(reason: str) -> None:
+        if warnings.allows():
+            fallback = f"recording up to {EVENTS_PER_SECOND:,.0f} rows per second"
+            typer.echo(f"warning: cannot keep pace with the consumers, so {fallback}: {reason}", err=True)
+
+    try:
+        settings = RelaySettings(database_url=database_url)
+        namespace = store.names.namespace(connection, settings.name)
+    except SettingsError as error:
+        warn(str(error))
+        return None
+    # Every page tries Redis again. This timeout is shorter than a page's interval at the default rate.
+    transport = stack.enter_context(open_transport(settings, REDIS_TIMEOUT_SECONDS))
+    transport.select_namespace(namespace)
+    return Pace(TopicBacklog(store, connection, transport, topic), warn)
 
 
 def _count(rows: ExistingRows, after: Sequence[str] | None) -> int:
@@ -117,9 +159,9 @@ def _after_options(key: Sequence[str]) -> list[str]:
     return [word for value in key for word in ("--after", value)]
 
 
-def _resume_command(table: str, rate: float, schema: str | None, after: Sequence[str]) -> str:
+def _resume_command(table: str, rate: float | None, schema: str | None, after: Sequence[str]) -> str:
     words = ["outbox", "record-rows", table, *_after_options(after)]
-    if rate != EVENTS_PER_SECOND:
+    if rate is not None:
         words += ["--rate", f"{rate:g}"]
     if schema:
         words += ["--schema", schema]

@@ -3,7 +3,7 @@
 - `admin`: dropping a consumer group, starting a new epoch, and taking over the streams of a dropped database.
 - `retirement`: retiring an outbox.
 - `replay`: republishing retained events.
-- `record_rows`: recording a table's existing rows.
+- `record_rows`: recording a table's existing rows, at a pace that `topic_backlog` measures.
 """
 
 from outbox.diagnostics.connections import opened

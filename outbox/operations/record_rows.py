@@ -9,14 +9,15 @@ from typing import Final, TypeVar
 import psycopg
 
 from outbox import clock
-from outbox.errors import SettingsError
+from outbox.errors import SettingsError, TransportError
 from outbox.loggers import Logger
+from outbox.operations.topic_backlog import Backlog, TopicBacklog
 from outbox.postgres.schema import check_revision
 from outbox.retry import Stop
 from outbox.store import Connection, Store
 from outbox.store.existing_rows import ExistingRows, PrimaryKey, check_access, table_oid
 from outbox.store.recorded_tables import recorded_tables
-from outbox.telemetry.repeats import Throttle
+from outbox.telemetry.repeats import SECONDS, Throttle
 from outbox.transport import topic_of
 
 _log = Logger("outbox.record_rows")
@@ -26,7 +27,12 @@ _T = TypeVar("_T")
 _PAGE_ROWS: Final = 1000
 #: The relay publishes in order, so this is the most events that another topic's event has to wait for.
 _MAX_UNSEALED: Final = 5000
+#: The most events that a live change has to wait for while a run keeps pace with the consumers.
+_MAX_BACKLOG: Final = 1500
+#: A third of that, so that the run, the relay and the consumer can each work on a page at the same time.
+_PACED_PAGE_ROWS: Final = 500
 _POLL_SECONDS: Final = 0.05
+_RELAY_IS_BEHIND: Final = "the relay to publish earlier events; check that it is running"
 #: Shorter waits are routine, and are not logged.
 _QUIET_SECONDS: Final = 2.0
 #: A lock timed out, the row moved to another partition, or a low deadlock_timeout chose this transaction.
@@ -73,11 +79,34 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
 
 
 @dataclass(frozen=True, slots=True)
+class Pace:
+    """The consumers that a run keeps pace with.
+
+    Attributes:
+        on_unknown: Receives the reason each time that there is no consumer's backlog to go by.
+    """
+
+    backlog: TopicBacklog
+    on_unknown: Callable[[str], None]
+
+    def slowest(self) -> Backlog | None:
+        """Return the backlog of the slowest running consumer, if one is known."""
+        try:
+            backlog = self.backlog.slowest(_MAX_UNSEALED)
+        except (TransportError, psycopg.errors.InsufficientPrivilege) as error:
+            self.on_unknown(str(error))
+            return None
+        if backlog is None:
+            self.on_unknown(f"Redis shows no running consumer of topic {self.backlog.topic}")
+        return backlog
+
+
+@dataclass(frozen=True, slots=True)
 class RowRecorder:
     """One run over a table. Repeating any part of it is harmless, because each event has a new version.
 
     Attributes:
-        rows_per_second: 0 for no limit.
+        rows_per_second: 0 for no limit. With `pace`, it applies only while no consumer's backlog is known.
     """
 
     store: Store
@@ -85,6 +114,7 @@ class RowRecorder:
     rows: ExistingRows
     rows_per_second: float
     stopping: Stop
+    pace: Pace | None = None
 
     def run(self, after: PrimaryKey | None) -> Iterator[Progress]:
         """Record the rows after a key, and yield after each page.
@@ -102,21 +132,33 @@ class RowRecorder:
         # Rows that are added later have their own events, and could keep the run from finishing.
         up_to = self.rows.last_key()
         progress = Progress(after=after)
-        limit = max(1, int(min(_PAGE_ROWS, self.rows_per_second or _PAGE_ROWS)))
-        due = clock.monotonic()
+        limits = self._page_limits()
         while up_to is not None:
-            if self.stopping.wait(max(0.0, due - clock.monotonic())):
-                raise Stopped
-            self._wait_for_relay()
-            if self.rows_per_second:
-                due = clock.monotonic() + limit / self.rows_per_second
-            advanced = self._record_page(progress, up_to, limit)
+            advanced = self._record_page(progress, up_to, next(limits))
             if advanced is None:
                 return
             progress = advanced
             yield progress
             if progress.after == up_to:
                 return
+
+    def _page_limits(self) -> Iterator[int]:
+        """Yield the most rows of each page, when that page may be recorded."""
+        # The waits for a consumer are many and short, so they are logged as one.
+        consumer_pause = _Pause(self.stopping)
+        due = clock.monotonic()
+        while not self.stopping.is_set():
+            self._wait_for_relay()
+            if self._wait_for_consumers(consumer_pause):
+                limit = _PACED_PAGE_ROWS
+            else:
+                limit = max(1, int(min(_PAGE_ROWS, self.rows_per_second or _PAGE_ROWS)))
+                if self.stopping.wait(max(0.0, due - clock.monotonic())):
+                    break
+            if self.rows_per_second:
+                due = clock.monotonic() + limit / self.rows_per_second
+            yield limit
+        raise Stopped
 
     def _record_page(self, progress: Progress, up_to: PrimaryKey, limit: int) -> Progress | None:
         """Record the next page, and then each row that it has skipped. Return None if no rows are left."""
@@ -158,6 +200,19 @@ class RowRecorder:
         while remaining := earlier & self.rows.writers():
             pause.wait(f"transaction {min(remaining)}, which has written to the table")
 
+    def _wait_for_consumers(self, consumer_pause: _Pause) -> bool:
+        """Wait until every running consumer has room for a page. Return False if there is none to keep pace with."""
+        allowed = _MAX_BACKLOG - _PACED_PAGE_ROWS
+        relay_pause = _Pause(self.stopping)
+        while self.pace and (backlog := self.pace.slowest()):
+            if backlog.unpublished + backlog.published <= allowed:
+                return True
+            if backlog.unpublished > allowed:
+                relay_pause.wait(self._relay_delay() or _RELAY_IS_BEHIND)
+            else:
+                consumer_pause.wait(f"consumer {backlog.consumer} to catch up; --rate sets a fixed pace instead")
+        return False
+
     def _wait_for_relay(self) -> None:
         pause = _Pause(self.stopping)
         while reason := self._relay_delay():
@@ -170,20 +225,20 @@ class RowRecorder:
                 return f"the consumers of stream {stream}, which the relay has paused ({stored.reason})"
         unsealed = self.store.status.unsealed(self.connection, _MAX_UNSEALED)
         if sum(count for count, _ in unsealed.values()) >= _MAX_UNSEALED:
-            return "the relay to publish earlier events; check that it is running"
+            return _RELAY_IS_BEHIND
         return None
 
 
 class _Pause:
-    """The intervals of one wait, which is logged once it is long."""
+    """The intervals of one wait, which is logged once it is long, and then every minute."""
 
     def __init__(self, stopping: Stop) -> None:
         self._stopping = stopping
         self._quiet_until = clock.monotonic() + _QUIET_SECONDS
-        self._log = Throttle()
+        self._log = Throttle(SECONDS)
 
     def wait(self, reason: str) -> None:
-        if clock.monotonic() >= self._quiet_until and self._log.allows():
+        if clock.monotonic() >= self._quiet_until and self._log.allows(reason):
             _log.warning("waiting for %s", reason, extra={"action": "record_rows_waits"})
         if self._stopping.wait(_POLL_SECONDS):
             raise Stopped
