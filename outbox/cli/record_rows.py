@@ -88,6 +88,8 @@ def record_rows(
 
 def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Connection, topic: str) -> Pace | None:
     """Return the pace of a topic's consumers, or None if the settings do not lead to Redis. Warns at most once."""
+    import psycopg
+
     from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, open_transport
     from outbox.operations.record_rows import Pace
     from outbox.operations.topic_backlog import TopicBacklog
@@ -104,7 +106,7 @@ def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Co
     try:
         settings = RelaySettings(database_url=database_url)
         namespace = store.names.namespace(connection, settings.name)
-    except SettingsError as error:
+    except (SettingsError, psycopg.errors.InsufficientPrivilege) as error:
         warn(str(error))
         return None
     # Every page tries Redis again. This timeout is shorter than a page's interval at the default rate.

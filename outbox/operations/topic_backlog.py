@@ -54,8 +54,9 @@ class TopicBacklog:
             TransportError: Redis is unavailable, or one of the topic's streams cannot be read.
         """
         unpublished, _ = self.store.status.unsealed(self.connection, limit).get(self.topic, (0, 0.0))
-        heads = [head for head in self.store.batches.heads(self.connection) if self._has(head.stream)]
-        groups = groups_by_stream(each for each in self.store.groups.all(self.connection) if self._has(each.stream))
+        heads = [head for head in self.store.batches.heads(self.connection) if self._is_of_topic(head.stream)]
+        declared = self.store.groups.all(self.connection)
+        groups = groups_by_stream(group for group in declared if self._is_of_topic(group.stream))
         running = self._running_consumers(groups)
         replies = self.transport.streams.backlogs({head.stream: running for head in heads})
         published = Counter(dict.fromkeys(running, 0))
@@ -70,7 +71,7 @@ class TopicBacklog:
         [(consumer, count)] = published.most_common(1)
         return Backlog(consumer, unpublished, count)
 
-    def _has(self, stream: str) -> bool:
+    def _is_of_topic(self, stream: str) -> bool:
         return topic_of(stream) == self.topic
 
     def _running_consumers(self, groups: Mapping[str, Mapping[str, int]]) -> list[str]:
