@@ -89,6 +89,7 @@ def record_rows(
 def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Connection, topic: str) -> Pace | None:
     """Return the pace of a topic's consumers, or None if the settings do not lead to Redis. Warns at most once."""
     import psycopg
+    from pydantic import SecretStr
 
     from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, open_transport
     from outbox.operations.record_rows import Pace
@@ -104,7 +105,7 @@ def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Co
             typer.echo(f"warning: cannot keep pace with the consumers, so {fallback}: {reason}", err=True)
 
     try:
-        settings = RelaySettings(database_url=database_url)
+        settings = RelaySettings(database_url=SecretStr(database_url))
         namespace = store.names.namespace(connection, settings.name)
     except (SettingsError, psycopg.errors.InsufficientPrivilege) as error:
         warn(str(error))
