@@ -249,6 +249,7 @@ def test_generated_monitor_user_suffices(site):
     for command in acl.users(["products"], site.prefix):
         site.redis.execute_command(*command.split(), ">password")
     url = site.redis_url.replace("//", "//outbox_monitor:password@")
+    site.loops.reverse()  # the relay goes last, so that the command also reads a stream with a backlog
     result = site.record_rows(on_poll=site.advance, REDIS_URL=url)
     assert_finished(result)
     assert FALLBACK not in result.stderr
