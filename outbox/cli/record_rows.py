@@ -17,7 +17,7 @@ from outbox.errors import SettingsError
 from outbox.text.counts import format_count
 
 if TYPE_CHECKING:
-    from outbox.operations.record_rows import Pace, Progress, RowRecorder
+    from outbox.operations.record_rows import Pacer, Progress, RowRecorder
     from outbox.store import Connection, Store
     from outbox.store.existing_rows import ExistingRows
 
@@ -75,8 +75,8 @@ def record_rows(
             typer.echo(f"each row gets a version above {rows.next_version()}")
         with ExitStack() as stack:
             if rate is None:
-                pace = _open_pace(stack, database_url, store, connection, rows.topic)
-                recorder = RowRecorder(store, connection, rows, EVENTS_PER_SECOND, stopping, pace)
+                pacer = _open_pacer(stack, database_url, store, connection, rows.topic)
+                recorder = RowRecorder(store, connection, rows, EVENTS_PER_SECOND, stopping, pacer)
             else:
                 recorder = RowRecorder(store, connection, rows, rate, stopping)
             _run(recorder, after or None, total, partial(_resume_command, table, rate, schema))
@@ -86,13 +86,13 @@ def record_rows(
             typer.echo(_AFTER_REPAIR)
 
 
-def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Connection, topic: str) -> Pace | None:
-    """Return the pace of a topic's consumers, or None if the settings do not lead to Redis. Warns at most once."""
+def _open_pacer(stack: ExitStack, database_url: str, store: Store, connection: Connection, topic: str) -> Pacer | None:
+    """Return the pacer for a topic's consumers, or None if the settings do not lead to Redis. Warns at most once."""
     import psycopg
     from pydantic import SecretStr
 
     from outbox.diagnostics.connections import REDIS_TIMEOUT_SECONDS, open_transport
-    from outbox.operations.record_rows import Pace
+    from outbox.operations.record_rows import Pacer
     from outbox.operations.topic_backlog import TopicBacklog
     from outbox.settings import RelaySettings
     from outbox.telemetry.repeats import Throttle
@@ -113,7 +113,7 @@ def _open_pace(stack: ExitStack, database_url: str, store: Store, connection: Co
     # Every page tries Redis again. This timeout is shorter than a page's interval at the default rate.
     transport = stack.enter_context(open_transport(settings, REDIS_TIMEOUT_SECONDS))
     transport.select_namespace(namespace)
-    return Pace(TopicBacklog(store, connection, transport, topic), warn)
+    return Pacer(TopicBacklog(store, connection, transport, topic), warn)
 
 
 def _count(rows: ExistingRows, after: Sequence[str] | None) -> int:

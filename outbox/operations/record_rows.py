@@ -11,7 +11,7 @@ import psycopg
 from outbox import clock
 from outbox.errors import SettingsError, TransportError
 from outbox.loggers import Logger
-from outbox.operations.topic_backlog import Backlog, TopicBacklog
+from outbox.operations.topic_backlog import ConsumerBacklog, TopicBacklog
 from outbox.postgres.schema import check_revision
 from outbox.retry import Stop
 from outbox.store import Connection, Store
@@ -79,7 +79,7 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class Pacer:
     """The consumers that a run keeps pace with.
 
     Attributes:
@@ -89,7 +89,7 @@ class Pace:
     backlog: TopicBacklog
     on_unknown: Callable[[str], None]
 
-    def slowest(self) -> Backlog | None:
+    def slowest(self) -> ConsumerBacklog | None:
         """Return the backlog of the slowest running consumer, if one is known."""
         try:
             backlog = self.backlog.slowest(_MAX_UNSEALED)
@@ -106,7 +106,7 @@ class RowRecorder:
     """One run over a table. Repeating any part of it is harmless, because each event has a new version.
 
     Attributes:
-        rows_per_second: 0 for no limit. With `pace`, it applies only while no consumer's backlog is known.
+        rows_per_second: 0 for no limit. With `pacer`, it applies only while no consumer's backlog is known.
     """
 
     store: Store
@@ -114,7 +114,7 @@ class RowRecorder:
     rows: ExistingRows
     rows_per_second: float
     stopping: Stop
-    pace: Pace | None = None
+    pacer: Pacer | None = None
 
     def run(self, after: PrimaryKey | None) -> Iterator[Progress]:
         """Record the rows after a key, and yield after each page.
@@ -145,11 +145,11 @@ class RowRecorder:
     def _page_limits(self) -> Iterator[int]:
         """Yield the most rows of each page, when that page may be recorded."""
         # The waits for a consumer are many and short, so they are logged as one.
-        consumer_pause = _Pause(self.stopping)
+        consumer_wait = _Wait(self.stopping)
         due = clock.monotonic()
         while not self.stopping.is_set():
             self._wait_for_relay()
-            if self._wait_for_consumers(consumer_pause):
+            if self._wait_for_consumers(consumer_wait):
                 limit = _PACED_PAGE_ROWS
             else:
                 limit = max(1, int(min(_PAGE_ROWS, self.rows_per_second or _PAGE_ROWS)))
@@ -182,12 +182,12 @@ class RowRecorder:
         return replace(progress, recorded=progress.recorded + recorded)
 
     def _repeat_while_locked(self, call: Callable[[], _T], lock: str) -> _T:
-        pause = _Pause(self.stopping)
+        waiting = _Wait(self.stopping)
         while True:
             try:
                 return call()
             except _CONFLICTS:
-                pause.wait(lock)
+                waiting.wait(lock)
 
     def _wait_for_writers(self) -> None:
         """Wait for the open transactions that have written to the table.
@@ -196,27 +196,27 @@ class RowRecorder:
         would then take those rows for deleted ones.
         """
         earlier = self.rows.writers()
-        pause = _Pause(self.stopping)
+        waiting = _Wait(self.stopping)
         while remaining := earlier & self.rows.writers():
-            pause.wait(f"transaction {min(remaining)}, which has written to the table")
+            waiting.wait(f"transaction {min(remaining)}, which has written to the table")
 
-    def _wait_for_consumers(self, consumer_pause: _Pause) -> bool:
+    def _wait_for_consumers(self, consumer_wait: _Wait) -> bool:
         """Wait until every running consumer has room for a page. Return False if there is none to keep pace with."""
         allowed = _MAX_BACKLOG - _PACED_PAGE_ROWS
-        relay_pause = _Pause(self.stopping)
-        while self.pace and (backlog := self.pace.slowest()):
+        relay_wait = _Wait(self.stopping)
+        while self.pacer and (backlog := self.pacer.slowest()):
             if backlog.unpublished + backlog.published <= allowed:
                 return True
             if backlog.unpublished > allowed:
-                relay_pause.wait(self._relay_delay() or _RELAY_IS_BEHIND)
+                relay_wait.wait(self._relay_delay() or _RELAY_IS_BEHIND)
             else:
-                consumer_pause.wait(f"consumer {backlog.consumer} to catch up; --rate sets a fixed pace instead")
+                consumer_wait.wait(f"consumer {backlog.consumer} to catch up; --rate sets a fixed pace instead")
         return False
 
     def _wait_for_relay(self) -> None:
-        pause = _Pause(self.stopping)
+        waiting = _Wait(self.stopping)
         while reason := self._relay_delay():
-            pause.wait(reason)
+            waiting.wait(reason)
 
     def _relay_delay(self) -> str | None:
         """Return what the run must wait for, if anything. The relay's pauses protect Redis."""
@@ -229,7 +229,7 @@ class RowRecorder:
         return None
 
 
-class _Pause:
+class _Wait:
     """The intervals of one wait, which is logged once it is long, and then every minute."""
 
     def __init__(self, stopping: Stop) -> None:

@@ -22,7 +22,7 @@ from outbox.transport.types import or_raise
 
 
 @dataclass(frozen=True, slots=True)
-class Backlog:
+class ConsumerBacklog:
     """A consumer's events in all lanes of a topic.
 
     Attributes:
@@ -44,7 +44,7 @@ class TopicBacklog:
     transport: Router
     topic: str
 
-    def slowest(self, limit: int) -> Backlog | None:
+    def slowest(self, limit: int) -> ConsumerBacklog | None:
         """Return the largest backlog of a running consumer, or None if there is no such consumer.
 
         Args:
@@ -69,7 +69,7 @@ class TopicBacklog:
         if not running:
             return None
         [(consumer, count)] = published.most_common(1)
-        return Backlog(consumer, unpublished, count)
+        return ConsumerBacklog(consumer, unpublished, count)
 
     def _is_of_topic(self, stream: str) -> bool:
         return topic_of(stream) == self.topic
