@@ -44,7 +44,7 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
 
 
 def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> list[_Shape]:
-    """Write results of `newest_by_key`, and return the shapes of the saved rows in order.
+    """Write results of `newest_by_key`, and return the distinct shapes of the saved rows, sorted for locking.
 
     Deletions come first, because they can free a unique value.
     """

@@ -18,9 +18,9 @@ from consumer.ledger.statements import text_array
 
 #: A type's output function identifies its base type, through any domains. These have no length to which a cast would
 #: silently cut a value.
-_UNMODIFIED: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout"})
+_WITHOUT_TYPMOD: Final = frozenset({"int2out", "int4out", "int8out", "uuid_out", "textout"})
 #: Each value of these has one text.
-_PLAIN: Final = _UNMODIFIED | {"varcharout"}
+_PLAIN: Final = _WITHOUT_TYPMOD | {"varcharout"}
 #: The key of an event has these as JSON instead of as text.
 _STRUCTURED: Final = frozenset({"array_out", "record_out", "jsonb_out"})
 #: The input of money depends on the locale, and that of hstore is not JSON.
@@ -122,7 +122,7 @@ class Layout:
         Raises:
             ValueError: A key has another number of columns.
         """
-        if len(self.key) == 1 and self.key[0].output in _UNMODIFIED:  # a third of the cost of parsing records
+        if len(self.key) == 1 and self.key[0].output in _WITHOUT_TYPMOD:  # a third of the cost of parsing records
             return f"unnest({literal(text_array(keys))}::{self.key[0].type}[])"
         names = self.key_names()
         records: list[dict[str, object]]

@@ -315,7 +315,7 @@ class ProcessedMessages(ConsumerQueries):
                 SELECT (
                     SELECT outcome FROM {processed_messages} WHERE consumer = %(consumer)s AND event_id = batch.id
                     FOR KEY SHARE)
-                FROM unnest(%(ids)s::uuid[]) AS batch (id)))
+                FROM unnest(%(ids)s::uuid[]) WITH ORDINALITY AS batch (id, n) ORDER BY n))
             FROM set_config('lock_timeout', %(lock_timeout)s, true)
         """
         values = {

@@ -10,6 +10,8 @@ Invariants:
   finds several rows by an upsert or by one subquery per row, never by a join or ``= ANY`` on part of a key. If several
   indexes begin with ``consumer``, it compares that column with ``{opaque_consumer}``. That cannot help while the
   statistics describe an almost empty table, which autovacuum corrects after 50 changed rows.
+* A prepared plan can scan a table that was small. A statement that looks up each event of a batch is therefore not
+  prepared, or runs with ``enable_seqscan`` off.
 """
 
 # ruff: noqa: S608 - only constant SQL fragments are interpolated; values are parameters
@@ -169,7 +171,8 @@ def execute(
     """Execute with tuple rows. A `row_factory` set by a handler could make a duplicate appear new.
 
     Args:
-        options: For psycopg. Dates require ``binary``, because it parses their text only in the ISO DateStyle.
+        options: For psycopg; an `ApplicationConnection` has none. Dates require ``binary``, because psycopg parses
+            their text only in the ISO DateStyle.
     """
     if isinstance(connection, ApplicationConnection):
         return connection.execute(query, parameters)  # type: ignore[no-any-return]  # iterated like a cursor

@@ -3,7 +3,8 @@
 Invariants:
 
 * A version is locked before the handler runs, and advanced in the same transaction as the effect.
-* Versions are locked in key order, so overlapping batches do not deadlock.
+* Versions are locked in key order, so overlapping batches do not deadlock. While workers disagree about
+  ``across_types``, a batch that is partly out of order can deadlock, and then runs again.
 * The columns that describe an event count only while ``event_version`` equals ``version``. Earlier releases and
   operators change ``version`` alone.
 * With ``across_types``, an event advances both its key's `SHARED` row and its own type's row, and must be newer than
@@ -38,8 +39,8 @@ from consumer.ledger.statements import (
 #: The ``type`` of the rows that span event types: for `Order.NEXT`, and for `Order.LATEST` with ``across_types``.
 SEQUENCE: Final = ""
 SHARED: Final = "*"
-#: The most rows that one event advances.
-_SCOPES_PER_EVENT: Final = 2
+#: The most rows that one event advances. A statement for so few is prepared.
+_FEW_LOOKUPS: Final = 2
 
 #: The columns that every insert fills in the same way, and their values for a single event.
 EVENT_COLUMNS: Final = "consumer, topic, key, event_id, event_version, recorded_at, stream_id"
@@ -57,31 +58,20 @@ STORED_COLUMNS: Final = """
     CASE WHEN event_version = version THEN event_id::text END,
     (date_part('epoch', CASE WHEN event_version = version THEN recorded_at ELSE updated_at END) * 1e6)::bigint"""
 
-#: Creates a row without a version for each new entity, so that `_LOCK` has a row to lock.
-_INSERT_MISSING = with_lock_timeout("""
+#: Locks the entities in one pass, in the order of the arrays. A new one gets a row without a version.
+_LOCK = with_lock_timeout("""
     INSERT INTO {entity_versions} (consumer, topic, type, key)
     SELECT %(consumer)s, topic, type, key
     FROM before,
         unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) WITH ORDINALITY AS batch (topic, type, key, n)
     ORDER BY n
-    ON CONFLICT (consumer, topic, type, key) DO NOTHING RETURNING key
+    ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = NULL WHERE false RETURNING key
 """)
 
 #: Looks up the entity in a row of ``batch``. The LIMIT keeps the planner from turning the subquery into a join.
 _LOOKUP = f"""
     SELECT {STORED_COLUMNS} FROM {{entity_versions}}
     WHERE consumer = %(consumer)s AND topic = batch.topic AND type = batch.type AND key = batch.key LIMIT 1"""
-
-#: Locks the rows in the same order as `_INSERT_MISSING`. The first subquery sets the timeout before any lock is taken.
-#: Hiding the arrays' length keeps the generic plan as cheap as a custom one, which avoids replanning.
-_LOCK = with_lock_timeout(f"""
-    SELECT stored.* FROM (
-        SELECT topic, type, key
-        FROM before, unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
-            WITH ORDINALITY AS entities (topic, type, key, n)
-        ORDER BY n
-    ) AS batch, LATERAL ({_LOOKUP} FOR UPDATE) AS stored
-""")
 
 #: The update is unconditional, because `VersionRules` has compared the versions while holding the lock.
 _ADVANCE = f"""
@@ -101,7 +91,7 @@ _IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v
 #: newer than the row of each sharing type offers no version, so it only takes the lock.
 _ADVANCE_ENTITIES = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, %(scope)s,
+    SELECT %(consumer)s, topic, key, event_id, version, recorded_at, stream_id, %(entity_type)s,
         CASE WHEN NOT EXISTS (
             SELECT FROM unnest(%(sharing_types)s::text[]) AS sharing (type) WHERE (
                 SELECT version >= batch.version OR recorded_at >= batch.recorded_at
@@ -122,7 +112,7 @@ _ADVANCE_ENTITIES = f"""
 #: With ``across_types``, the events that have advanced their `SHARED` rows then advance those of their own type.
 _ADVANCE_OWN_TYPE = f"""
     INSERT INTO {{entity_versions}} AS v ({EVENT_COLUMNS}, type, version)
-    SELECT {EVENT_COLUMNS}, %(type)s, version FROM shared WHERE version IS NOT NULL
+    SELECT {EVENT_COLUMNS}, %(event_type)s, version FROM shared WHERE version IS NOT NULL
     ORDER BY topic COLLATE "C", key COLLATE "C"
     ON CONFLICT (consumer, topic, type, key) DO UPDATE SET version = excluded.version, {STORE_EVENT}
     WHERE v.version < excluded.version OR v.version IS NULL
@@ -173,19 +163,13 @@ class Versions(ConsumerQueries):
     ) -> dict[Entity, StoredVersion | None]:
         """Lock the entities in order and return their applied versions.
 
-        Missing rows are inserted so that they can be locked, including any that retention deletes concurrently.
         Waits up to `lock_timeout_seconds` per lock. Uses the primary key.
         """
         ordered = sorted(set(entities))
         parameters = self._batch_parameters(ordered)
         parameters["lock_timeout"] = milliseconds(lock_timeout_seconds)
-        locked: dict[Entity, StoredVersion | None] = {}
-        for _ in range(2):  # a reinserted row is too recent to be deleted again
-            self._run(connection, _INSERT_MISSING, parameters)
-            locked = stored_versions(self._look_up(connection, _LOCK, parameters, len(ordered)))
-            if len(locked) == len(ordered):
-                break
-        return locked
+        self._run(connection, _LOCK, parameters)
+        return self.read(connection, ordered)
 
     def read(self, connection: Connection, entities: Collection[Entity]) -> dict[Entity, StoredVersion | None]:
         """Return the versions of the entities that have a row, without locks. Uses the primary key."""
@@ -193,10 +177,14 @@ class Versions(ConsumerQueries):
             return {}
         statement = f"""
             SELECT stored.*
-            FROM unnest(%(topics)s::text[], %(types)s::text[], %(keys)s::text[]) AS batch (topic, type, key),
+            -- Hiding the arrays' length keeps the generic plan as cheap as a custom one, which avoids replanning.
+            FROM unnest((SELECT %(topics)s::text[]), (SELECT %(types)s::text[]), (SELECT %(keys)s::text[]))
+                    AS batch (topic, type, key),
                 LATERAL ({_LOOKUP}) AS stored
         """
-        return stored_versions(self._look_up(connection, statement, self._batch_parameters(entities), len(entities)))
+        return stored_versions(
+            self._run_for_keys(connection, statement, self._batch_parameters(entities), len(entities))
+        )
 
     def of_each_type(
         self, connection: Connection, topic: str, keys: Sequence[str]
@@ -218,7 +206,7 @@ class Versions(ConsumerQueries):
             SELECT stored.* FROM batch, LATERAL ({_LOOKUP}) AS stored
         """
         parameters = {"consumer": self.consumer, "topic": topic, "keys": text_array(keys)}
-        return stored_versions(self._look_up(connection, statement, parameters, len(keys)))
+        return stored_versions(self._run_for_keys(connection, statement, parameters, len(keys)))
 
     def advance(self, connection: Connection, versions: Mapping[Entity, StoredVersion]) -> None:
         """Store the versions of entities that this transaction has locked. Uses the primary key."""
@@ -245,18 +233,19 @@ class Versions(ConsumerQueries):
         sharing_types: Sequence[str],
         lock_timeout_seconds: float,
     ) -> set[Entity]:
-        """Lock the entities of events of one type, advance those that are plainly in order, and return the others.
+        """Lock the entities of events of one type, and advance those whose events are plainly newer.
 
-        Waits up to `lock_timeout_seconds` per lock. Uses the primary key.
+        Returns the entities that it has not advanced. Locks in key order, and waits up to `lock_timeout_seconds` per
+        lock. Uses the primary key.
         """
         entities = sorted(newest)
-        topics, scopes, keys = zip(*entities, strict=True)
+        topics, types, keys = zip(*entities, strict=True)
         versions, origins, _ = zip(*[newest[entity] for entity in entities], strict=True)
         microseconds, ids, stream_ids = zip(*origins, strict=True)
         parameters = {
             "consumer": self.consumer,
-            "scope": scopes[0],
-            "type": event_type,
+            "entity_type": types[0],
+            "event_type": event_type,
             "sharing_types": text_array(sharing_types),
             "topics": text_array(topics),
             "keys": text_array(keys),
@@ -268,7 +257,7 @@ class Versions(ConsumerQueries):
             "lock_timeout": milliseconds(lock_timeout_seconds),
         }
         statement = _ADVANCE_SHARED if entities[0].is_shared else _ADVANCE_LATEST
-        [(count, advanced_ids)] = self._look_up(connection, statement, parameters, len(entities))
+        [(count, advanced_ids)] = self._run_for_keys(connection, statement, parameters, len(entities))
         if count == len(entities):
             return set()
         advanced = {event_id.replace("-", "") for event_id in advanced_ids if event_id}  # an empty result is one NULL
@@ -307,14 +296,14 @@ class Versions(ConsumerQueries):
         parameters["microseconds"] = [origin.microseconds for origin in latest.values()]
         self._run(connection, statement, parameters)
 
-    def _look_up(
+    def _run_for_keys(
         self, connection: Connection, statement: str, parameters: Mapping[str, object], count: int
     ) -> list[tuple[Any, ...]]:
-        """Run a statement that looks up `count` keys or entities.
+        """Run a statement that looks up `count` keys or entities, and plan it anew unless they are few.
 
-        A batch is planned anew. A plan that was prepared while the table was small would scan it for every key.
+        A plan that was prepared while the table was small would scan it for every key.
         """
-        prepare = False if count > _SCOPES_PER_EVENT else None
+        prepare = False if count > _FEW_LOOKUPS else None
         return self._run(connection, statement, parameters, prepare=prepare).fetchall()
 
     def _batch_parameters(self, entities: Iterable[Entity]) -> dict[str, object]:
@@ -332,8 +321,6 @@ def stored_versions(rows: Iterable[tuple[Any, ...]]) -> dict[Entity, StoredVersi
     """Convert rows of `STORED_COLUMNS`. An entity without an applied version maps to None."""
     versions: dict[Entity, StoredVersion | None] = {}
     for topic, type, key, version, first_version, stream_id, event_id, microseconds in rows:
-        if topic is None:  # the empty result of `with_lock_timeout`
-            continue
         if version is None:
             stored = None
         elif event_id is None:

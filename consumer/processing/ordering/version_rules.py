@@ -1,6 +1,6 @@
 """The rules of `Order.LATEST` and `Order.NEXT`.
 
-A single event that is plainly in order is admitted by its ledger insert, and never comes here.
+A single event that is plainly in order is usually admitted by its ledger insert instead.
 
 A version is *reused* if two events of an entity have it, or if their versions contradict the order in which they were
 recorded. `Order.LATEST` compares every event with the one that set the stored version, so it notices if an entity does
@@ -57,17 +57,17 @@ class VersionRules:
             other = newest.get(item.entity)
             if other is None or other.version < item.version:
                 newest[item.entity] = item
-        reached = {entity: StoredVersion(item.version, item.origin) for entity, item in newest.items()}
+        offered = {entity: StoredVersion(item.version, item.origin) for entity, item in newest.items()}
         first = items[0]
         assert first.event is not None
         versions = self._ledger.versions
-        doubtful = versions.advance_in_order(raw, reached, first.event.type, first.sharing_types, lock_seconds)
+        doubtful = versions.advance_in_order(raw, offered, first.event.type, first.sharing_types, lock_seconds)
         outcomes = {item: APPLIED for entity, item in newest.items() if entity not in doubtful}
         for item in outcomes:
             item.conflict = None
         rest = [item for item in items if item not in outcomes]
         superseded = [item for item in rest if item.entity not in doubtful]
-        outcomes |= self._admit_latest(raw, superseded, reached)
+        outcomes |= self._admit_latest(raw, superseded, offered)
         if doubtful:
             outcomes |= self._examine(raw, [item for item in rest if item.entity in doubtful], lock_seconds)
         return outcomes
@@ -112,7 +112,7 @@ class VersionRules:
                     continue
                 shared = Entity(topic, SHARED, entity.key)
                 highest = stored[shared]
-                if highest is None or highest.version < of_type.version:
+                if highest is None or highest.version <= of_type.version:  # a tie may be this event's own write
                     stored[shared] = of_type
 
     # --- Order.NEXT ---

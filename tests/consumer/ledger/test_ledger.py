@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import pytest
 
@@ -19,12 +19,12 @@ from consumer.ledger import (
     ScheduledRetry,
     Selection,
     retries,
-    statements,
 )
 from consumer.ledger.origins import Origin
 from consumer.ledger.versions import StoredVersion
 from outbox.envelope import Envelope, uuid7
 from outbox.transport import Delivery
+from tests.support.waiting import eventually
 from tests.support.wallet import stored_outcomes
 
 TOPIC = "accounts"
@@ -46,21 +46,6 @@ def schedule(
     ledger.retries.schedule(
         connection, [ScheduledRetry(delivery, found, reason, seconds) for delivery, found in events]
     )
-
-
-def test_a_version_purged_before_it_is_locked_is_reinserted(
-    connect: Callable[[], Connection], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    connection, run, deleted = connect(), statements.execute, iter([True])
-
-    def execute(given: Connection, query: Any, parameters: Any, **options: Any) -> Any:
-        if "FOR UPDATE" in query and next(deleted, False):
-            connect().execute("DELETE FROM public.entity_versions")
-        return run(given, query, parameters, **options)
-
-    monkeypatch.setattr(statements, "execute", execute)
-    assert OURS.versions.lock(connection, [KEY]) == {KEY: None}
-    assert not list(deleted), "the row was deleted"
 
 
 def test_a_waiting_event_retains_only_its_own_consumers_versions(connect: Callable[[], Connection]) -> None:
@@ -264,3 +249,24 @@ def test_selection_combines_all_filters(connect: Callable[[], Connection]) -> No
     assert [chosen(key=key) for key in "AB"] == [[1, 2, 3], []]
     assert chosen(since=second.last_failed_at, until=third.last_failed_at) == [2], "until is exclusive"
     assert operations.actions.outcomes(connection, [events[0][1].id], lock=False) == {}
+
+
+def test_versions_are_locked_in_one_pass_whether_or_not_they_exist(connect):
+    """Otherwise, this lock would hold the new key while it waits for the old one, unlike a batch's statement."""
+    holder, waiter, observer = connect(), connect(), connect()
+    versions = Ledger("billing").versions
+    old, new = (Entity("orders", "saved", key) for key in "ab")
+    versions.lock(holder, [old])
+
+    def lock_both():
+        with waiter.transaction():
+            return versions.lock(waiter, [old, new], 60)
+
+    with ThreadPoolExecutor(1) as pool:
+        with holder.transaction():
+            versions.lock(holder, [old])
+            waiting = pool.submit(lock_both)
+            blockers = "SELECT pg_blocking_pids(%s)", (waiter.info.backend_pid,)
+            eventually(lambda: observer.execute(*blockers).fetchone()[0])
+            versions.lock(holder, [new], 0.01)
+        assert waiting.result() == {old: None, new: None}

@@ -99,3 +99,18 @@ def test_batch_advances_on_the_applications_driver(bank, driver):
     ):
         keys = zip((awkward, "NULL"), versions, strict=True)
         assert processor.process([delivery(awkward, note, key, version) for key, version in keys]) == outcomes
+
+
+def test_reuse_is_reported_if_a_worker_without_the_option_wins_a_race(catalog):
+    """The batch has advanced the shared row, and then found its own type's row at the same version."""
+    catalog.deploy(PER_TYPE)
+    catalog.deliver(change(6))
+    reuse = change(6)
+    shared_row = """
+        INSERT INTO entity_versions (consumer, topic, type, key, version, event_version, event_id, recorded_at)
+        VALUES ('ledger', %s, '*', 'lamp', 6, 6, %s, now())
+    """
+    catalog.sql(shared_row, [TOPIC, reuse.event().id])
+    catalog.deploy(SHARED, batch=True)
+    assert catalog.processor.process([reuse, change(1, key="desk")]) == ["stale", "applied"]
+    assert catalog.reported_keys == ["lamp"]
