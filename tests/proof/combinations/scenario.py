@@ -141,6 +141,7 @@ class _Scenario:
 
     def _hang(self) -> None:
         self._hold_invoice()
+        self._wait_for_copy()  # its events would be opening connections, which only the application's options limit
         self._route.proxy.deafen()
         (self._folder / "released").touch()
         self._wait_for_effects()
