@@ -102,7 +102,7 @@ def _open_pacer(stack: ExitStack, database_url: str, store: Store, connection: C
     def warn(reason: str) -> None:
         if warnings.allows():
             fallback = f"recording up to {EVENTS_PER_SECOND:,.0f} rows per second"
-            typer.echo(f"warning: cannot keep pace with the consumers, so {fallback}: {reason}", err=True)
+            typer.echo(f"warning: no consumer's backlog is known, so {fallback}. Cause: {reason}", err=True)
 
     try:
         settings = RelaySettings(database_url=SecretStr(database_url))

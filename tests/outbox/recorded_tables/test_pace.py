@@ -21,7 +21,7 @@ pytestmark = pytest.mark.long
 
 ROWS = 20
 MAX_BACKLOG = 6
-FALLBACK = "cannot keep pace with the consumers, so recording up to 2,000 rows per second"
+FALLBACK = "no consumer's backlog is known, so recording up to 2,000 rows per second"
 
 
 class Waits(Stop):
@@ -159,7 +159,7 @@ def test_consumer_that_no_longer_reads_does_not_block_the_run(site, change):
     result = site.record_rows(on_poll=on_poll)
     assert_finished(result)
     assert site.backlog("store") > MAX_BACKLOG
-    assert result.stderr.count(f"{FALLBACK}: Redis shows no running consumer of topic products") == 1
+    assert result.stderr.count(f"{FALLBACK}. Cause: Redis shows no running consumer of topic products") == 1
 
 
 def test_consumer_that_starts_during_the_run_is_waited_for(site, caplog):
@@ -241,7 +241,7 @@ def test_role_that_cannot_read_the_backlog_records_at_the_default_rate(site, tab
     finally:
         site.catalog.execute(f"DROP OWNED BY {role}; DROP ROLE {role}")
     assert_finished(result)
-    assert f"{FALLBACK}: permission denied for table {table}" in result.stderr
+    assert f"{FALLBACK}. Cause: permission denied for table {table}" in result.stderr
 
 
 def test_generated_monitor_user_suffices(site):
