@@ -45,8 +45,9 @@ class ConsumerSettings(Settings):
     #: long pending lists, the interval between scans grows to keep them to 2% of the time, up to a quarter of
     #: `CONSUMER_CLAIM_SECONDS`, as when idle. Default 1.
     check_seconds: float = Field(default=1.0, gt=0, le=60)
-    #: Seconds that the workers on another database must be inactive before a restored database takes over. Workers
-    #: compare their database with Redis three times per period (docs/operations/failover.md#restored-consumers).
+    #: Concerns restored or copied databases, not dead workers. Seconds that the workers on another database must be
+    #: inactive before a restored database takes over. Workers compare their database with Redis three times per period
+    #: (docs/operations/failover.md#restored-consumers).
     #: Keep it above twice `CONSUMER_BLOCK_SECONDS`. Default 5.
     takeover_seconds: float = Field(default=5.0, ge=0.05, le=3600)
 
