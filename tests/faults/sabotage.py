@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from typing import Any
 from unittest import mock
 
+import msgspec
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
@@ -366,7 +367,8 @@ def ignores_entry_versions() -> None:
 
     def without_versions(page: Any) -> Page:
         decoded = decode(page)
-        return dataclasses.replace(decoded, entries=[entry._replace(version=0) for entry in decoded.entries])
+        entries = [msgspec.structs.replace(entry, version=0) for entry in decoded.entries]
+        return dataclasses.replace(decoded, entries=entries)
 
     _patch(Page, "of", without_versions)
 
