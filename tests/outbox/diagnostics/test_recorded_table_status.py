@@ -3,6 +3,8 @@
 import json
 from dataclasses import replace
 
+import pytest
+
 from outbox.cli.status_text import status_lines
 from outbox.diagnostics.models import RecordedTableStatus
 from outbox.store.recorded_tables import RecordedTable
@@ -16,6 +18,7 @@ def table_lines(table):
     return [line for line in status_lines(replace(healthy, status=status)) if line.startswith("table ")]
 
 
+@pytest.mark.long
 def test_table_is_listed_from_before_its_first_event_until_it_is_stopped(harness):
     harness.db.execute("CREATE TABLE products (id int PRIMARY KEY, name text, price int, views int)")
     harness.db.execute("SELECT outbox_record_changes('products', 'catalog', 'product', '{name, price AS cents}')")
