@@ -77,8 +77,9 @@ _UNCONVERTED_EXPRESSIONS: Final = """
     FROM {schema}._outbox_definition({name}::regclass)
 """
 
-#: Observing the table ends a repair if a migration has made the copies stale since it began.
-_OBSERVE: Final = "SELECT {schema}._outbox_observe({topic});"
+#: Observing the table ends a repair if a migration has made the copies stale since it began. The table is locked before
+#: its row in outbox_recordings, because a TRUNCATE takes them in that order.
+_OBSERVE: Final = "LOCK TABLE {table} IN ACCESS SHARE MODE; SELECT {schema}._outbox_observe({topic});"
 _SET_REPAIRING: Final = "UPDATE {schema}.outbox_recordings SET is_repairing = {is_repairing} WHERE topic = {topic}"
 _END_REPAIR: Final = """
     UPDATE {schema}.outbox_recordings SET stale = NULL, is_filled = true, is_repairing = false

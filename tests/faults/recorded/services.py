@@ -115,4 +115,4 @@ class Writers:
         print(transactions, reloads, file=self._process.stdin, flush=True)
         yield
         self.outcomes.update(json.loads(self._process.stdout.readline()))
-        assert set(self.outcomes) <= {"committed", "rolled back", "conflicted"}
+        assert set(self.outcomes) <= {"committed", "rolled back", "conflicted"}, self.outcomes

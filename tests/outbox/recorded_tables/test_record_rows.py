@@ -190,6 +190,20 @@ def test_locked_row_is_recorded_after_its_change_without_a_deadlock(products, po
     assert products.copy_of() == source(products)
 
 
+@pytest.mark.parametrize("step", ["begin_repair", "abandon_repair", "end_repair"])
+def test_truncate_never_waits_for_a_run_that_waits_for_its_table(products, pool, monkeypatch, step):
+    monkeypatch.setattr("outbox.store.existing_rows._GIVE_WAY", "")  # a low deadlock_timeout would come first
+    with connect(products.url, autocommit=True) as connection:
+        rows = open_table(connection, "public", "products")
+        with products.transaction():
+            products.execute("LOCK TABLE products")
+            noting = pool.submit(getattr(rows, step))
+            eventually(products.is_blocking)
+            products.execute("SET LOCAL lock_timeout = '1ms'; TRUNCATE products")
+        noting.result()
+    assert products.copy_of() == source(products)
+
+
 def test_run_can_be_stopped_while_a_row_is_locked(products, pool, stopping, caplog):
     with products.transaction():
         products.execute("SELECT FROM products WHERE id = 2 FOR UPDATE")
