@@ -261,3 +261,13 @@ def test_key_that_changes_only_its_form_replaces_its_row(services):
     assert services.resync() == Differences(extra=1, rejected=1, rejected_key='["B","1.50"]')
     assert services.resync() == Differences(missing=1)
     assert not services.differing("id, size, n")
+
+
+def test_key_that_is_too_long_for_the_copy_is_rejected_instead_of_cut(services):
+    services.create(rows=0, shape="(id text PRIMARY KEY, cents int, name text)")
+    services.store.execute("ALTER TABLE prices ALTER id TYPE varchar(2)")
+    services.write_unrecorded("INSERT INTO products VALUES ('ok'), ('long')")
+    services.relay()
+    services.step()
+    assert services.resync().rejected_key == "long"
+    assert services.store.value("SELECT array_agg(id) FROM prices") == ["ok"]

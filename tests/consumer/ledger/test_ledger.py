@@ -270,3 +270,13 @@ def test_versions_are_locked_in_one_pass_whether_or_not_they_exist(connect):
             eventually(lambda: observer.execute(*blockers).fetchone()[0])
             versions.lock(holder, [new], 0.01)
         assert waiting.result() == {old: None, new: None}
+
+
+def test_barrier_returns_the_outcomes_in_the_order_of_its_events(connect):
+    """A misplaced outcome would acknowledge an event whose commit was lost."""
+    connection = connect()
+    applied, lost, dead = uuid7(), uuid7(), uuid7()
+    OURS.processed.insert(connection, [applied])
+    OURS.processed.insert(connection, [dead], outcome="dead")
+    [(outcomes,)] = connection.execute(*OURS.processed.barrier([dead, applied, lost, dead, lost], 1))
+    assert outcomes == ["dead", "applied", None, "dead", None]

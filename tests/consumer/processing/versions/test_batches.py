@@ -4,10 +4,11 @@ import random
 import uuid
 from unittest import mock
 
+import psycopg
 import pytest
 
-from consumer import Consumer
-from consumer.ledger.versions import Versions
+from consumer.ledger.origins import Origin
+from consumer.ledger.versions import Entity, StoredVersion, Versions
 from consumer.processing.ordering.version_rules import VersionRules
 from consumer.processing.processor import Processor
 from outbox.transport import Delivery
@@ -72,17 +73,18 @@ def test_batch_in_order_needs_no_examination(catalog, options):
 
 
 @pytest.mark.parametrize("version", [1, 9], ids=["stale", "newer"])
-def test_batch_waits_for_a_handler_of_another_type(catalog, engine, version):
-    catalog.deploy(SHARED, batch=True)
+def test_statement_locks_the_shared_row_even_if_it_does_not_advance_it(catalog, version):
+    """A later examination would take that lock out of order."""
+    catalog.deploy(SHARED)
     catalog.deliver(change(2))
-    other_worker = Processor(catalog.consumer, engine, lock_wait_seconds=0.01)
-    updates = [change(version), change(version, key="desk")]
-    outcomes = []
-    deleting = Consumer("ledger", topics=[TOPIC])
-    deleting.on("deleted", **SHARED)(lambda event: outcomes.extend(other_worker.process(updates)))
-    Processor(deleting, engine).process([change(10, "deleted")])
-    assert outcomes[0] == "held"
-    assert other_worker.process(updates[:1]) == ["stale"]
+    versions = Versions("ledger")
+    shared = Entity(TOPIC, "*", "lamp")
+    offered = {shared: StoredVersion(version, Origin.of(change(version, clock_error=1).event(), "1-0"))}
+    with psycopg.connect(catalog.database.url) as batch:
+        doubtful = versions.advance_in_order(batch, offered, "updated", ["updated", "deleted"], 1)
+        assert doubtful == ({shared} if version == 1 else set())
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            versions.lock(catalog.database.connection, [shared], 0.001)
 
 
 @pytest.mark.long
@@ -114,3 +116,12 @@ def test_reuse_is_reported_if_a_worker_without_the_option_wins_a_race(catalog):
     catalog.deploy(SHARED, batch=True)
     assert catalog.processor.process([reuse, change(1, key="desk")]) == ["stale", "applied"]
     assert catalog.reported_keys == ["lamp"]
+
+
+def test_reuse_that_was_rolled_back_with_its_batch_is_not_logged(catalog, caplog):
+    catalog.deploy(SHARED, batch=True)
+    failing = change(5, clock_error=-20)
+    catalog.failing = {failing.event().id}
+    fetch = [change(1, key="desk"), failing, change(4), change(1, key="sofa")]
+    assert catalog.processor.process(fetch) == ["applied", "retry", "applied", "applied"]
+    assert "reused version" not in caplog.text
