@@ -116,10 +116,11 @@ class Scanner:
             yield connection
 
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
+        reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
         if table.topic not in self._failed_topics:
             self._failed_topics.add(table.topic)
+            _log.debug("could not take a snapshot of table %s, which is tried again: %s", table.name, reason)
             return
-        reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
         if reason != self.failures.get(table.topic) and not self._is_closed:
             extra = {"action": "snapshot_failed", "topic": table.topic}
             _log.warning("cannot take a snapshot of table %s: %s", table.name, reason, extra=extra)
