@@ -44,9 +44,10 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
 
 
 def write_events(connection: Connection, copy: KeptCopy, layout: Layout, events: Iterable[Envelope]) -> list[_Shape]:
-    """Write results of `newest_by_key`, and return the distinct shapes of the saved rows, sorted for locking.
+    """Write results of `newest_by_key`, and return the distinct shapes of the saved rows.
 
-    Deletions come first, because they can free a unique value.
+    Deletions come first, because they can free a unique value. The shapes are sorted, so that workers lock the
+    outboxes' states in one order.
     """
     saved_type = copy.saved_type
     deletions: list[Change] = []

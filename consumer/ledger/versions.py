@@ -85,7 +85,8 @@ _ADVANCE = f"""
     SET version = excluded.version, first_version = excluded.first_version, {STORE_EVENT}
 """
 
-#: A higher version that was not also recorded later may be a reuse, which `VersionRules` must examine.
+#: A higher version that was not also recorded later may be a reuse, which `VersionRules` must examine. That includes a
+#: tie in time, which only the stream can decide for IDs other than UUIDv7.
 _IS_PLAINLY_NEWER = "v.version < excluded.version AND (excluded.recorded_at <= v.recorded_at) IS NOT TRUE"
 #: Locks each entity in the order of the arrays, and advances it if it is plainly in order. An event that is not plainly
 #: newer than the row of each sharing type offers no version, so it only takes the lock.

@@ -223,7 +223,8 @@ CREATE TABLE consumer_pauses (
 --
 -- Invariants:
 -- * A version is locked before the handler runs, and advanced in the same transaction as the effect.
--- * Versions are locked in key order, so overlapping transactions do not deadlock.
+-- * Versions are locked in key order, so overlapping transactions do not deadlock. While workers disagree about
+--   across_types, a batch that is partly out of order can deadlock, and then runs again.
 -- * The columns that describe an event count only while event_version equals version. Earlier releases and operators
 --   change version alone.
 CREATE TABLE entity_versions (

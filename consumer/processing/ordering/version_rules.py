@@ -112,7 +112,8 @@ class VersionRules:
                     continue
                 shared = Entity(topic, SHARED, entity.key)
                 highest = stored[shared]
-                if highest is None or highest.version <= of_type.version:  # a tie may be this event's own write
+                # At equal versions, the shared row may describe the event under examination, which would hide a reuse.
+                if highest is None or highest.version <= of_type.version:
                     stored[shared] = of_type
 
     # --- Order.NEXT ---
