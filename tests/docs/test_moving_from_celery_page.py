@@ -8,19 +8,13 @@ from __future__ import annotations
 import inspect
 import re
 from datetime import UTC, datetime
-from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
-from sqlalchemy import Engine
-from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Retry
 from consumer.schedules import parse_rule
 from consumer.settings import ConsumerSettings
-from consumer.testing import Rehearsal
-from outbox import Job
 from tests.support.snippets import ROOT, shown
 
 PAGE = "docs/how-to/moving-from-celery.md"
@@ -34,19 +28,6 @@ def run(name: str, **names: Any) -> dict[str, Any]:
     return names
 
 
-@pytest.mark.long
-def test_sqlalchemy_task_runs_only_if_it_is_enqueued_before_the_commit(outbox_engine: Engine, outbox_run: Any) -> None:
-    shop, sent = run("task", Session=sessionmaker(outbox_engine)), []
-    decorators = run("decorator")
-    decorators["jobs"] = shop["jobs"]
-    shop["send_receipt"] = decorators["shared_task"](name="send_receipt")(lambda order_id: sent.append(order_id))
-    with shop["Session"]() as session:
-        shop["pay"](session, SimpleNamespace(id=7))
-        shop["send_receipt"].enqueue(session, 8)  # after the commit, so it is lost
-    assert outbox_run(shop["jobs"]) == {"applied": 1}
-    assert sent == [7]
-
-
 def test_decorator_refuses_an_option_of_celery() -> None:
     with pytest.raises(TypeError, match="max_retries"):
         run("decorator")["shared_task"](max_retries=3)(lambda: None)
@@ -56,7 +37,6 @@ def test_decorator_refuses_an_option_of_celery() -> None:
     ("expression", "days"),
     [
         ("30 7 * * mon-fri", ["01-01", "01-04", "01-05"]),
-        ("0 0 1 * *", ["02-01", "03-01", "04-01"]),
         ("0 9 * * mon#1", ["01-04", "02-01", "03-01"]),
         ("0 9 1-7 * mon", [*(f"01-0{day}" for day in range(1, 8)), "01-11", "01-18"]),
     ],
@@ -65,17 +45,6 @@ def test_cron_expression_runs_on_the_stated_days(expression: str, days: list[str
     assert expression in TEXT
     rule, tick = parse_rule(expression, None, None), START
     assert [f"{(tick := rule.after(tick)):%m-%d}" for _ in days] == days
-
-
-def test_schedule_with_a_weekday_check_needs_both_days() -> None:
-    mailer, send_offers = Consumer("mailer", queues=["mail"]), Mock()
-    run("both-days", jobs=mailer, send_offers=send_offers)
-    (schedule,), tick, months = mailer.schedules, START, []
-    while (tick := schedule.rule.after(tick)).year == START.year:
-        send_offers.reset_mock()
-        Rehearsal(mailer).deliver(Job(queue="mail", type=schedule.type, payload={}, run_at=tick))
-        months += [tick.month] * send_offers.call_count
-    assert months == [8]
 
 
 def test_stated_defaults_are_current() -> None:

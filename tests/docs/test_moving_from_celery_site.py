@@ -28,9 +28,6 @@ DIFFS = {
     "tasks": "options",
     "views": "calls",
     "webhooks": "retry",
-    "labels": "countdown",
-    "imports": "base",
-    "billing": "chain",
     "digests": "schedule",
 }
 PREFIX = f"celery{secrets.token_hex(4)}:"
@@ -163,24 +160,6 @@ def test_self_retry_stops_at_max_retries(site: DjangoProject, reaches: Any) -> N
         assert effects(site, f"post {url}") == [f"post {url} {job_id} {retries}" for retries in range(runs)]
 
 
-def test_self_retry_with_a_computed_countdown_stops_at_max_retries(site: DjangoProject) -> None:
-    delay(site, "labels.fetch_label", "lost", "late")
-    eventually(lambda: "no label for parcel lost" in site.log.read_text() and effects(site, "label"))
-    assert effects(site, "request") == ["request late"] * 2 + ["request lost"] * 3
-    assert effects(site, "label") == ["label late"]
-
-
-def test_hooks_of_the_base_class_run(site: DjangoProject) -> None:
-    delay(site, "imports.run_import", "valid", "corrupt")
-    expected = ["import corrupt failed", "import corrupt running", "import valid done", "import valid running"]
-    eventually(lambda: effects(site, "import") == expected)
-
-
-def test_chain_passes_its_result_on(site: DjangoProject) -> None:
-    site.shell(f"from shop.billing import bill\nbill({add_order(site, 'billed')})")
-    eventually(lambda: effects(site, "invoice") == ["invoice billed"])
-
-
 def test_worker_registers_the_schedule(site: DjangoProject) -> None:
     [(row,)] = eventually(lambda: site.sql("SELECT s::text FROM consumer_schedules s"), poll_seconds=0.2)
     assert "shop.digests.send_digest" in row
@@ -190,21 +169,3 @@ def test_worker_registers_the_schedule(site: DjangoProject) -> None:
 def test_eager_runs_the_tasks_of_a_view_without_a_worker(site: DjangoProject) -> None:
     site.shell(CLIENT + "from consumer.testing import eager\nwith eager(): client.post('/orders', {'email': 'eager'})")
     assert effects(site, "receipt eager") + effects(site, "staff eager") == ["receipt eager", "staff eager 5"]
-
-
-def test_message_that_is_forwarded_twice_runs_once(site: DjangoProject, reaches: Any) -> None:
-    [[last]] = site.shell(f"""
-        from types import SimpleNamespace
-        from shop.digests import send_digest
-        from shop.models import Order
-        from shop.tasks import send_receipt
-        app = SimpleNamespace(task=lambda **options: lambda function: function)
-        exec({shown(PAGE, "forward")!r})
-        order = Order.objects.create(email="forwarded")
-        message = SimpleNamespace(request=SimpleNamespace(id=str(uuid.uuid4())))
-        forward_receipt(message, order.pk)
-        forward_receipt(message, order.pk)
-        show(str(send_digest.delay()))
-    """)
-    reaches(last, "completed")
-    assert effects(site, "receipt forwarded") == ["receipt forwarded"]

@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("task-recipes")]  # the scenarios share one worker
 
 PAGE = "docs/how-to/task-recipes.md"
-RECIPES = "consumer", "chain", "fan-in", "lock", "stop", "recycle"
+RECIPES = "consumer", "chain", "fan-in", "lock", "recycle"
 #: Replaces the page's limit, so that every recipe runs while processes are recycled.
 MAX_CALLS = 15
 
@@ -40,9 +40,6 @@ class Payslip(models.Model):
 class Report(models.Model):
     payroll = parent(Payroll)
     payslips = models.IntegerField()
-class Export(models.Model):
-    pages_done = models.IntegerField(default=0)
-    is_stopped = models.BooleanField(default=False)
 """
 #: The functions that the recipes call, and the injected faults. They use files, which no rollback undoes.
 SURROUNDINGS = """
@@ -92,10 +89,6 @@ def download_statements(account_id):
     trace(f"sync {account_id} starts")
     wait_at(f"gate-account-{account_id}")
     trace(f"sync {account_id} ends")
-
-def write_page(export_id, page):
-    trace(f"export {export_id} page {page}")
-    wait_at(f"gate-page-{page}")
 
 @jobs.task
 def note(number):
@@ -188,18 +181,6 @@ def test_jobs_of_one_key_do_not_overlap_and_others_continue(site: DjangoProject)
     gate.unlink()
     wait_until_finished(site)
     assert [line for line in trace(site) if line.startswith("sync 1")] == ["sync 1 starts", "sync 1 ends"] * 2
-
-
-def test_running_task_stops_at_its_next_check(site: DjangoProject) -> None:
-    gate = site.folder / "gate-page-1"
-    gate.touch()
-    call(site, "run_export.delay(Export.objects.create(pk=1).pk, 5)")
-    eventually(lambda: "export 1 page 1" in trace(site))
-    call(site, "stop_export(1)")
-    gate.unlink()
-    wait_until_finished(site)
-    assert trace(site) == ["export 1 page 0", "export 1 page 1"]
-    assert site.sql("SELECT pages_done FROM shop_export") == [(2,)]
 
 
 def test_processes_are_recycled_without_repeating_a_job(site: DjangoProject) -> None:

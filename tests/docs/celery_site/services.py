@@ -1,7 +1,5 @@
 """The other systems that the site calls. They record each call in the table `effects`."""
 
-from types import SimpleNamespace
-
 from django.db import connection
 
 
@@ -20,16 +18,3 @@ def post(url, idempotency_key, retries):
         raise ValueError(url)
     if url == "down" or retries == 0:
         raise ConnectionError(url)
-
-
-def request_label(parcel_id):
-    is_ready = note("request", parcel_id) > 1 and parcel_id != "lost"
-    return SimpleNamespace(parcel_id=parcel_id, retry_after=0 if is_ready else 0.05)
-
-
-def print_label(reply):
-    note("label", reply.parcel_id)
-
-
-def set_status(import_id, status):
-    note("import", import_id, status)

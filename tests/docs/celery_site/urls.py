@@ -1,5 +1,5 @@
 from django.urls import path
-from shop import billing, digests, imports, labels, views, webhooks  # noqa: F401  # no tasks module imports these
+from shop import digests, views, webhooks  # noqa: F401  # no tasks module imports these
 
 urlpatterns = [
     path("orders", views.place_order),
