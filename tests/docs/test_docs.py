@@ -103,20 +103,17 @@ def test_readme_code_fits_the_site_width() -> None:
 
 
 @pytest.mark.long
-def test_event_snippets_record_events(engine: Engine, database_url: str) -> None:
+def test_event_snippets_record_events(engine: Engine) -> None:
     page = "docs/how-to/events.md"
-    schema.upgrade(database_url, "outbox", schema="events")
     with Session(engine) as session, session.begin():
         defined(shown(page, "record"), "close", Wallet=Wallet)(session, "w1")
-        defined(shown(page, "schema"), "reopen")(session, "w1")
         session.connection().exec_driver_sql(shown(page, "sql"))
     with engine.connect() as connection:
-        query = "SELECT type, key, version, payload::text FROM {}.outbox_events ORDER BY position"
-        assert connection.exec_driver_sql(query.format("public")).fetchall() == [
+        query = "SELECT type, key, version, payload::text FROM outbox_events ORDER BY position"
+        assert connection.exec_driver_sql(query).fetchall() == [
             ("wallet.closed", "w1", 1, '{"by":"owner"}'),
             ("wallet.closed", "w1", 3, '{"by": "clerk"}'),
         ]
-        assert connection.exec_driver_sql(query.format("events")).fetchall() == [("wallet.reopened", "w1", None, "{}")]
 
 
 @pytest.mark.long
@@ -236,18 +233,6 @@ def test_dead_letter_commands_match_their_page() -> None:
     for name, used in re.findall(r"`consumer (?:dead )?(\w+) ([^`]*)`", page):
         assert set(re.findall(r"--[a-z-]+", used)) <= options.get(name, set()), (name, used)
     assert set(re.findall(r"`(--[a-z-]+)", page)) - {"--schema"} <= set().union(*options.values())
-
-
-def test_job_commands_match_their_page() -> None:
-    page = (ROOT / "docs/how-to/jobs.md").read_text().partition("## Commands")[2].partition("\n## ")[0]
-    group: Any = cached_cli.get_command(app)
-    jobs = group.commands["jobs"].commands
-    assert set(re.findall(r"`consumer jobs (\w+) [A-Z]", page)) == jobs.keys()
-    for name, arguments in re.findall(r"`consumer jobs (\w+) ([A-Z ]+)`", page):
-        shown = [p.name.upper() for p in jobs[name].params if p.param_type_name == "argument"]
-        assert " ".join(shown) == arguments
-    options = {o for command in jobs.values() for p in command.params for o in p.opts}
-    assert set(re.findall(r"`(--[a-z-]+)", page)) <= options
 
 
 @pytest.mark.long

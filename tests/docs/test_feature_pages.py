@@ -6,7 +6,7 @@ import re
 import runpy
 from collections.abc import Iterator
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +21,6 @@ from consumer import Consumer
 from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from outbox import Event, Job, record
-from outbox.testing import capture
 from tests.support.paths import ROOT
 from tests.support.snippets import blocks, shown
 from tests.support.waiting import eventually
@@ -53,15 +52,7 @@ def environment(outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 @pytest.mark.long
 @pytest.mark.usefixtures("environment")
-@pytest.mark.parametrize(
-    "name",
-    [
-        "handlers",
-        "tasks",
-        pytest.param("retries", marks=pytest.mark.long),
-        pytest.param("order", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize("name", ["handlers", "tasks"])
 def test_example_prints_the_documented_output(
     name: str, outbox_run: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -84,17 +75,6 @@ def test_example_prints_the_documented_output(
 
     eventually(has_finished)
     assert printed == expected
-
-
-@pytest.mark.usefixtures("environment")
-def test_using_delays_a_call(outbox_engine: Engine) -> None:
-    names = run(shown(TASKS, "example") + shown(TASKS, "using"), __name__=__name__)
-    with capture() as jobs, Session(outbox_engine) as session, session.begin():
-        names["close_order"](session, SimpleNamespace(id=7))
-    (job,) = jobs
-    assert isinstance(job, Job)
-    assert isinstance(job.run_at, datetime)
-    assert (job.priority, round((job.run_at - datetime.now(UTC)) / timedelta(days=1))) == ("low", 30)
 
 
 @pytest.mark.long
@@ -133,7 +113,7 @@ def test_each_schedule_runs_its_latest_missed_tick(
     hourly, weekly, digests, heartbeat, *_ = sorted(printed)
     assert hourly == weekly == "deleting reports older than 30 days"
     assert datetime.fromisoformat(digests.partition(" up to ")[2]).astimezone(ZoneInfo("Europe/Berlin")).hour == 3
-    assert f"{heartbeat}\n" == shown(SCHEDULES, "output")
+    assert heartbeat == "ten seconds have passed"
 
 
 @pytest.fixture

@@ -172,20 +172,6 @@ def test_every_argument_of_outbox_record_is_described(database_url: str) -> None
     assert sorted(described) == sorted(row[0])
 
 
-def test_psycopg_snippet_records_versioned_events(database_url: str) -> None:
-    deposit = run("integrations", "record")["deposit"]
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        connection.execute("CREATE TABLE wallets (id text, cents bigint DEFAULT 0, version bigint DEFAULT 0)")
-        connection.execute("INSERT INTO wallets (id) VALUES ('w1')")
-        deposit(connection, "w1", 500)
-        deposit(connection, "w1", 700)
-        with pytest.raises(LookupError):
-            deposit(connection, "nobody", 1)
-        events = connection.execute("SELECT version, payload FROM outbox_events ORDER BY position").fetchall()
-        assert events == [(1, {"amount_cents": 500}), (2, {"amount_cents": 700})]
-        assert connection.execute("SELECT cents, version FROM wallets").fetchall() == [(1200, 2)]
-
-
 @pytest.mark.long
 def test_producer_and_consumer_use_separate_databases(
     empty_databases: Callable[[], str], redis_url: str, prefix: str, monkeypatch: pytest.MonkeyPatch

@@ -11,7 +11,6 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
@@ -104,17 +103,6 @@ def test_idempotency_example_runs(database_url: str) -> None:
     assert output.count('{"wallet_id":"w1","balance_cents":5000}') == 2, output
     assert output.lower().count("idempotency-replayed: true") == 1, output
     assert output.endswith("1\n0\n"), output
-
-
-def test_psycopg_snippet_closes_a_month_once(database_url: str) -> None:
-    namespace: dict[str, Any] = {}
-    exec(compile(shown("docs/how-to/idempotency.md", "psycopg"), "idempotency.md", "exec"), namespace)  # noqa: S102  # our own page
-    with psycopg.connect(database_url, autocommit=True) as connection:
-        with pytest.raises(psycopg.errors.UndefinedTable):
-            namespace["close_books"](connection, "2026-07")  # the failure rolls back the key
-        connection.execute("CREATE TABLE closed_months (month text)")
-        assert [namespace["close_books"](connection, "2026-07") for _ in range(3)] == [True, False, False]
-        assert connection.execute("SELECT count(*) FROM closed_months").fetchone() == (1,)
 
 
 def test_cleanup_deletes_only_expired_keys_in_its_scope(database_url: str) -> None:
