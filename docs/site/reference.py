@@ -95,7 +95,9 @@ def _default(kind: type[outbox.settings.Settings], field: str, default_text: str
 
 
 def _allowed(kind: type[outbox.settings.Settings], field: str) -> str:
-    """Describe the allowed range of a numeric field."""
+    """Describe the allowed range of a count or size. Those of durations and ports only catch mistakes."""
+    if field.endswith(("_seconds", "_days", "port")):
+        return ""
     minimum = maximum = ""
     for rule in kind.model_fields[field].metadata:
         if isinstance(rule, annotated_types.Ge):
@@ -119,38 +121,41 @@ def _format_duration(value: float, units: dict[str, int]) -> str:
 
 #: Options that mean the same in every command. Only the page's introduction describes them.
 COMMON_OPTIONS = {"--schema", "--json", "--yes", "--dry-run", "--log-level", "--log-format"}
+#: Commands whose options the page describes, because they are the filters that the guides link to.
+#: The other commands have a synopsis, and ``--help`` describes their options.
+DESCRIBED_COMMANDS = {"outbox replay", "consumer retry", "consumer jobs cancel"}
+#: The filters of `consumer retry`, which other synopses abbreviate.
+FILTERS = {"--id", "--reason", "--error", "--type", "--topic", "--key", "--since", "--until"}
 
 
 def commands(application: typer.Typer) -> Iterator[str]:
-    """Render each command, describing a repeated option only where it first appears."""
+    """Render each command's synopsis and summary."""
     outbox.cli.commands.unwrap_help(application)
-    yield from _command(typer.main.get_command(application), str(application.info.name), {})
+    yield from _command(typer.main.get_command(application), str(application.info.name))
 
 
-def _command(command: Any, name: str, described: dict[str, str]) -> Iterator[str]:
-    """Render a command or group. `described` maps each rendered option to the command that describes it."""
+def _command(command: Any, name: str) -> Iterator[str]:
+    """Render a command or group."""
     if group := getattr(command, "commands", None):
         for each, inner in group.items():
-            yield from _command(inner, f"{name} {each}", described)
+            yield from _command(inner, f"{name} {each}")
         return
-    shown = [param for param in command.params if not param.hidden]
+    shown = [param for param in command.params if not param.hidden and param.opts[0] not in COMMON_OPTIONS]
     arguments = [param for param in shown if param.param_type_name == "argument"]
-    usage = " ".join([name, *map(_argument, arguments)])
+    options = [param for param in shown if param not in arguments]
+    usage = [_argument(param) for param in arguments]
+    if name not in DESCRIBED_COMMANDS:
+        if {param.opts[0] for param in options} >= FILTERS:
+            usage.append("[FILTER…]")
+            options = [param for param in options if param.opts[0] not in FILTERS]
+        usage += [f"[{_option(param)}]" for param in options]
     yield f"\n### {name}\n"
-    if arguments:
-        yield f"`{usage}`\n"
-    yield _markdown(command.help.partition("\n\n")[0]) + "\n"  # the guides and --help have the details
-    repeated: dict[str, list[str]] = {}
-    for param in shown:
-        line = _parameter(param)
-        if param.opts[0] in COMMON_OPTIONS:
-            continue
-        if (first := described.setdefault(line, name)) == name:
-            yield line
-        elif param not in arguments:
-            repeated.setdefault(first, []).append(f"`{param.opts[0]}`")
-    for first, options in repeated.items():
-        yield f"* {', '.join(options)}: as for [{first}](#{first.replace(' ', '-')})."
+    if usage:
+        yield f"`{name} {' '.join(usage)}`\n"
+    yield _markdown(command.help.partition("\n\n")[0])  # the guides and --help have the details
+    if name in DESCRIBED_COMMANDS:
+        yield ""
+        yield from map(_described_option, options)
 
 
 def _argument(param: Any) -> str:
@@ -158,14 +163,16 @@ def _argument(param: Any) -> str:
     return word if param.required else f"[{word}]"
 
 
-def _parameter(param: Any) -> str:
+def _option(param: Any) -> str:
+    if param.is_flag:
+        return str(param.opts[0])
+    return f"{param.opts[0]} {param.metavar or param.name.rpartition('_')[2].upper()}"
+
+
+def _described_option(param: Any) -> str:
     default = param.default
     shown = "" if default is None or default is False or callable(default) else f" Default: `{default}`."
-    if param.param_type_name == "argument":
-        return f"* `{_argument(param)}`: {_markdown(param.help)}{shown}"
-    value = "" if param.is_flag else " " + (param.metavar or param.name.rpartition("_")[2].upper())
-    names = ", ".join(f"`{name}{value}`" for name in (*param.opts, *param.secondary_opts))
-    return f"* {names}: {_markdown(param.help)}{shown}"
+    return f"* `{_option(param)}`: {_markdown(param.help)}{shown}"
 
 
 # --- tables, errors, wire, API -------------------------------------------------------------------------------------
@@ -196,11 +203,24 @@ def tables(module: Any) -> Iterator[str]:
     yield f"\nThe internal tables are {', '.join(internal)}."
 
 
+#: Errors that relays and workers handle themselves, with the page that tells an operator what to do.
+OPERATIONAL_ERRORS = {
+    "UndecodableEntry": "docs/operations/dead-letters.md#resolving-dead-letters",
+    "NotYetSafe": "docs/reference/settings.md#waiting-for-replicas-and-disks",
+    "NodeUnavailable": "docs/operations/cluster.md#cluster",
+    "StaleRelay": "docs/operations/failover.md#relays-on-copies",
+    "RelayRefused": "docs/operations/failover.md#relays-on-copies",
+    "StaleConsumer": "docs/operations/failover.md#restored-consumers",
+}
+
+
 def errors() -> Iterator[str]:
-    """Render each error with its meaning, retryability and remedy. Those that never need an action are only named."""
+    """Render each error with its meaning, retryability and remedy. Those that services handle are only named."""
     harmless = []
     for name, kind in vars(outbox.errors).items():
         if not isinstance(kind, type) or kind is outbox.errors.OutboxError or name.startswith("_"):
+            continue
+        if name in OPERATIONAL_ERRORS:
             continue
         text = inspect.getdoc(kind) or ""
         text, _, attributes = text.partition("\n\nAttributes:\n")
@@ -220,6 +240,8 @@ def errors() -> Iterator[str]:
             field, _, label = attribute.strip().partition(": ")
             yield f"* `{field}`: {_markdown(label)}"
     yield f"\n## Other errors\n\nRelays and workers recover from these by themselves: {', '.join(harmless)}."
+    links = (f"[`{name}`](../{page.removeprefix('docs/')})" for name, page in OPERATIONAL_ERRORS.items())
+    yield f"\nThey also handle these, whose causes can need an operator: {', '.join(links)}."
 
 
 def wire() -> Iterator[str]:
