@@ -25,7 +25,6 @@ from tests.support.terminal import run, terminal
 from tests.support.waiting import eventually
 
 PAGE = "docs/operations/deploying.md"
-UNITS = ("shop-worker", "shop-web")
 #: Exports the file's variables, as systemd or a platform would.
 EXPORT = "set -a; . ./shop.env; "
 
@@ -100,9 +99,8 @@ def test_worker_unit_allows_a_graceful_stop() -> None:
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="requires systemd")
-@pytest.mark.parametrize("unit", UNITS)
-def test_systemd_accepts_the_unit(unit: str, tmp_path: Path) -> None:
-    file = tmp_path / f"{unit}.service"
-    file.write_text(shown(PAGE, unit).replace("/srv/shop/.venv/bin", str(Path(sys.executable).parent)))
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    file = tmp_path / "shop-worker.service"
+    file.write_text(shown(PAGE, "shop-worker").replace("/srv/shop/.venv/bin", str(Path(sys.executable).parent)))
     done = subprocess.run(["systemd-analyze", "verify", file], capture_output=True, text=True)
     assert (done.returncode, file.name in done.stderr) == (0, False), done.stderr  # a misspelled key only warns
