@@ -54,6 +54,11 @@ class Pace:
         self._timers.append(timer := _PacedTimer(self, factor))
         return timer
 
+    def delay(self, seconds: float, factor: float) -> float:
+        """Return the time until a `timer` that is now reset to `seconds` becomes due."""
+        lengthened = min(seconds * factor, _LONGEST_REST_SECONDS) if self.is_resting else 0.0
+        return max(seconds, lengthened)
+
     def wake(self) -> None:
         """Record work or an error. If that ends a rest, every timer becomes due."""
         if self.is_resting:
@@ -67,14 +72,29 @@ class Pace:
         self.wake()
 
 
+class AlignedPace(Pace):
+    """A pace whose timers become due together, on multiples of their intervals, so that they share a wake-up."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._origin = clock.monotonic()  # not 0, or all processes of a host would wake at the same instant
+
+    def delay(self, seconds: float, factor: float) -> float:
+        """Return between half of the interval and all of it. The lower bound leaves time for work after a slow task."""
+        interval = super().delay(seconds, factor)
+        if not interval:
+            return 0.0
+        until_multiple = interval - (clock.monotonic() - self._origin) % interval
+        return max(until_multiple, interval / 2)
+
+
 class _PacedTimer(Timer):
     def __init__(self, pace: Pace, factor: float) -> None:
         super().__init__()
         self._pace, self._factor = pace, factor
 
     def reset(self, seconds: float) -> None:
-        lengthened = min(seconds * self._factor, _LONGEST_REST_SECONDS) if self._pace.is_resting else 0.0
-        super().reset(max(seconds, lengthened))
+        super().reset(self._pace.delay(seconds, self._factor))
 
 
 class Scheduler:

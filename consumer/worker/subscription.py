@@ -152,6 +152,15 @@ class Subscription:
             raise next(iter(unusable.values()))
         self._check_lanes()
 
+    def unclaimable(self, streams: Sequence[str], idle_seconds: float) -> set[str]:
+        """Return those of the streams that are known to have nothing to claim. `claim` handles a stream's error."""
+        find = self._context.capabilities.unclaimable
+        if find is None or self._consumer.has_queues:
+            return set()
+        found = find(self._consumer.name, streams, idle_seconds)
+        self._refused = self._refused - found
+        return found
+
     def claim(self, stream: str, idle_seconds: float, count: int, cursor: str | None) -> Claim | None:
         """Claim and report a page of pending entries. Return None if the stream is unusable; a read handles that."""
         group = self._consumer.name

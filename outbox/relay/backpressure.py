@@ -16,6 +16,7 @@ from outbox.scheduler import Timer
 from outbox.store import Connection
 from outbox.telemetry import StreamPaused
 from outbox.transport import Part
+from outbox.transport.redis.usage import NodeMemory
 
 _log = Logger("outbox.streams")
 
@@ -55,9 +56,9 @@ class Backpressure:
             self._context.store.pauses.save(connection, self._unwritten)
             self._unwritten = {}
 
-    def check_memory(self) -> None:
-        """Pause or resume streams according to Redis memory use."""
-        must_pause = self._memory.check()
+    def check_memory(self, nodes: dict[str, NodeMemory] | None = None) -> None:
+        """Pause or resume streams according to Redis memory use, which is read unless `nodes` has it."""
+        must_pause = self._memory.check(nodes)
         for name, stream in self._streams.items():
             if name in must_pause:
                 self._pause(name, stream, "memory")

@@ -12,7 +12,7 @@ from outbox.errors import SettingsError
 from outbox.postgres import connections, watchdog
 from outbox.postgres.restores import RestoreGuard
 from outbox.retry import Stop
-from outbox.scheduler import Pace
+from outbox.scheduler import AlignedPace
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
 from outbox.store.statements import TABLES
@@ -70,7 +70,7 @@ class RelayContext:
         self.restores = RestoreGuard("outbox", settings.schema_name, TABLES)
         self.stopping = Stop()
         self.heartbeat = Heartbeat()
-        self.pace = Pace()
+        self.pace = AlignedPace()
         self.marker_check = self.pace.timer(60)
         self.namespace = Namespace()
         self.batch_budget_bytes = sys.maxsize

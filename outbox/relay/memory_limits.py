@@ -53,9 +53,10 @@ class MemoryLimits:
         self._full_nodes: set[str] = set()
         self._estimate_log = Throttle()
 
-    def check(self) -> set[str]:
+    def check(self, nodes: dict[str, NodeMemory] | None) -> set[str]:
         """Free dispensable memory if it is short, set the batch budget, and return the streams that must pause."""
-        nodes = self._read_nodes()
+        if nodes is None:
+            nodes = self._read_nodes()
         if self._full(nodes):
             self._context.drop_results()
             nodes = self._read_nodes()

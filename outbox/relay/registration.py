@@ -18,7 +18,6 @@ from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
-from outbox.scheduler import Timer
 from outbox.store import Connection, Group, Store
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Transport, is_queue, streams_of, topic_of
@@ -41,7 +40,7 @@ class Registrar:
         self._context = context
         self._streams = streams
         self._store = Store(context.settings.schema_name)  # without the fence, which is stale after a server change
-        self._timer = Timer()
+        self._timer = context.pace.timer(1)
         self._failure_log = Throttle(_REMIND_SECONDS)
         self._stream_count = 0  # at the last registration
 

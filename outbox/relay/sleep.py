@@ -10,7 +10,6 @@ import math
 import os
 import select
 import weakref
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -50,9 +49,6 @@ _QUEUE_CHECK_FRACTION = 0.05
 #: The longest sleep while producers notify, and thus the delay that a lost notification can cause.
 _LONGEST_SLEEP_SECONDS = 1.0
 
-#: A periodic task waits up to this long for others, so that they share one iteration and one poll.
-_COALESCE_SECONDS = 0.1
-
 #: How long a frozen or unreachable relay keeps the lock after its next statement was due.
 _GRACE_SECONDS = 5.0
 
@@ -88,7 +84,7 @@ class Activity:
         Args:
             has_lock: See `Sleeper.has_lock`.
             seal_seconds: The time that it took to read and seal a batch, as an upper estimate of a WAL flush.
-            due_at: When periodic tasks next need an iteration. See `coalesce`.
+            due_at: When periodic tasks next need an iteration.
         """
         turn_seconds = max(seal_seconds, _MIN_TURN_SECONDS)
         self._load *= math.exp((self._load_at - now) / _RECENT_SECONDS)
@@ -118,12 +114,6 @@ class Activity:
 
     def _bounded(self, seconds: float) -> float:
         return min(max(seconds, self._settings.poll_min_seconds), self._settings.poll_max_seconds)
-
-
-def coalesce(due_times: Sequence[float]) -> float:
-    """Return the time at which the earliest task is due, together with those that closely follow it."""
-    limit = min(due_times) + _COALESCE_SECONDS
-    return max(due_at for due_at in due_times if due_at <= limit)
 
 
 class _Pipe:

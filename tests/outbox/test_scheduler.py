@@ -1,8 +1,10 @@
 """Timers and periodic tasks, on a stopped clock."""
 
+import random
+
 import pytest
 
-from outbox.scheduler import Scheduler, Timer
+from outbox.scheduler import AlignedPace, Scheduler, Timer
 from tests.support import loop_clock
 
 
@@ -44,3 +46,53 @@ def test_trigger_advances_a_timer_but_never_postpones_it(start):
     timer.trigger(5)
     timer.trigger(20)
     assert timer.due_at == start + 5
+
+
+def wake_ups(work_seconds, seed, is_resting=False):
+    """Run a relay's timers from random phases, and return the times at which the loop wakes after its first minute."""
+    generator = random.Random(seed)
+    pace = AlignedPace()
+    settled = loop_clock.now() + 60
+    timers = [(pace.timer(factor), seconds) for factor, seconds in [(10, 1), (60, 1), (5, 1), (12, 5), (3, 5)]]
+    for timer, _ in timers:
+        timer.due_at = loop_clock.now() + generator.uniform(0, 5)
+    times = []
+    while len(times) < 20:
+        sleep_seconds = min(timer.due_at for timer, _ in timers) - loop_clock.now()
+        if sleep_seconds > 0:
+            loop_clock.advance(sleep_seconds + 0.001)
+        if loop_clock.now() > settled:
+            times.append(loop_clock.now())
+        if not is_resting:
+            pace.wake()
+        for timer, seconds in timers:
+            if timer.is_due():
+                loop_clock.advance(generator.uniform(0, work_seconds))
+                timer.reset(seconds)
+    return times
+
+
+@pytest.mark.parametrize(("is_resting", "interval"), [(False, 1), (True, 5)])
+@pytest.mark.parametrize("work_seconds", [0, 0.05])
+def test_aligned_timers_share_one_wake_up(start, work_seconds, is_resting, interval):
+    for seed in range(10):
+        times = wake_ups(work_seconds, seed, is_resting)
+        assert times[-1] - times[0] == pytest.approx(interval * (len(times) - 1), abs=0.01)
+
+
+def test_aligned_timer_waits_between_half_and_all_of_its_interval(start):
+    generator = random.Random(1)
+    pace = AlignedPace()
+    timer = pace.timer(12)
+    for _ in range(1000):
+        loop_clock.advance(10 ** generator.uniform(-6, 2))  # very cheap and very slow work
+        pace.wake()
+        seconds = 10 ** generator.uniform(-2, 2)
+        timer.reset(seconds)
+        assert 0.499 < (timer.due_at - loop_clock.now()) / seconds < 1.001
+
+
+def test_aligned_timer_can_stay_due(start):
+    timer = AlignedPace().timer(12)
+    timer.reset(0)
+    assert timer.is_due()

@@ -103,6 +103,9 @@ class Reclaimer:
         started = clock.monotonic()
         is_due = self._next_scan.is_due()
         streams = [stream for stream in self._available() if is_due or stream in self._cursors]
+        unstarted = [stream for stream in streams if stream not in self._cursors]
+        for stream in self._subscription.unclaimable(unstarted, self._settings.claim_seconds):
+            self._cursors[stream] = None
         for stream in streams:
             cursor = self._cursors.setdefault(stream, _START)
             if cursor is not None and size < READ_BYTES and topic_of(stream) not in skipped:

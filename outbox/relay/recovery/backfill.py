@@ -74,12 +74,17 @@ class BackfillServer:
             return min(self._full_poll.due_at, self._active_poll.due_at)
         return self._full_poll.due_at
 
-    def run_due(self) -> None:
+    @property
+    def streams(self) -> list[str]:
+        """The streams that can have requests."""
+        return sorted({*self._streams, *self._streams.declared, *self._streams.recorded_topics})
+
+    def run_due(self, *, may_have_requests: bool) -> None:
         """Serve requests for one time slice, the least recently served first."""
         if self._channel is None:
             return
         streams = self._streams_due()
-        if not streams:
+        if not (streams and may_have_requests):
             return
         requests = self._channel.requests(streams)
         until = self._context.slice_deadline()
@@ -99,7 +104,7 @@ class BackfillServer:
         if self._full_poll.is_due():
             self._full_poll.reset(self._context.settings.check_seconds)
             self._served_at = {key: at for key, at in self._served_at.items() if at > since}
-            return sorted({*self._streams, *self._streams.declared, *self._streams.recorded_topics})
+            return self.streams
         if self._active_poll.is_due():
             return sorted({stream for (_, stream), at in self._served_at.items() if at > since})
         return []

@@ -7,6 +7,7 @@ were sealed but never published. Consumers deduplicate by event ID.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from outbox import clock
@@ -52,14 +53,16 @@ class CatchUp:
         self._lost_events = LostEventFinder(context, streams, failures)
         self._losses = LossTracker(context, streams, epochs)
 
-    def check_markers(self, counts: Counts) -> None:
-        """Check every stream's marker and catch up the streams that are behind."""
+    def check_markers(self, counts: Counts, markers: Mapping[str, Marker | TransportError | None] | None) -> None:
+        """Check every stream's marker, which is read unless `markers` has it, and catch up those that are behind."""
         if self._idle_checked_in != self._epochs.current:
             self._check_idle_streams()
         if not self._streams:
             self._context.is_lease_lost = False  # nothing was published, and naming such an outbox changes its lease
             return
-        markers = self._epochs.check_owners(self._context.transport.markers(list(self._streams)))
+        if markers is None:
+            markers = self._context.transport.markers(list(self._streams))
+        markers = self._epochs.check_owners(markers)
         self._epochs.verify({name: marker for name, marker in markers.items() if isinstance(marker, Marker)})
         readable = {name: marker for name, marker in markers.items() if not isinstance(marker, TransportError)}
         self._losses.check(readable)

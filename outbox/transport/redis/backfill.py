@@ -20,7 +20,7 @@ from outbox.envelope import is_queue
 from outbox.errors import TransportError
 from outbox.transport.naming import CONSUMER_NAME, replay_stream_of, unqualified
 from outbox.transport.redis.replies import decode_message, hash_items
-from outbox.transport.redis.servers import Servers, run_command
+from outbox.transport.redis.servers import Call, Servers, run_command
 from outbox.transport.redis.snapshots import SNAPSHOT_SUFFIX, SnapshotRequest
 from outbox.transport.types import or_raise
 
@@ -114,8 +114,7 @@ class BackfillChannel:
 
     def requests(self, streams: Sequence[str]) -> dict[tuple[str, str], BackfillRequest | SnapshotRequest]:
         """Return the requests by field and stream, in one round trip. Unreadable streams are omitted."""
-        keys = [self._requests_key(stream) for stream in streams]
-        replies = self._servers.run([(key, (b"HGETALL", key)) for key in keys]) if keys else []
+        replies = self._servers.run(self.request_calls(streams)) if streams else []
         found: dict[tuple[str, str], BackfillRequest | SnapshotRequest] = {}
         for stream, reply in zip(streams, replies, strict=True):
             if isinstance(reply, TransportError):
@@ -130,6 +129,10 @@ class BackfillChannel:
                 if request and CONSUMER_NAME.fullmatch(field.removesuffix(SNAPSHOT_SUFFIX)):
                     found[field, stream] = request
         return found
+
+    def request_calls(self, streams: Sequence[str]) -> list[Call]:
+        """Return the calls of `requests`. A stream without requests has an empty reply."""
+        return [(key, (b"HGETALL", key)) for key in map(self._requests_key, streams)]
 
     def take(self, field: str, stream: str) -> bool:
         """Delete a request. Return False if another relay was first."""

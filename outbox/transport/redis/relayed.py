@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Self
 
@@ -28,17 +28,20 @@ from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
-from outbox.transport.redis.lease import Leases
+from outbox.transport.redis.lease import LEASE, LEASE_PREFIX, Leases
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
-from outbox.transport.redis.servers import Command, Server, run_command
+from outbox.transport.redis.servers import Call, Command, Server, run_command
 from outbox.transport.redis.snapshots import SnapshotChannel
+from outbox.transport.redis.ticks import Tick, read_tick
 from outbox.transport.redis.usage import MemoryUsage
 from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait, or_raise
 
 _REPLAYED = re.compile(rb"(\d{1,18}):(\d{1,18})")
+#: The arguments with which the publish script only reads the marker.
+_READ_MARKER = ("", "")
 
 
 class RelayedTransport:
@@ -112,8 +115,17 @@ class RelayedTransport:
         self._servers.close()
 
     def markers(self, streams: Sequence[str]) -> dict[str, Marker | TransportError | None]:
-        replies = self._script(self._PUBLISH, [(stream, ("", "")) for stream in streams])
+        replies = self._script(self._PUBLISH, [(stream, _READ_MARKER) for stream in streams])
         return dict(zip(streams, map(_marker, replies), strict=True))
+
+    def marker_call(self, stream: str) -> Call:
+        """Return the call with which `markers` reads one marker."""
+        return self._PUBLISH.by_hash(self._keyed(stream, _READ_MARKER))
+
+    def tick(self, outbox: str, markers: Mapping[str, Call], polled: Sequence[str]) -> Tick:
+        """See `Capabilities.tick`. `markers` has each stream's `marker_call`."""
+        lease = LEASE.by_hash(self._keyed(LEASE_PREFIX + outbox, ()))
+        return read_tick(self._servers, outbox, lease, markers, self.backfills.request_calls(polled))
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
         return PreparedRuns(runs, packed(runs))
@@ -260,11 +272,11 @@ class RelayedTransport:
         self, script: Script, calls: Sequence[tuple[str, tuple[Any, ...]]], then: Sequence[Command] = ()
     ) -> list[Any]:
         """Run a script per stream or queue, followed by `then`, in one round trip."""
-        keyed = []
-        for stream, arguments in calls:
-            key = self._key(stream)
-            keyed.append((key, (2, key, f"{key}:relay", *map(_argument, arguments))))
-        return script.run(self._servers, keyed, then)
+        return script.run(self._servers, [self._keyed(stream, arguments) for stream, arguments in calls], then)
+
+    def _keyed(self, stream: str, arguments: tuple[Any, ...]) -> Call:
+        key = self._key(stream)
+        return key, (2, key, f"{key}:relay", *map(_argument, arguments))
 
     def _key(self, stream: str) -> str:
         return f"{self._prefix}{{{self.namespace.qualify(stream)}}}"

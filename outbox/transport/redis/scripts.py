@@ -39,7 +39,7 @@ class Script:
         """
         if not calls:
             return []
-        replies = servers.run([(key, (b"EVALSHA", self.sha, *arguments)) for key, arguments in calls], then)
+        replies = servers.run(list(map(self.by_hash, calls)), then)
         uncached = {n: call for n, call in enumerate(calls) if getattr(replies[n], "code", None) == "NOSCRIPT"}
         if not uncached:
             return replies
@@ -47,6 +47,11 @@ class Script:
         for n, reply in zip(uncached, retried, strict=False):
             replies[n] = reply
         return replies + retried[len(uncached) :]
+
+    def by_hash(self, call: Call) -> Call:
+        """Complete one call as `run` first sends it. A server that has not cached the script replies NOSCRIPT."""
+        key, arguments = call
+        return key, (b"EVALSHA", self.sha, *arguments)
 
     def dry_run(self) -> str:
         """Return a variant that the server compiles with the same flags, but that returns before any command."""

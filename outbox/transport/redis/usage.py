@@ -12,6 +12,7 @@ from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.redis.servers import Servers, run_command
 
 _USAGE = Script.of("redis/usage")
+INFO_MEMORY = (b"INFO", "memory")
 
 
 class NodeMemory(NamedTuple):
@@ -49,18 +50,15 @@ class MemoryUsage:
             TransportUnavailable: No primary is reachable.
         """
         servers = self._servers.nodes()
-        usage = {}
+        usage: dict[str, NodeMemory] = {}
         failures = []
         for name, server in servers.items():
             try:
-                info = parse_info(run_command(server, "", (b"INFO", "memory")))
+                usage |= parse_memory(name, run_command(server, "", INFO_MEMORY))
             except StreamUnusable:  # permission denied
                 continue
             except TransportUnavailable as error:
                 failures.append(error)
-                continue
-            if limit := int(info.get("maxmemory", 0)):
-                usage[name] = NodeMemory(int(info["used_memory"]) / limit, limit)
         if failures and len(failures) == len(servers):
             raise failures[0]
         return usage
@@ -77,3 +75,11 @@ class MemoryUsage:
             for stream, reply in zip(streams, replies, strict=True)
             if not isinstance(reply, TransportError)
         }
+
+
+def parse_memory(node: str, reply: bytes) -> dict[str, NodeMemory]:
+    """Convert a node's reply to `INFO_MEMORY` to its part of `MemoryUsage.nodes`."""
+    info = parse_info(reply)
+    if limit := int(info.get("maxmemory", 0)):
+        return {node: NodeMemory(int(info["used_memory"]) / limit, limit)}
+    return {}

@@ -64,6 +64,7 @@ class StreamTransport(RelayedTransport):
             lost_entries=LostEntries(self._servers, self._key),
             publication_times=PublicationTimes(self._script),
             discard_unread=self._discard_unread,
+            unclaimable=self._unclaimable,
         )
 
     def close(self) -> None:
@@ -200,6 +201,11 @@ class StreamTransport(RelayedTransport):
         return Claim(
             deliveries, missing, receipts[tried - 1] if len(pending) == count or tried < len(pending) else None
         )
+
+    def _unclaimable(self, group: str, streams: Sequence[str], idle_seconds: float) -> set[str]:
+        arguments = (group, b"IDLE", round(idle_seconds * 1000), "-", "+", 1)
+        replies = self._pipeline([(stream, (b"XPENDING", self._key(stream), *arguments)) for stream in streams])
+        return {stream for stream, reply in zip(streams, replies, strict=True) if reply == []}
 
     def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
         replies = self._pipeline(

@@ -166,3 +166,10 @@ def test_read_of_a_lone_event_finds_that_it_is_listed_as_lost(counted):
     assert counted.worker.run_once() == {DUPLICATE: 1}
     assert counted.bank.column("SELECT reason FROM dead_letters") == ["lost"]
     assert "lost" not in counted.bank.notes
+
+
+@pytest.mark.long
+def test_reclaim_scan_takes_one_round_trip_for_all_streams(counted):
+    counted.worker._fetcher._reclaimer._next_scan.trigger()
+    cost = Counter(counted.cost_of(0)) + Counter(counted.cost_of(0))  # a scan precedes every other read
+    assert cost == {"Redis round trips": 3, "xreadgroup": 2, "exists": 2, "xpending": 2}

@@ -18,7 +18,7 @@ from outbox import clock
 from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts, Relay
-from outbox.relay.sleep import Activity, Pause, coalesce
+from outbox.relay.sleep import Activity, Pause
 from outbox.settings import RelaySettings
 from outbox.store.batches import BatchQueries
 from outbox.store.windows import WindowQueries
@@ -189,10 +189,6 @@ def test_sleep_does_not_count_as_a_standstill() -> None:
     assert new_activity(standstill_seconds=1).pause_after(Counts(), 100, due_at=200) == Pause(0.1, 0.5)
 
 
-def test_tasks_that_are_due_close_together_share_an_iteration() -> None:
-    assert coalesce([5, 1.04, 1, 1.08, 1.12]) == 1.08
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["", "shop"])
 def test_every_periodic_task_can_end_the_sleep(harness: RelayHarness, name: str) -> None:
@@ -202,18 +198,18 @@ def test_every_periodic_task_can_end_the_sleep(harness: RelayHarness, name: str)
     relay = harness.relay(name=name) if name else harness.relay()
     relay.run_once()
     relay.run_once()
-    assert coalesce(relay._due_times()) == now + 1, "no task stays due"
+    assert min(relay._due_times()) == now + 1, "no task stays due"
 
     timers = [*relay._context.pace._timers, relay._maintenance.retention_timer]
-    if name:
-        timers.append(relay._registrar._timer)
+    if not name:
+        timers.remove(relay._registrar._timer)
     for timer in timers:
         timer.reset(0.5)
-        assert coalesce(relay._due_times()) == now + 0.5
+        assert min(relay._due_times()) == now + 0.5
         timer.reset(1)
 
     relay._backfills._served_at["ledger", harness.topic] = now
-    assert coalesce(relay._due_times()) <= now + 0.1, "a backfill is active"
+    assert min(relay._due_times()) <= now + 0.1, "a backfill is active"
 
 
 def test_stop_in_a_forked_child_does_not_disturb_the_sleep(harness: RelayHarness) -> None:

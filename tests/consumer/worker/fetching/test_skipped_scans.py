@@ -22,7 +22,8 @@ def test_skipped_topic_continues_from_its_cursor_before_the_next_scan():
     context = Mock(settings=SimpleNamespace(claim_seconds=30, check_seconds=1))
     context.pace.timer.return_value = Timer()
     deliveries = Mock(has=lambda _state: False)
-    reclaimer = Reclaimer(context, Mock(claim=claim), Mock(), deliveries, lambda: ["imports", "payments"])
+    subscription = Mock(claim=claim, unclaimable=lambda *_: set())
+    reclaimer = Reclaimer(context, subscription, Mock(), deliveries, lambda: ["imports", "payments"])
 
     def scan(*skipped):
         claims.clear()

@@ -278,7 +278,7 @@ def test_paused_stream_stays_unfinished_without_more_warnings(
     publish(harness, relay)
     flush(harness)
     with monkeypatch.context() as patch:
-        patch.setattr("outbox.relay.memory_limits.MemoryLimits.check", lambda _: {TOPIC})
+        patch.setattr("outbox.relay.memory_limits.MemoryLimits.check", lambda *_: {TOPIC})
         run(relay)
         run(harness.relay())
         assert levels(harness) == ["error"]
