@@ -29,6 +29,12 @@ _OMITTED_ROWS = (
     "SQLAlchemy statement: ",
     ", INSERT: ",
 )
+#: The steady-load columns of the headline figures, by variant.
+_STEADY_HEADLINES = {
+    "outbox-consumer": "With SQLAlchemy",
+    "outbox-consumer, Django": "With Django",
+    "django-reliable-outbox": "django-reliable-outbox",
+}
 #: The backlog rows of the headline figures: title, suite and variant.
 _BACKLOG_HEADLINES = (
     ("Consumer with `database=`, SQLAlchemy", "consumer", "SQLAlchemy: `database=`"),
@@ -169,21 +175,26 @@ def first(results: dict[str, Any]) -> Iterator[str]:
     if not suites.keys() >= {"steady", "consumer", "relay"}:
         yield NOT_MEASURED
         return
-    steady = [["Steady load (lower is better)", "CPU time per event", "Ratio", "Median latency", "Ratio"]]
-    for variant in suites["steady"]["sides"]:
-        if not variant["role"]:
-            rate = variant["what"].partition(" ")[0]
-            cpu = [f"{variant['cpu_ms']:.1f} ms", _headline_ratio(variant["cpu_ratio"])]
-            latency = [f"{variant['p50_ms']:.1f} ms", _headline_ratio(variant["latency_ratio"])]
-            steady.append([f"{rate} events per second", *cpu, *latency])
-    yield from _format(steady)
+    yield from _format(_steady_headlines(suites["steady"]["sides"]))
     yield ""
     backlog = [["Backlog (higher is better)", "Events per second", "Ratio"]]
     for title, suite, label in _BACKLOG_HEADLINES:
         [variant] = [variant for variant in suites[suite]["sides"] if variant["what"] == label]
         backlog.append([title, f"{variant['events_per_second']['median']:,}", _headline_ratio(variant["ratio"])])
     yield from _format(backlog)
-    yield "\nEach ratio is this library's figure divided by that of hand-written code, with its range over the rounds."
+    yield "\nEach ratio is to hand-written code, with its range over the rounds."
+
+
+def _steady_headlines(variants: list[dict[str, Any]]) -> list[list[str]]:
+    """Return one row per figure and rate, and one column per entry of `_STEADY_HEADLINES`."""
+    by_label = {variant["what"]: variant for variant in variants}
+    rates = dict.fromkeys(label.partition(" ")[0] for label in by_label)
+    rows = [["Steady load (lower is better)", *_STEADY_HEADLINES.values()]]
+    for title, key in ("CPU time", "cpu_ratio"), ("Latency", "latency_ratio"):
+        for rate in rates:
+            ratios = [by_label[f"{rate} per second: {name}"][key] for name in _STEADY_HEADLINES]
+            rows.append([f"{title}, {rate} per second", *map(_headline_ratio, ratios)])
+    return rows
 
 
 def _headline_ratio(ratio: dict[str, Any]) -> str:

@@ -8,6 +8,7 @@ import os
 import platform
 import re
 import statistics
+import subprocess
 from collections.abc import Callable, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Any
 import psycopg
 import redis
 
+from benchmarks.harness.environments import ROOT
 from benchmarks.harness.measure import POSTGRES_SETTINGS, VALKEY_SETTINGS, Bench, Measurement, value
 
 #: A published ratio needs this many rounds. With fewer, one disturbed round would move the median.
@@ -53,9 +55,19 @@ def describe_environment(bench: Bench) -> dict[str, Any]:
             **servers,
             "Python": platform.python_version(),
             **{library: importlib.metadata.version(library) for library in _LIBRARIES},
+            "commit": _commit(),
         },
         "settings": {"PostgreSQL": POSTGRES_SETTINGS, "Valkey": VALKEY_SETTINGS},
     }
+
+
+def _commit() -> str:
+    """Return the abbreviated commit of the checkout, followed by ``-dirty`` if tracked files have changed."""
+    command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
+    try:
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return "unknown"
 
 
 def _valkey_version(server: dict[str, Any]) -> dict[str, str]:

@@ -44,17 +44,19 @@ _COMMIT_TIMES = """
 
 @dataclass(frozen=True)
 class Variant:
-    """A library with its default settings. `role` is as in `Bench.measure`."""
+    """A library with its default settings. `role` is as in `Bench.measure`, and `form` selects our handler."""
 
     name: str
     library: Library
     role: str
+    form: str = "default"
 
 
-#: Of the other libraries, django-reliable-outbox is the fastest that deduplicates.
+#: Of the other libraries, django-reliable-outbox is the fastest that deduplicates. It requires Django's handler.
 VARIANTS = (
     Variant("hand-written", Library("benchmarks.baselines.hand_written.pipeline"), "baseline"),
     Variant("outbox-consumer", OURS, ""),
+    Variant("outbox-consumer, Django", OURS, "", form="django"),
     Variant("django-reliable-outbox", DJANGO, "peer"),
 )
 
@@ -86,17 +88,17 @@ def _measure_variant(bench: Bench, variant: Variant) -> dict[int, Measurement]:
     """Return the measurements by rate."""
     measurements = {}
     with (
-        deploy(bench, variant.library) as pipeline,
+        deploy(bench, variant.library, FORM=variant.form) as pipeline,
         pipeline.running("relay") as relay,
         pipeline.running("consume") as consumer,
         pipeline.producer() as produce,
     ):
         load = _Load(bench, pipeline, produce, processes=(relay, consumer))
         load.send([0.0])  # waits for the processes to start
-        load.send(_arrivals(_WARMUP_EVENTS, _WARMUP_RATE, seed=bench.round))
+        load.send(arrivals(_WARMUP_EVENTS, _WARMUP_RATE, seed=bench.round))
         for rate, events in _EVENTS_BY_RATE.items():
             measurement = Measurement(_label(variant, rate), variant.role)
-            load.measure(measurement, _arrivals(events, rate, seed=bench.round))
+            load.measure(measurement, arrivals(events, rate, seed=bench.round))
             if measurement.rate < _MIN_SHARE_OF_RATE * rate:
                 measurement.note = "did not keep up"
             measurements[rate] = measurement
@@ -107,7 +109,7 @@ def _measure_variant(bench: Bench, variant: Variant) -> dict[int, Measurement]:
     return measurements
 
 
-def _arrivals(events: int, rate: int, seed: int) -> list[float]:
+def arrivals(events: int, rate: int, seed: int) -> list[float]:
     """Return the times of a Poisson process in seconds, scaled to the exact rate because idle time also costs CPU."""
     generator = random.Random(seed)
     times = sorted(generator.random() for _ in range(events))
@@ -124,19 +126,19 @@ class _Load:
     processes: tuple[int, ...]
     sent: int = 0
 
-    def send(self, arrivals: list[float]) -> dict[str, float]:
+    def send(self, delays: list[float]) -> dict[str, float]:
         """Wait until the events are applied, and return the times of the producer's commits by wallet."""
-        commit_times = self.produce(arrivals)
+        commit_times = self.produce(delays)
         by_wallet = {f"wallet-{number % WALLETS}": at for number, at in enumerate(commit_times, self.sent)}
-        self.sent += len(arrivals)
+        self.sent += len(delays)
         wait_until_applied(self.pipeline, self.sent)
         return by_wallet
 
-    def measure(self, measurement: Measurement, arrivals: list[float]) -> None:
+    def measure(self, measurement: Measurement, delays: list[float]) -> None:
         before = self._counters()
-        produced = self.send(arrivals)
+        produced = self.send(delays)
         used = {name: total - before[name] for name, total in self._counters().items()}
-        measurement.events = len(arrivals)
+        measurement.events = len(delays)
         measurement.seconds = used["seconds"]
         measurement.postgres_cpu = used["postgres_cpu"]
         measurement.valkey_cpu = used["valkey_cpu"]

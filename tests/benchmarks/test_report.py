@@ -106,7 +106,8 @@ def steady_suite() -> dict[str, Any]:
             for name, role, details in [
                 ("hand-written", "baseline", {"cpu_ms": base_ms, "p50_ms": 8, "redis_commands": 3}),
                 ("outbox-consumer", "", {"cpu_ms": 6, "p50_ms": 4, "redis_commands": 9}),
-                ("other", "peer", {"cpu_ms": 12, "p50_ms": 16, "redis_commands": 3}),
+                ("outbox-consumer, Django", "", {"cpu_ms": 9, "p50_ms": 8, "redis_commands": 9}),
+                ("django-reliable-outbox", "peer", {"cpu_ms": 12, "p50_ms": 16, "redis_commands": 3}),
             ]
         ]
         for base_ms in (4, 3, 2)
@@ -127,5 +128,7 @@ def test_headline_figures_show_steady_load_before_the_backlog() -> None:
         row = {"what": label, "events_per_second": report.spread([1200]), "ratio": report.spread([0.9, 0.96, 1.1])}
         suites[suite]["sides"].append(row)
     lines = "\n".join(manual.first({"suites": suites})).splitlines()
-    assert lines[2:4] == ["| 20 events per second | 6.0 ms | 2.00 (1.50 to 3.00) | 4.0 ms | 0.50 (0.50 to 0.50) |", ""]
+    assert lines[0].endswith("| With SQLAlchemy | With Django | django-reliable-outbox |")
+    assert lines[2] == "| CPU time, 20 per second | 2.00 (1.50 to 3.00) | 3.00 (2.25 to 4.50) | 4.00 (3.00 to 6.00) |"
+    assert lines[3] == "| Latency, 20 per second | 0.50 (0.50 to 0.50) | 1.00 (1.00 to 1.00) | 2.00 (2.00 to 2.00) |"
     assert "| Relay | 1,200 | 0.96 (0.90 to 1.10) |" in lines

@@ -21,6 +21,7 @@ from benchmarks.suites import (
     jobs,
     outboxes,
     relay,
+    round_trips,
     sizing,
     steady,
     tables,
@@ -190,3 +191,11 @@ def test_copies_fills_and_updates_a_kept_copy_and_a_replica() -> None:
     for phases in rounds[0]:
         assert all(sum(phase.cpu.values()) > 0 for phase in phases.values())
     assert "everything ÷ replication" in copies.report(200, rounds)
+
+
+def test_round_trips_include_those_of_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "_STALL_SECONDS", 60)
+    rates = round_trips.count(outboxes.OURS, [0.5, 1.0])
+    assert rates["relay to PostgreSQL"] >= 2
+    assert rates["worker to PostgreSQL"] >= 3
+    assert min(rates["relay to Redis"], rates["worker to Redis"]) >= 1

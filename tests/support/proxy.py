@@ -32,6 +32,7 @@ class Proxy:
         hides_process_ids: Tell PostgreSQL clients a wrong process ID, as managed proxies do.
         omits_backend_key: Tell PostgreSQL clients neither a process ID nor a cancellation key, as RDS Proxy does.
         cuts: Number of connections closed by `cut_at`.
+        round_trips: Number of times that a client has begun to send, on a new connection or after a reply.
         lies: Substitutions in replies. Each replacement must have the length of the original.
         stall_replies_at: Stop reading a connection's replies at a chunk that contains this.
     """
@@ -46,6 +47,7 @@ class Proxy:
         self.hides_process_ids = False
         self.omits_backend_key = False
         self.cuts = 0
+        self.round_trips = 0
         self.lies: dict[bytes, bytes] = {}
         self.stall_replies_at: bytes | None = None
         self._pattern: tuple[bytes, Callable[[int], When | None]] | None = None
@@ -128,6 +130,7 @@ class Proxy:
             while data := link.client.recv(65536):
                 if self.deaf or link.half_open:
                     continue
+                self._count_request(link)
                 cut_point = self._cut_point(data)
                 if cut_point == "before":
                     break
@@ -156,9 +159,15 @@ class Proxy:
                     data, link.has_started = _BACKEND_KEY.subn(b"K\x00\x00\x00\x0c\x01", data, count=1)
                 if self.omits_backend_key and not link.has_started:
                     data, link.has_started = re.subn(rb"(?s)K\x00\x00\x00\x0c.{8}", b"", data, count=1)
+                link.awaits_reply = False
                 link.client.sendall(data)
         if not link.hides_close:
             self._finish(link)
+
+    def _count_request(self, link: _Link) -> None:
+        with self._lock:
+            self.round_trips += not link.awaits_reply
+            link.awaits_reply = True
 
     def _cut_point(self, data: bytes) -> When | None:
         with self._lock:
@@ -195,6 +204,7 @@ class _Link:
     def __init__(self, client: socket.socket, server: socket.socket) -> None:
         self.client, self.server = client, server
         self.cut_at_reply = self.half_open = self.hides_close = self.has_started = False
+        self.awaits_reply = False
 
 
 def _disconnect(connection: socket.socket) -> None:
