@@ -103,17 +103,20 @@ def test_readme_code_fits_the_site_width() -> None:
 
 
 @pytest.mark.long
-def test_event_snippets_record_events(engine: Engine) -> None:
+def test_event_snippets_record_events(engine: Engine, database_url: str) -> None:
     page = "docs/how-to/events.md"
+    schema.upgrade(database_url, "outbox", schema="events")
     with Session(engine) as session, session.begin():
         defined(shown(page, "record"), "close", Wallet=Wallet)(session, "w1")
+        defined(shown(page, "schema"), "reopen")(session, "w1")
         session.connection().exec_driver_sql(shown(page, "sql"))
     with engine.connect() as connection:
-        query = "SELECT type, key, version, payload::text FROM outbox_events ORDER BY position"
-        assert connection.exec_driver_sql(query).fetchall() == [
+        query = "SELECT type, key, version, payload::text FROM {}.outbox_events ORDER BY position"
+        assert connection.exec_driver_sql(query.format("public")).fetchall() == [
             ("wallet.closed", "w1", 1, '{"by":"owner"}'),
             ("wallet.closed", "w1", 3, '{"by": "clerk"}'),
         ]
+        assert connection.exec_driver_sql(query.format("events")).fetchall() == [("wallet.reopened", "w1", None, "{}")]
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import Engine, select, text
 from sqlalchemy.orm import sessionmaker
 
-from examples.effects.models import Base, Charge, Order
+from examples.effects.models import Base, Charge, Order, Payout
 from outbox import Event, record
 from tests.support.snippets import shown
 
@@ -32,8 +32,9 @@ class Site:
             "PAYMENTS_URL": "https://payments.example",
             "Order": Order,
             "Charge": Charge,
+            "Payout": Payout,
         }
-        code = "".join(shown("docs/how-to/effects.md", name) for name in ("enqueue", "key"))
+        code = "".join(shown("docs/how-to/effects.md", name) for name in ("enqueue", "key", "at-most-once"))
         exec(compile(code, "effects.md", "exec", dont_inherit=True), self.names)  # noqa: S102  # our own page
 
     def post(self, url: str, **options: Any) -> httpx.Response:
@@ -70,3 +71,18 @@ def test_retried_charge_repeats_the_same_request(site: Site) -> None:
     assert first == second
     assert site.values(Order.id) == ["o1"]
     assert site.values(Charge.charge_id) == ["ch1"]
+
+
+@pytest.mark.parametrize(
+    ("failure", "calls", "status"),
+    [(httpx.ReadTimeout("the response was lost"), 1, "unknown"), (httpx.ConnectError("refused"), 2, "paid")],
+)
+def test_payout_is_repeated_only_if_no_request_was_sent(
+    site: Site, failure: Exception, calls: int, status: str
+) -> None:
+    with site.sessions.begin() as session:
+        site.names["pay_out"].enqueue(session, "a1", 500)
+    site.failures.append(failure)
+    assert site.run("billing") + site.run("billing") == {"retry": 1, "applied": 1}
+    assert len(site.requests) == calls
+    assert site.values(Payout.status) == [status]

@@ -1,10 +1,11 @@
-"""Call the function of docs/how-to/events.md that increments a version, from competing threads."""
+"""Call the functions of docs/how-to/events.md that increment a version, from competing threads."""
 
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from tests.support.django_project import DjangoProject
 from tests.support.snippets import shown
 
 pytestmark = pytest.mark.long
@@ -43,3 +44,28 @@ def test_competing_sqlalchemy_sessions_take_consecutive_versions(outbox_engine):
         list(threads.map(request, range(CALLS)))
     with outbox_engine.connect() as connection:
         assert connection.exec_driver_sql(VERSIONS).fetchall() == CONSECUTIVE
+
+
+DJANGO_MODEL = """
+from django.db import models
+
+class Wallet(models.Model):
+    id = models.TextField(primary_key=True)
+    closed = models.BooleanField()
+    version = models.IntegerField()
+
+    class Meta:
+        db_table = "wallets"
+"""
+
+
+def test_competing_django_requests_take_consecutive_versions(tmp_path, database_url, redis_url, prefix):
+    with DjangoProject(tmp_path, database_url, redis_url, prefix) as site:
+        site.sql(WALLETS)
+        site.write("apps/shop/models.py", DJANGO_MODEL + shown(PAGE, "django"))
+        site.shell(f"""
+            from concurrent.futures import ThreadPoolExecutor
+            from shop.models import close
+            list(ThreadPoolExecutor({THREADS}).map(close, ["w1"] * {CALLS}))
+        """)
+        assert site.sql(VERSIONS) == CONSECUTIVE

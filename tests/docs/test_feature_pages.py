@@ -52,7 +52,7 @@ def environment(outbox_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Itera
 
 @pytest.mark.long
 @pytest.mark.usefixtures("environment")
-@pytest.mark.parametrize("name", ["handlers", "tasks"])
+@pytest.mark.parametrize("name", ["handlers", "tasks", "retries", "order"])
 def test_example_prints_the_documented_output(
     name: str, outbox_run: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -12,7 +13,6 @@ from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import httpx
-import msgspec
 import psycopg
 import pytest
 from sqlalchemy import Engine, create_engine
@@ -99,6 +99,13 @@ def other_forms(open_shop: Callable[[str, str], Shop]) -> Shop:
     return open_shop("how-to/choosing.md", "wallet")
 
 
+def test_every_event_attribute_is_listed() -> None:
+    table = PAGE.read_text().partition("## Event attributes")[2].partition("\n## ")[0]
+    listed = [name for row in re.findall(r"^\| (`.+?) \|", table, re.M) for name in re.findall(r"`event\.(\w+)", row)]
+    public = {name for name in dir(Envelope) if not name.startswith("_")}
+    assert sorted(listed) == sorted(public)
+
+
 def test_handlers_apply_valid_events_and_dead_letter_the_rest(shop: Shop) -> None:
     batch = [
         shop.event("payment.received", {"amount": "10.10", "further": 1}),
@@ -113,19 +120,24 @@ def test_handlers_apply_valid_events_and_dead_letter_the_rest(shop: Shop) -> Non
     ]
 
 
-def test_commit_in_the_handler_is_undone_by_a_failure(shop: Shop) -> None:
-    @shop.module.wallet.on("payment.refused")
+def test_service_function_joins_the_transaction(shop: Shop) -> None:
+    events = [shop.event("customer.opened", {}) for _ in range(2)]  # the second is a duplicate key
+    assert Processor(shop.module.crm, shop.engine).process(events) == [APPLIED, RETRY]
+    assert shop.all("SELECT id FROM customers") == [("w1",)]
+
+
+def test_commit_of_the_service_function_is_undone_by_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/handlers.md", "crm")
+
+    @shop.module.crm.on("customer.refused")
     def fail_after_the_commit(event: Envelope) -> None:
-        shop.module.credit(msgspec.structs.replace(event, payload=shop.module.Payment(Decimal(1))))
+        shop.module.open_account(event)
         raise ValueError
 
-    events = [
-        shop.event("payment.received", {"amount": "1"}, key="kept"),
-        shop.event("payment.refused", {}, key="undone"),
-    ]
+    events = [shop.event("customer.opened", {}, key="kept"), shop.event("customer.refused", {}, key="undone")]
     assert shop.processor.process(events) == [APPLIED, RETRY]
     assert shop.all("SELECT error_class FROM message_failures") == [("ValueError",)]
-    assert shop.all("SELECT wallet FROM balances") == [("kept",)]
+    assert shop.all("SELECT id FROM customers") == [("kept",)]
 
 
 def test_separate_writes_survive_a_failure(open_shop: Callable[[str, str], Shop]) -> None:
@@ -184,6 +196,17 @@ def test_ordered_handlers_park_early_versions(open_shop: Callable[[str, str], Sh
     due, _ = shop.processor.gateway.lease(60, 10)
     assert shop.processor.process(due) == [APPLIED]
     assert shop.all("SELECT what FROM history") == [("account.opened",), ("account.closed",)]
+
+
+def test_retry_policy_and_timeout_are_configured(open_shop: Callable[[str, str], Shop]) -> None:
+    shop = open_shop("how-to/retries.md", "importer")
+    batch = [shop.event("file.linked", payload) for payload in ({}, {"source": "busy"}, {"source": "odd"})]
+    assert shop.processor.process(batch) == [DEAD, RETRY, RETRY]
+    assert shop.reasons == ["rejected"]
+    found = shop.all("SELECT error_class, attempts FROM message_failures ORDER BY id")
+    assert found == [("ConnectionError", 0), ("ValueError", 1)]
+    assert shop.processor.process([shop.event("report.wanted", {"seconds": 0})]) == [APPLIED]
+    assert shop.module.importer.handler("report.wanted").timeout_seconds == 30
 
 
 def test_event_is_postponed_until_it_is_too_old(open_shop: Callable[[str, str], Shop]) -> None:
