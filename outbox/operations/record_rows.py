@@ -33,6 +33,9 @@ _MAX_BACKLOG: Final = 1500
 _PACED_PAGE_ROWS: Final = 500
 _POLL_SECONDS: Final = 0.05
 _RELAY_IS_BEHIND: Final = "the relay to publish earlier events; check that it is running"
+_CONSUMER_IS_BEHIND: Final = (
+    "consumer {} to catch up, so that live changes are not delayed; `outbox status` shows whether it is failing"
+)
 #: Shorter waits are routine, and are not logged.
 _QUIET_SECONDS: Final = 2.0
 #: A lock timed out, the row moved to another partition, or a low deadlock_timeout chose this transaction.
@@ -210,7 +213,7 @@ class RowRecorder:
             if backlog.unpublished > allowed:
                 relay_wait.wait(self._relay_delay() or _RELAY_IS_BEHIND)
             else:
-                consumer_wait.wait(f"consumer {backlog.consumer} to catch up; --rate sets a fixed pace instead")
+                consumer_wait.wait(_CONSUMER_IS_BEHIND.format(backlog.consumer))
         return False
 
     def _wait_for_relay(self) -> None:

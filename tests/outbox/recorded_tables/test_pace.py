@@ -119,6 +119,7 @@ def test_backlog_of_the_slowest_consumer_stays_within_the_limit(site, caplog, re
     assert_finished(result)
     assert max(*backlogs, site.backlog("slow")) == MAX_BACKLOG
     assert caplog.text.count("waiting for consumer slow") == 1
+    assert "`outbox status`" in caplog.text  # a failing consumer looks like a slow one
     assert FALLBACK not in result.stderr
     assert site.waits.rate_intervals == 0
 
