@@ -54,7 +54,7 @@ class Pace:
         self._timers.append(timer := _PacedTimer(self, factor))
         return timer
 
-    def delay(self, seconds: float, factor: float) -> float:
+    def delay(self, seconds: float, factor: float = 1.0) -> float:
         """Return the time until a `timer` that is now reset to `seconds` becomes due."""
         lengthened = min(seconds * factor, _LONGEST_REST_SECONDS) if self.is_resting else 0.0
         return max(seconds, lengthened)
@@ -73,13 +73,16 @@ class Pace:
 
 
 class AlignedPace(Pace):
-    """A pace whose timers become due together, on multiples of their intervals, so that they share a wake-up."""
+    """A pace whose timers become due together, on multiples of their intervals, so that they share a wake-up.
+
+    An interval is therefore an upper bound. A timer that is reset late in its interval is aligned one turn later.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self._origin = clock.monotonic()  # not 0, or all processes of a host would wake at the same instant
 
-    def delay(self, seconds: float, factor: float) -> float:
+    def delay(self, seconds: float, factor: float = 1.0) -> float:
         """Return between half of the interval and all of it. The lower bound leaves time for work after a slow task."""
         interval = super().delay(seconds, factor)
         if not interval:
@@ -94,6 +97,7 @@ class _PacedTimer(Timer):
         self._pace, self._factor = pace, factor
 
     def reset(self, seconds: float) -> None:
+        """Become due after the delay that the pace chooses for this interval."""
         super().reset(self._pace.delay(seconds, self._factor))
 
 

@@ -16,6 +16,7 @@ from outbox.telemetry.repeats import Throttle
 from outbox.transport import Claim, StreamInfo, Transport, is_queue, streams_of, topic_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.replies import is_refusal
+from outbox.transport.shared_reads import find_unclaimable
 
 _log = Logger("consumer.worker")
 _claims_log = Logger("consumer.claims")
@@ -154,10 +155,7 @@ class Subscription:
 
     def unclaimable(self, streams: Sequence[str], idle_seconds: float) -> set[str]:
         """Return those of the streams that are known to have nothing to claim. `claim` handles a stream's error."""
-        find = self._context.capabilities.unclaimable
-        if find is None or self._consumer.has_queues:
-            return set()
-        found = find(self._consumer.name, streams, idle_seconds)
+        found = find_unclaimable(self._transport, self._consumer.name, streams, idle_seconds)
         self._refused = self._refused - found
         return found
 

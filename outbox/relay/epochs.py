@@ -76,8 +76,7 @@ class EpochTracker:
         behind = {
             name: marker
             for name, marker in markers.items()
-            if isinstance(marker, Marker)
-            and (marker.seq, marker.token) != (self._streams[name].seq, self._streams[name].token)
+            if isinstance(marker, Marker) and not self._streams[name].is_newest(marker)
         }
         checked = dict(markers)
         if behind:
@@ -115,7 +114,7 @@ class EpochTracker:
     def is_known(self, connection: Connection, name: str, marker: Marker) -> bool:
         """Return whether the marker's batch exists in this database or predates the retained batches."""
         stream = self._streams.get(name)
-        if stream and (marker.seq, marker.token) == (stream.seq, stream.token):
+        if stream and stream.is_newest(marker):
             return True
         if self._context.store.batches.token(connection, marker.seq) == marker.token:
             return True

@@ -41,8 +41,8 @@ from outbox.store import moves
 from outbox.telemetry import Observer, ReplicaWaitTimedOut, RoundFailed, StandBy
 from outbox.telemetry.health import outage_reason
 from outbox.transport import Transport
-from outbox.transport.capabilities import capabilities_of, warn_if_undeclared
-from outbox.transport.redis.ticks import Tick
+from outbox.transport.capabilities import warn_if_undeclared
+from outbox.transport.shared_reads import read_for_relay
 
 _log = Logger("outbox.relay")
 
@@ -98,7 +98,6 @@ class Relay:
         self._describer = Describer(context, streams, epochs, self._snapshots)
         self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
-        self._tick = capabilities_of(context.transport).tick
         self._sleep_error: Exception | None = None
         self._seal_thread = ThreadPoolExecutor(1, thread_name_prefix="outbox-seal")
         self._loaded = False
@@ -242,16 +241,18 @@ class Relay:
         return counts
 
     def _iterate(self, counts: Counts) -> None:
-        tick = self._read_tick()
-        self._load(tick)
+        self._load()
         if self._context.is_lease_lost:
             self._describer.repeat()
         self._backpressure.write_pauses(self._context.connect())
+        without_requests = frozenset[str]()
         if self._context.marker_check.is_due():
             self._context.marker_check.reset(self._context.settings.check_seconds)
             self._backpressure.load_pauses(self._context.connect())
-            self._backpressure.check_memory(tick.memory)
-            self._catch_up.check_markers(counts, tick.markers)
+            readings = read_for_relay(self._context.transport, list(self._streams), self._backfills.streams_to_poll)
+            without_requests = readings.without_requests
+            self._backpressure.check_memory(readings.memory)
+            self._catch_up.check_markers(counts, readings.markers)
             self._backpressure.log_resumed()
             self._refuse_recreated_database()
             if any(stream.paused == "length" for stream in self._streams.values()):
@@ -262,18 +263,13 @@ class Relay:
         self._backpressure.write_pauses(self._context.connect())
         self._describer.run_due()
         self._registrar.run_due()
-        # After a backlog, the tick is too old to rule requests out.
-        self._backfills.run_due(may_have_requests=tick.may_have_requests or counts.sealed > 0)
+        if counts.sealed or counts.repaired:  # a request may have arrived meanwhile
+            without_requests = frozenset()
+        self._backfills.run_due(without_requests)
         self._maintenance.run_due()
         if self._context.pace.is_resting and self._streams.are_needed():  # data loss would now delay events
             self._context.marker_check.trigger(self._context.settings.check_seconds)
             self._inspector.timer.trigger(self._context.settings.trim_seconds)
-
-    def _read_tick(self) -> Tick:
-        """If the markers are due, read them together with what the other periodic checks need from Redis."""
-        if not (self._tick and self._loaded and self._context.marker_check.is_due()):
-            return Tick()
-        return self._tick(self._epochs.identity, list(self._streams), self._backfills.streams)
 
     def _refuse_recreated_database(self) -> None:
         """Stop at a predecessor's stream. Unlike a conflict with a running outbox, it affects every earlier topic."""
@@ -319,13 +315,13 @@ class Relay:
             wait([sealing])
         return sealing.result()
 
-    def _load(self, tick: Tick) -> None:
+    def _load(self) -> None:
         """Load the outbox state at startup, and whenever another relay or a server change may have invalidated it."""
         connection = self._context.connect()
         if not self._loaded:
             self._context.pace.wake()
             self._registrar.load(connection)
-        self._lease.hold(connection, tick, reloading=not self._loaded)
+        self._lease.hold(connection, reloading=not self._loaded)
         if not self._loaded or self._maintenance.partition_timer.is_due():  # these steps have no fence
             self._context.restores.require_complete(connection)
         if self._maintenance.partition_timer.is_due():

@@ -48,6 +48,10 @@ class Stream:
     refresh: Timer = field(default_factory=Timer)
     backoff: tuple[Marker | None, float] = (None, 0.0)
 
+    def is_newest(self, marker: Marker | None) -> bool:
+        """Return whether the marker is that of the stream's newest sealed batch."""
+        return marker is not None and (marker.seq, marker.token) == (self.seq, self.token)
+
     @property
     def needed(self) -> int:
         """The lowest acknowledged batch among the groups, or 0 if no group is known."""

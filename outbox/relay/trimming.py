@@ -117,7 +117,7 @@ class Trimmer:
             seen.append(Group(name, group.name, acked))
         if stream.refresh.is_due() or any(group.acked > stream.acked.get(group.name, -1) for group in seen):
             self._context.store.groups.save(connection, seen)
-            stream.refresh.reset(_REFRESH_SECONDS)
+            stream.refresh.reset(self._context.pace.delay(_REFRESH_SECONDS))  # due with an inspection
         if lagging := _lagging(state):  # harmless while the outbox retains every entry that they need
             oldest = self._context.store.batches.oldest_seq(connection) or 0
             self._trimmed[name] &= all(group.basis in known and _is_covered(group, stream, oldest) for group in lagging)

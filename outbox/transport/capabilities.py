@@ -24,7 +24,6 @@ if TYPE_CHECKING:  # the transports' packages import this module
     from outbox.transport.redis.lease import Leases
     from outbox.transport.redis.outboxes import OutboxRegistry
     from outbox.transport.redis.snapshots import SnapshotChannel
-    from outbox.transport.redis.ticks import Tick
     from outbox.transport.redis.usage import MemoryUsage
     from outbox.transport.reports import ConsumerReports
     from outbox.transport.stream.lost import LostEntries
@@ -58,10 +57,6 @@ class Capabilities:
         presence: Takes a consumer's name and a worker's token. Lets workers detect each other's death at once.
         snapshots: Carries the snapshots of recorded tables. A transport that offers it offers `backfills` and
             `outboxes` too.
-        tick: Takes an outbox's identity, its streams and the streams that may have requests. Makes the relay's periodic
-            reads in one round trip.
-        unclaimable: Takes a group, its streams and an idle time. Returns the streams in which `Transport.claim` would
-            find nothing, in one round trip.
     """
 
     checkpoints: CheckpointStore | None = None
@@ -82,8 +77,6 @@ class Capabilities:
     losses: LossRecords | None = None
     presence: Callable[[str, uuid.UUID], Presence] | None = None
     snapshots: SnapshotChannel | None = None
-    tick: Callable[[str, Sequence[str], Sequence[str]], Tick] | None = None
-    unclaimable: Callable[[str, Sequence[str], float], set[str]] | None = None
 
 
 def capabilities_of(transport: Transport) -> Capabilities:

@@ -19,7 +19,6 @@ from outbox.transport.protocol import PendingEntry, Transport
 from outbox.transport.queue import ListTransport
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds
-from outbox.transport.redis.ticks import Tick
 from outbox.transport.reports import ConsumerReports
 from outbox.transport.stream import StreamTransport
 from outbox.transport.types import Claim, Delivery, Marker, Part, ServerFacts, Settled, StreamInfo, StreamState, Wait
@@ -85,7 +84,6 @@ class Router:
         return replace(
             capabilities_of(self.streams),
             look=self.look,
-            tick=self._tick,
             reports=self.reports,
             workers=self.workers,
             losses=self.losses,
@@ -131,10 +129,6 @@ class Router:
         for transport, subset in self._split(streams):
             found |= transport.markers(subset)
         return {stream: found[stream] for stream in streams}
-
-    def _tick(self, outbox: str, published: Sequence[str], polled: Sequence[str]) -> Tick:
-        markers = {name: (self.lists if is_queue(name) else self.streams).marker_call(name) for name in published}
-        return self.streams.tick(outbox, markers, polled)
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
         return self.streams.prepare(runs)

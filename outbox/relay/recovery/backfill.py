@@ -7,6 +7,7 @@ the next page when it has processed this one. That bounds the replay stream and 
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 
 from outbox import clock
 from outbox.envelope import RUN_AT, wire
@@ -75,16 +76,18 @@ class BackfillServer:
         return self._full_poll.due_at
 
     @property
-    def streams(self) -> list[str]:
-        """The streams that can have requests."""
+    def streams_to_poll(self) -> list[str]:
+        """All streams that can have requests, if their poll is due."""
+        if not self._full_poll.is_due():
+            return []
         return sorted({*self._streams, *self._streams.declared, *self._streams.recorded_topics})
 
-    def run_due(self, *, may_have_requests: bool) -> None:
-        """Serve requests for one time slice, the least recently served first."""
+    def run_due(self, without_requests: Collection[str] = ()) -> None:
+        """Serve requests for one time slice, the least recently served first. Skips streams just found without any."""
         if self._channel is None:
             return
-        streams = self._streams_due()
-        if not (streams and may_have_requests):
+        streams = [stream for stream in self._streams_due() if stream not in without_requests]
+        if not streams:
             return
         requests = self._channel.requests(streams)
         until = self._context.slice_deadline()
@@ -102,9 +105,10 @@ class BackfillServer:
     def _streams_due(self) -> list[str]:
         since = clock.monotonic() - _ACTIVE_SECONDS
         if self._full_poll.is_due():
+            streams = self.streams_to_poll
             self._full_poll.reset(self._context.settings.check_seconds)
             self._served_at = {key: at for key, at in self._served_at.items() if at > since}
-            return self.streams
+            return streams
         if self._active_poll.is_due():
             return sorted({stream for (_, stream), at in self._served_at.items() if at > since})
         return []

@@ -53,14 +53,20 @@ class CatchUp:
         self._lost_events = LostEventFinder(context, streams, failures)
         self._losses = LossTracker(context, streams, epochs)
 
-    def check_markers(self, counts: Counts, markers: Mapping[str, Marker | TransportError | None] | None) -> None:
-        """Check every stream's marker, which is read unless `markers` has it, and catch up those that are behind."""
+    def check_markers(self, counts: Counts, known: Mapping[str, Marker | None]) -> None:
+        """Check every stream's marker and catch up the streams that are behind.
+
+        Args:
+            known: Markers that were just read. They are used only if each stream has its newest batch, because
+                evidence of a loss must be newer than the groups' positions, which the memory check can reload.
+        """
         if self._idle_checked_in != self._epochs.current:
             self._check_idle_streams()
         if not self._streams:
             self._context.is_lease_lost = False  # nothing was published, and naming such an outbox changes its lease
             return
-        if markers is None:
+        markers: Mapping[str, Marker | TransportError | None] = known
+        if not all(stream.is_newest(known.get(name)) for name, stream in self._streams.items()):
             markers = self._context.transport.markers(list(self._streams))
         markers = self._epochs.check_owners(markers)
         self._epochs.verify({name: marker for name, marker in markers.items() if isinstance(marker, Marker)})
@@ -72,7 +78,7 @@ class CatchUp:
             if isinstance(marker, TransportError):
                 self._record_failure(name, marker)
                 continue
-            has_newest_batch = marker is not None and (marker.seq, marker.token) == (stream.seq, stream.token)
+            has_newest_batch = stream.is_newest(marker)
             has_current_epoch = marker is not None and marker.epoch == self._epochs.current
             behind = not (has_newest_batch and has_current_epoch)
             stream.current = not behind and not stream.paused

@@ -32,7 +32,6 @@ from outbox.text.formatting import one_line
 from outbox.transport import Marker, Transport
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.lease import Lease, Leases
-from outbox.transport.redis.ticks import Tick
 
 _log = Logger("outbox.relay")
 
@@ -74,7 +73,7 @@ class PublisherLease:
             return math.inf
         return self._timer.due_at
 
-    def hold(self, connection: Connection, tick: Tick, *, reloading: bool) -> None:
+    def hold(self, connection: Connection, *, reloading: bool) -> None:
         """Renew or acquire the lease if that is due. Must precede every other write of an iteration.
 
         Args:
@@ -86,7 +85,7 @@ class PublisherLease:
         if self._leases is None or not (reloading or self._timer.is_due()):
             return
         try:
-            self._hold(connection, self._leases, tick)
+            self._hold(connection, self._leases)
         except psycopg.errors.InsufficientPrivilege as error:
             self._denied(error, "apply the output of `outbox roles` again")
         except psycopg.errors.SerializationFailure as error:
@@ -98,14 +97,14 @@ class PublisherLease:
         else:
             self._timer.reset(RENEW_SECONDS)
 
-    def _hold(self, connection: Connection, leases: Leases, tick: Tick) -> None:
+    def _hold(self, connection: Connection, leases: Leases) -> None:
         watch = self._watch
         self._watch = None  # any error interrupts the watch
         here, outbox = self._store.leases.database_and_outbox(connection)
         if here.read_only:
             raise psycopg.errors.ReadOnlySqlTransaction("cannot publish from a read-only transaction")
         try:
-            now, lease = tick.leases.get(outbox) or leases.read(outbox)
+            now, lease = leases.read(outbox)
         except StreamUnusable as error:
             self._context.transport.confirm([])  # names a server that is too old for the script
             # In a cluster, the streams on other nodes stay available to the database that renewed last.
@@ -161,7 +160,7 @@ class PublisherLease:
         if self._context.pace.is_resting:
             self._context.pace.wake()
             with suppress(psycopg.Error, OutboxError):
-                self.hold(self._context.connect(), Tick(), reloading=True)
+                self.hold(self._context.connect(), reloading=True)
 
     def _record(self, connection: Connection) -> LeaseRecord:
         """Read the record. A refusal no longer applies once the relay is pointed at another Redis."""

@@ -77,7 +77,7 @@ class Describer:
                 self._store(registry, topic, recordings.get(topic))
         self._described = recordings
         if is_repeating:
-            self._repetition.reset(_REPEAT_SECONDS)
+            self._repetition.reset(self._context.pace.delay(_REPEAT_SECONDS))  # due with a read
         if is_repeating and has_snapshots:
             self._server.scanner.delete_unread()
 

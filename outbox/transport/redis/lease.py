@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import astuple, dataclass
-from typing import Any
 
 from outbox.transport.redis.scripts import Script, ScriptRunner
 from outbox.transport.types import or_raise
 
 #: The holder must stay live while Redis is full.
-LEASE = Script.of("redis/lease", flags="allow-oom")
+_LEASE = Script.of("redis/lease", flags="allow-oom")
 
 #: Start of a lease's name, which takes the place of the stream name in its key. No topic contains a colon.
 LEASE_PREFIX = ":lease:"
@@ -54,15 +53,10 @@ class Leases:
         return found is not None and found.instance == lease.instance
 
     def _call(self, outbox: str, *arguments: object) -> tuple[int, Lease | None]:
-        (reply,) = self._run(LEASE, [(LEASE_PREFIX + outbox, arguments)])
-        return parse_lease(or_raise(reply))
-
-
-def parse_lease(reply: list[Any]) -> tuple[int, Lease | None]:
-    """Convert the script's reply to the result of `Leases.read`."""
-    now, *fields = reply
-    if not fields:
-        return now, None
-    instance, origin, name = (text.decode(errors="replace") for text in fields[:3])
-    timeline, since, stamp, renewed = map(int, fields[3:7])
-    return now, Lease(instance, origin, name, timeline, since, stamp, renewed, fields[7] == fields[6])
+        (reply,) = self._run(_LEASE, [(LEASE_PREFIX + outbox, arguments)])
+        now, *fields = or_raise(reply)
+        if not fields:
+            return now, None
+        instance, origin, name = (text.decode(errors="replace") for text in fields[:3])
+        timeline, since, stamp, renewed = map(int, fields[3:7])
+        return now, Lease(instance, origin, name, timeline, since, stamp, renewed, fields[7] == fields[6])

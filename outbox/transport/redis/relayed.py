@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from abc import abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, ClassVar, Self
 
@@ -28,14 +28,13 @@ from outbox.transport.redis.checkpoints import CheckpointStore
 from outbox.transport.redis.cluster import Cluster
 from outbox.transport.redis.connect import connect
 from outbox.transport.redis.durability import max_wait_seconds, wait_commands
-from outbox.transport.redis.lease import LEASE, LEASE_PREFIX, Leases
+from outbox.transport.redis.lease import Leases
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.pieces import SMALL_BYTES, PiecePublisher, Result, may_be_too_large, script_arguments
 from outbox.transport.redis.replies import is_too_old, parse_info, query_optional
 from outbox.transport.redis.scripts import PreparedRuns, Script, packed
 from outbox.transport.redis.servers import Call, Command, Server, run_command
 from outbox.transport.redis.snapshots import SnapshotChannel
-from outbox.transport.redis.ticks import Tick, read_tick
 from outbox.transport.redis.usage import MemoryUsage
 from outbox.transport.types import Marker, Part, StreamInfo, StreamState, Wait, or_raise
 
@@ -103,6 +102,11 @@ class RelayedTransport:
             memory_usage=self._usage,
         )
 
+    @property
+    def servers(self) -> Server | Cluster:
+        """The connections, for `outbox.transport.shared_reads`."""
+        return self._servers
+
     def select_namespace(self, namespace: Namespace) -> None:
         """See `Capabilities.select_namespace`."""
         self.namespace = namespace
@@ -121,11 +125,6 @@ class RelayedTransport:
     def marker_call(self, stream: str) -> Call:
         """Return the call with which `markers` reads one marker."""
         return self._PUBLISH.by_hash(self._keyed(stream, _READ_MARKER))
-
-    def tick(self, outbox: str, markers: Mapping[str, Call], polled: Sequence[str]) -> Tick:
-        """See `Capabilities.tick`. `markers` has each stream's `marker_call`."""
-        lease = LEASE.by_hash(self._keyed(LEASE_PREFIX + outbox, ()))
-        return read_tick(self._servers, outbox, lease, markers, self.backfills.request_calls(polled))
 
     def prepare(self, runs: Sequence[Run]) -> Sequence[Run]:
         return PreparedRuns(runs, packed(runs))

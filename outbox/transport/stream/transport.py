@@ -29,7 +29,7 @@ from outbox.transport.protocol import PendingEntry
 from outbox.transport.redis.relayed import RelayedTransport
 from outbox.transport.redis.replies import raise_unless_recoverable
 from outbox.transport.redis.scripts import Script
-from outbox.transport.redis.servers import Command
+from outbox.transport.redis.servers import Call, Command, run_command
 from outbox.transport.stream import claiming, lookup
 from outbox.transport.stream.backlogs import Publisher, StreamBacklog, read_backlogs
 from outbox.transport.stream.diagnostics import Side, StreamDiagnostics
@@ -64,7 +64,6 @@ class StreamTransport(RelayedTransport):
             lost_entries=LostEntries(self._servers, self._key),
             publication_times=PublicationTimes(self._script),
             discard_unread=self._discard_unread,
-            unclaimable=self._unclaimable,
         )
 
     def close(self) -> None:
@@ -186,7 +185,7 @@ class StreamTransport(RelayedTransport):
     ) -> Claim:
         key, idle_ms = self._key(stream), round(idle_seconds * 1000)
         start = f"({cursor}" if cursor else "-"
-        pending = self._command(stream, b"XPENDING", key, group, b"IDLE", idle_ms, start, "+", count)
+        pending = run_command(self._servers, *self.expired_call(group, stream, idle_seconds, start, count))
         if not pending:
             return Claim([], [], None)
         counts = {receipt.decode(): int(delivered) for receipt, _, _, delivered in pending}
@@ -202,10 +201,10 @@ class StreamTransport(RelayedTransport):
             deliveries, missing, receipts[tried - 1] if len(pending) == count or tried < len(pending) else None
         )
 
-    def _unclaimable(self, group: str, streams: Sequence[str], idle_seconds: float) -> set[str]:
-        arguments = (group, b"IDLE", round(idle_seconds * 1000), "-", "+", 1)
-        replies = self._pipeline([(stream, (b"XPENDING", self._key(stream), *arguments)) for stream in streams])
-        return {stream for stream, reply in zip(streams, replies, strict=True) if reply == []}
+    def expired_call(self, group: str, stream: str, idle_seconds: float, start: str, count: int) -> Call:
+        """Return the call with which `claim` lists the pending entries whose claims have expired."""
+        key = self._key(stream)
+        return key, (b"XPENDING", key, group, b"IDLE", round(idle_seconds * 1000), start, "+", count)
 
     def pending_entries(self, group: str, counts: Mapping[str, int]) -> dict[str, list[PendingEntry]]:
         replies = self._pipeline(

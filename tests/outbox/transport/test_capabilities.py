@@ -20,7 +20,7 @@ NAMING = {"outboxes", "select_namespace"}
 CHECKPOINTS = {"checkpoints", "look"}
 REPORTS = {"reports", "workers", "losses", "presence"}
 ALL = {*CHECKPOINTS, "backfills", *REPORTS, "leases", "delays", "pending_entries", "lost_entries", *NAMING}
-ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread", "snapshots", "tick", "unclaimable"}
+ALL |= {"drop_results", "publication_times", "memory_usage", "discard_unread", "snapshots"}
 
 
 class Forwarding:
@@ -51,7 +51,7 @@ def router(redis_url: str, prefix: str) -> Iterator[Router]:
 def test_built_in_transports_declare_their_capabilities(router: Router) -> None:
     assert offered(router) == ALL
     assert offered(Router(router.streams, router.lists)) == ALL - REPORTS
-    assert offered(router.streams) == ALL - {*REPORTS, "delays", "drop_results", "tick"}
+    assert offered(router.streams) == ALL - {*REPORTS, "delays", "drop_results"}
     assert offered(router.lists) == {
         *CHECKPOINTS,
         "backfills",

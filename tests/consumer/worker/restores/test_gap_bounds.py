@@ -234,7 +234,7 @@ def test_events_that_await_republication_are_not_reported_as_skipped(scene, capl
 
     def is_counted():  # the relay replies before it has noticed the loss
         workers[1].run_once()
-        scene.relay._backfills.run_due(may_have_requests=True)
+        scene.relay._backfills.run_due()
         return all(gap.events for gap in gaps(scene) if gap.state == "skipped")
 
     eventually(is_counted, 60)

@@ -12,7 +12,6 @@ from outbox.errors import TooLarge, TransportError, TransportUnavailable
 from outbox.relay import Counts
 from outbox.telemetry import Measurement, StreamBehind
 from outbox.transport import Marker, Part, StreamTransport
-from outbox.transport.redis.ticks import Tick
 from tests.outbox.relay.groups import GROUP, ManualGroup, acked, eager_relay
 from tests.support import loop_clock
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
@@ -296,7 +295,7 @@ def test_stream_recreated_by_a_consumer_is_republished(harness: RelayHarness) ->
     harness.redis.delete(harness.key())
     group.transport.open(GROUP, [TOPIC])
     state = harness.relay(trim_seconds=0.001, check_seconds=60)
-    state._load(Tick())  # inspect the groups before the markers are checked
+    state._load()  # inspect the groups before the markers are checked
     state._inspector.run(Counts())
     assert acked(harness) == 0
     relay()

@@ -14,13 +14,12 @@ import pytest
 from outbox import operations
 from outbox.errors import StaleRelay, TransportError, TransportUnavailable
 from outbox.postgres import schema as schemas
-from outbox.relay import Counts
+from outbox.relay import Counts, Relay
 from outbox.relay.loop import is_retryable
 from outbox.store import Connection, Store, moves
 from outbox.store.windows import BEGINNING
 from outbox.telemetry import EventsLost, Measurement
 from outbox.transport import Marker, Part, StreamTransport
-from outbox.transport.redis.ticks import Tick
 from tests.outbox.relay.groups import ManualGroup, eager_relay
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.restore import expire_lease
@@ -61,7 +60,7 @@ def test_concurrent_relays_open_one_epoch_per_timeline(harness: RelayHarness) ->
     harness.db.execute("UPDATE public.outbox_epoch SET timeline = timeline + 1")
     relays = [harness.relay() for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        list(pool.map(lambda relay: relay._load(Tick()), relays))
+        list(pool.map(Relay._load, relays))
     assert {relay._epochs.current for relay in relays} == {2}
     assert harness.one("SELECT count(*), count(DISTINCT timeline) FROM public.outbox_epoch") == (2, 2)
 

@@ -20,7 +20,6 @@ from outbox.errors import StaleRelay
 from outbox.postgres import schema as schemas
 from outbox.relay import Counts
 from outbox.telemetry import EventsLost
-from outbox.transport.redis.ticks import Tick
 from tests.outbox.relay.recovery.failover import FailoverSetup
 from tests.outbox.relay.recovery.failover import binaries as binaries
 from tests.outbox.relay.recovery.failover import failover as failover
@@ -63,7 +62,7 @@ def test_a_standby_that_was_behind_is_promoted(failover: FailoverSetup, caplog: 
     after_elsewhere = new.write(3, topic=OTHER)
     # Positions of lost events may be reused or skipped.
     assert new.one("SELECT min(position) FROM public.outbox WHERE event_id = %s", after[0]) <= highest + 32
-    failover.relay()._load(Tick())  # opens the epoch without publishing
+    failover.relay()._load()  # opens the epoch without publishing
     with caplog.at_level(logging.WARNING):
         drained(relay)
     assert consumer.consume() == once(kept, kept_back, lost, after)
@@ -293,7 +292,7 @@ def test_replicated_batches_are_published_after_failover(failover: FailoverSetup
     drain(relay)
     standby = failover.standby()
     ids += old.write(7)
-    relay._load(Tick())
+    relay._load()
     published, unpublished = relay._sealer._seal_next(), relay._sealer._seal_next()
     assert published is not None
     assert unpublished is not None
