@@ -73,9 +73,11 @@ def find_unclaimable(transport: Transport, group: str, streams: Sequence[str], i
 
 
 def _unmodified(transport: Transport) -> Router | None:
-    """Return the transport unless the application has wrapped or subclassed any part, whose code must then run."""
+    """Return the transport unless the application has wrapped, subclassed or patched it, since its code must run."""
     if type(transport) is not Router:
         return None
     if (type(transport.streams), type(transport.lists)) != (StreamTransport, ListTransport):
+        return None
+    if any(vars(part).keys() & {"markers", "claim"} for part in (transport, transport.streams, transport.lists)):
         return None
     return transport

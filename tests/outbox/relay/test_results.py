@@ -11,7 +11,6 @@ from outbox import Job, record
 from outbox.errors import TransportUnavailable
 from outbox.transport import ListTransport, Settled
 from outbox.transport.redis import acl
-from outbox.transport.redis.usage import MemoryUsage
 from tests.support.relay_harness import RelayHarness, drain
 from tests.support.waiting import eventually
 
@@ -55,7 +54,8 @@ def test_the_index_of_results_is_no_longer_than_the_history(redis_url, prefix):
 def test_results_of_an_earlier_release_yield_to_a_new_job(database_url, own_valkey, monkeypatch, hides_memory):
     server = own_valkey()
     if hides_memory:
-        monkeypatch.setattr(MemoryUsage, "nodes", lambda _: {})
+        for module in ("redis.usage", "shared_reads"):
+            monkeypatch.setattr(f"outbox.transport.{module}.parse_memory", lambda *_: {})
     with (
         RelayHarness(database_url, url_with_acl(server, "relay")) as harness,
         redis.Redis.from_url(server.url) as admin,

@@ -82,7 +82,6 @@ def test_reads_and_claims(client, redis_url, prefix, start, kind, number):
             return done.total() >= 136
 
         router.claim = claim_all
-        router.__class__ = type("Modified", (Router,), {})  # so that no scan bypasses `claim`
         worker, done = start(consumer, router, claim_seconds=600), Counter()
         eventually(run_once)
         worker.close()
