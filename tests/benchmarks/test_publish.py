@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -50,3 +51,12 @@ def test_manual_has_every_suite_with_enough_rounds() -> None:
     results = json.loads(publish.PUBLISHED.read_text())
     assert results["suites"].keys() == set(SUITES)
     assert report.unsupported_ratios(results) == []
+
+
+def test_headline_figures_have_six_rounds_of_one_commit_on_one_machine() -> None:
+    results = json.loads(publish.PUBLISHED.read_text())
+    suites = [results["suites"][name] for name in ("steady", "consumer", "relay")]
+    first, *others = (suite.get("environment", results) for suite in suites)
+    assert all(environment == first for environment in others)
+    assert re.fullmatch("[0-9a-f]{8,}", first["versions"].get("commit", ""))
+    assert min(suite["rounds"] for suite in suites) >= 6
