@@ -33,7 +33,7 @@ from consumer.worker.running.serial import SerialDispatcher
 from consumer.worker.suspects import SuspectLock
 from outbox import clock
 from outbox.scheduler import Timer
-from outbox.transport import Delivery
+from outbox.transport import Delivery, is_queue
 
 ROUND_TRIP_SECONDS = 0.002
 #: The cost of reading and decoding a delivery, which no handler's time includes.
@@ -158,6 +158,12 @@ class _Servers:
             else:
                 self.released[delivery.stream].append(delivery)
                 self.events[delivery.receipt].was_released = True
+
+    def unclaimable(self, streams: list[str], idle_seconds: float) -> set[str]:
+        found = {stream for stream in streams if not (is_queue(stream) or self.released[stream])}
+        if not all(map(is_queue, streams)):
+            self.time.sleep(ROUND_TRIP_SECONDS)
+        return found
 
     def claim(self, stream: str, idle_seconds: float, size: int, cursor: str | None) -> SimpleNamespace:
         self.time.sleep(ROUND_TRIP_SECONDS)
@@ -344,7 +350,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
     checkpointer: Any = _Inert()
     barrier: Any = _Inert(confirm_delayed=lambda items: True)
     deliveries = Deliveries(context, checkpointer, barrier)
-    subscription: Any = _Inert(is_open=True, claim=servers.claim)
+    subscription: Any = _Inert(is_open=True, claim=servers.claim, unclaimable=servers.unclaimable)
     limits: Any = _Inert(too_many_retries=False, due_at=_NEVER)
     gaps: Any = _Inert(available_streams=lambda: sources, due_at=_NEVER)
     screens: Any = _Inert(check=lambda *arguments, **options: set(), mark=lambda found: set())
