@@ -4,6 +4,7 @@
 * `capabilities`: the optional features that a transport declares.
 * `stream`, `queue`: the Redis implementations. `router` selects one by stream name.
 * `redis`: connections, cluster routing, scripts and ACL rules.
+* `shared_reads`: the periodic reads that share a round trip.
 * `losses`: the record of each outbox's latest data loss in Redis.
 * `reports`, `outcomes`, `workers`: consumers' status reports, their events' outcomes, and the list of running workers.
 * `copies`: the state of kept copies in those reports.
