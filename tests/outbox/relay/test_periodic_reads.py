@@ -76,11 +76,32 @@ def test_next_check_pauses_the_streams_of_a_full_server(harness, relay):
     assert harness.one("SELECT stream, reason FROM public.outbox_pause") == (TOPIC, "memory")
 
 
-def test_request_that_arrives_during_a_backlog_does_not_wait_for_the_next_check(harness, relay):
-    harness.write()
+@pytest.mark.parametrize("work", ["new events", "catch-up"])
+def test_request_that_arrives_during_other_work_does_not_wait_for_the_next_check(harness, relay, work):
+    if work == "new events":
+        harness.write()
+    else:
+        harness.redis.delete(stream_key(harness))
     with mock.patch.object(relay._backfills._channel, "requests", return_value={}) as requests:
         relay.run_once()
     requests.assert_called_once_with([TOPIC])
+
+
+def test_stream_with_a_request_or_an_error_is_left_to_the_poll(harness, relay):
+    key_of = relay._backfills._channel._requests_key
+    harness.redis.hset(key_of("requested"), "ledger", "request")
+    harness.redis.set(key_of("unusable"), "text")
+    readings = read_for_relay(relay._context.transport, [], ["requested", "unusable", "quiet"])
+    assert readings.without_requests == {"quiet"}
+
+
+def test_stream_with_an_expired_claim_or_an_error_is_left_to_the_scan(harness, relay):
+    router = relay._context.transport
+    router.open("group", [TOPIC, "quiet"])
+    router.read("group", "dead", [TOPIC], 1, 0)
+    streams = [TOPIC, "quiet", "without-group"]
+    assert find_unclaimable(router, "group", streams, 0) == {"quiet"}
+    assert find_unclaimable(router, "group", streams, 600) == {TOPIC, "quiet"}
 
 
 def test_marker_that_was_behind_is_read_again(harness, relay):
@@ -124,3 +145,9 @@ def test_refresh_of_the_groups_is_due_with_an_inspection_of_a_resting_relay(harn
     loop_clock.advance(70)
     relay._inspector.run(Counts())
     assert relay._streams[TOPIC].refresh.due_at == relay._inspector.timer.due_at
+
+
+def test_descriptions_are_repeated_with_a_read_of_the_catalog(relay):
+    loop_clock.advance(70)
+    relay._describer.run_due()
+    assert relay._describer._repetition.due_at == pytest.approx(relay._context.pace._origin + 120, rel=0, abs=1e-6)
