@@ -5,15 +5,15 @@ from __future__ import annotations
 import ipaddress
 import secrets
 import socket
-import sys
 import threading
+import time
 from urllib.parse import urlsplit
 
 import typer
 import waitress
 
 from consumer.dashboard.app import create_app
-from outbox.cli.commands import stop_on_signals
+from outbox.cli.commands import signal_flag
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
@@ -23,6 +23,8 @@ _log = Logger("consumer.dashboard.server")
 _THREADS = 8
 #: Background poll interval, which prevents sparkline gaps while no page is open.
 _POLL_SECONDS = 5.0
+#: How often the main thread checks that the server is still running.
+_WATCH_SECONDS = 1.0
 
 
 def serve(settings: DashboardSettings, consumer_schema: str) -> None:
@@ -51,6 +53,7 @@ def serve(settings: DashboardSettings, consumer_schema: str) -> None:
     server = waitress.create_server(app, sockets=[listener], threads=_THREADS, ident=None, url_prefix=prefix)
     url_host = "localhost" if host in ("0.0.0.0", "::") else f"[{host}]" if ":" in host else host
     url = (settings.dashboard_url or f"http://{url_host}:{listener.getsockname()[1]}").rstrip("/")
+    stopping = signal_flag()
     typer.echo(f"The dashboard is at {url}/" + ("" if configured_token else f"login?token={token}"))
     if not _is_loopback(host):
         _log.warning(
@@ -58,19 +61,20 @@ def serve(settings: DashboardSettings, consumer_schema: str) -> None:
             host,
             extra={"action": "dashboard_exposed"},
         )
-    stopped = threading.Event()
 
     def poll() -> None:
-        while not stopped.wait(_POLL_SECONDS):
+        while True:
+            time.sleep(_POLL_SECONDS)
             app.extensions["outbox_status"].get(0)
 
     threading.Thread(target=poll, name="dashboard-poll", daemon=True).start()
-    stop_on_signals(sys.exit)  # SystemExit stops `run`
-    try:
-        server.run()
-    finally:
-        stopped.set()
-        server.close()
+    # Only an exception ends `run`, and Python discards one that a signal handler raises inside a finalizer.
+    serving = threading.Thread(target=server.run, name="dashboard-server", daemon=True)
+    serving.start()
+    while not stopping.wait(_WATCH_SECONDS):
+        if not serving.is_alive():  # the thread has printed its traceback
+            raise SystemExit(1)
+    server.task_dispatcher.shutdown()  # waits up to five seconds for running requests
 
 
 def _is_loopback(host: str) -> bool:

@@ -8,6 +8,9 @@ import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -54,3 +57,48 @@ def test_command_prints_a_login_url_and_exits_on_sigterm(
     finally:
         process.terminate()
     assert process.wait(60) == 0
+
+
+#: Serves one slow page. On SIGUSR1, it receives SIGTERM inside a finalizer, where Python discards exceptions.
+STOPPED_IN_A_FINALIZER = """
+import signal, time
+import flask
+from consumer.dashboard import server
+from outbox.settings import DashboardSettings
+
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+
+app = flask.Flask("slow")
+
+@app.get("/")
+def slow():
+    signal.raise_signal(signal.SIGUSR1)
+    time.sleep(1.5)
+    print("finished", flush=True)
+    return ""
+
+def discard_garbage(*_):
+    Garbage()
+
+signal.signal(signal.SIGUSR1, discard_garbage)
+server._POLL_SECONDS = 3600
+server.create_app = lambda *_: app
+server.serve(DashboardSettings(dashboard_host="127.0.0.1", dashboard_port=0), "public")
+"""
+
+
+@pytest.mark.long
+def test_sigterm_in_a_finalizer_stops_the_server_after_its_running_request(database_url, redis_url):
+    environment = os.environ | {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
+    command = [sys.executable, "-c", STOPPED_IN_A_FINALIZER]
+    with subprocess.Popen(command, cwd=ROOT, env=environment, text=True, stdout=subprocess.PIPE) as process:
+        try:
+            address = urlsplit(process.stdout.readline().split()[-1])
+            with closing(HTTPConnection(address.netloc)) as connection:
+                connection.request("GET", "/")
+                assert process.wait(30) == 0
+            assert process.stdout.read() == "finished\n"
+        finally:
+            process.kill()
