@@ -18,7 +18,9 @@ from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import soak
 from tests.faults.soak.delays import DELAYED_LONE
 from tests.faults.soak.invariants import APPLIED_TWICE, LOST, WRONG_PROJECTIONS
+from tests.faults.soak.kept_copy import RESYNCS, SCHEMA_CHANGES
 from tests.faults.soak.key_order import KeyOrderSoak
+from tests.faults.soak.products import WRONG_ROWS
 from tests.faults.soak.restores import LOST_ROWS
 from tests.faults.soak.run import FALSE_ALARMS, FALSE_WARNINGS, KINDS, LOST_COMMITS, WRITERS, FaultInjectionError, Soak
 from tests.proof.evidence import record
@@ -29,7 +31,7 @@ PROGRESS = ROOT / "build/soak.json"
 #: Default transactions per fault. Without a limit, the writers outrun the consumers on a small machine.
 QUOTA = 100
 #: Tally keys that must be zero.
-RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, FALSE_WARNINGS, WRONG_PROJECTIONS)
+RESULT = (LOST, APPLIED_TWICE, FALSE_ALARMS, FALSE_WARNINGS, WRONG_PROJECTIONS, WRONG_ROWS)
 
 
 class Slice(NamedTuple):
@@ -140,6 +142,7 @@ def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
         log=log,
         concurrency=part.concurrency,
         joined=part.joined,
+        with_copy=True,
     ) as running:
 
         def end_early(*_: object) -> None:
@@ -180,8 +183,8 @@ def summary(done: Mapping[str, dict[str, Any]], save: bool, target: str = "soak"
         print(f"\ninvariants violated; to reproduce: {part}\n{violations}")
     if save:
         minutes = round(sum(each["seconds"] for each in done.values()) / 60, 1)
-        names = ("faults", "events", "republished entries", DELAYED_LONE, LOST_COMMITS, LOST_ROWS, *RESULT)
-        figures = {name: tally[name] for name in names}
+        names = ("faults", "events", "republished entries", DELAYED_LONE, LOST_COMMITS, LOST_ROWS)
+        figures = {name: tally[name] for name in (*names, RESYNCS, SCHEMA_CHANGES, *RESULT)}
         record(target, {"minutes": minutes, "server configurations": len(done), **figures, "violations": len(violated)})
     if done and not violated:
         print("every invariant holds: no lost, duplicated or reordered events, false reports or manual restarts")

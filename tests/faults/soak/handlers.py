@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
 from consumer.handlers import Handler
+from tests.faults.soak import products
 from tests.faults.soak.delays import log_delays
 from tests.faults.soak.logs import INJECTED
 from tests.support.committing_service import CommittingService
@@ -91,7 +92,11 @@ def limit(event: Envelope, session: Session) -> None:
 
 def consumer(name: str, credit: Handler = credit, order: Order = Order.ANY) -> Consumer:
     retry = Retry(attempts=1000, first_seconds=0.2, longest_seconds=1)
-    made = Consumer(name, topics=[TOPIC], retry=retry, database=service and service.database)
+    keeps_copy = name == os.environ.get("SOAK_COPY")
+    topics = [TOPIC, products.TOPIC] if keeps_copy else [TOPIC]
+    made = Consumer(name, topics=topics, retry=retry, database=service and service.database)
+    if keeps_copy:
+        made.keep_copy("public.prices", topic=products.TOPIC, type=products.TYPE)
     made.on("credited", order=order)(service.handler(credit) if service else credit)
     made.on(LATEST, order=Order.LATEST)(service.handler(limit) if service else limit)
     return made

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import time
 import uuid
@@ -60,6 +61,8 @@ class Invariants:
 
     Args:
         databases: Each consumer's database by its name. That of "ledger" also holds the outbox.
+        streams: The groups of each stream.
+        keeper: The consumer that keeps a copy, if any. Its ledger also has the recorded table's events.
         stall_seconds: Maximum time without progress while work remains.
         repair: Runs ``consumer reconcile --repair`` for a consumer.
 
@@ -71,6 +74,8 @@ class Invariants:
     def __init__(
         self,
         databases: Mapping[str, Database],
+        streams: Mapping[str, Collection[str]],
+        keeper: str | None,
         servers: Servers,
         recorder: StreamRecorder,
         writers: Writers,
@@ -80,6 +85,7 @@ class Invariants:
         self.violations: list[str] = []
         self.facts: Counter[str] = Counter()
         self._databases, self._outbox = databases, databases["ledger"]
+        self._streams, self._keeper = streams, keeper
         self._servers, self._recorder, self._writers, self._stall_seconds = servers, recorder, writers, stall_seconds
         with self._outbox.connect() as connection:
             self._stored = committed_events(connection)
@@ -105,9 +111,9 @@ class Invariants:
                 wait_until_processed(name, database, self._stored, seconds)
         with self._violation():
             eventually(lambda: self._stored <= self._recorder.events, seconds, "all events were in a stream")
-        for stream in self._servers.streams:
+        for stream, groups in self._streams.items():
             with self._violation():
-                drained = partial(is_drained, self._servers, stream, [*self._databases, self._recorder.group])
+                drained = partial(is_drained, self._servers, stream, groups)
                 eventually(drained, seconds, f"no backlog of {stream}", ignoring=UNAVAILABLE)
         with self._violation():
             self._recorder.check()
@@ -125,6 +131,8 @@ class Invariants:
         for name, database in self._databases.items():
             with database.connect() as connection:
                 run = history_of(connection, committed, self._recorder.published, doubtful, name)
+            if name == self._keeper:
+                run = dataclasses.replace(run, delivered=[event for event in run.delivered if event.type != "unknown"])
             self.violations += (f"{name}, {rule}: {text}" for rule, text in history.violations(run).items())
             self.facts[LOST] += len({*history.undelivered(run), *history.unapplied(run)})
             self.facts[APPLIED_TWICE] += len([*history.repeated(run)])

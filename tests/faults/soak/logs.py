@@ -32,7 +32,8 @@ JUSTIFIED = {
     ),
     # It lacks commits. `Alarms` also checks that each report follows such a loss.
     "some lost|in a failover|database (restored|frozen and)|during a backfill": (
-        "database_restored gap_backfilling backfill_failed events_lost lost_events_recorded"
+        "database_restored gap_backfilling backfill_failed events_lost lost_events_recorded "
+        "copy_rows_kept"  # `KeptCopy` checks that the insertion of each such row was lost
     ),
     "dismissed": "gap_skipped",
 }

@@ -162,10 +162,12 @@ class Restores:
     # --- waiting ---
 
     def wait_for_recovery(self) -> None:
-        """Wait until the consumers have processed all earlier events and a new one, then check the alarms."""
+        """Wait until the consumers have processed all earlier events and a new one, then check alarms and copy."""
         self.wait_for_progress()
         self.wait_until_processed()
         self._soak.alarms.check()
+        if self._soak.kept_copy:
+            self._soak.kept_copy.check()
 
     def wait_until_processed(self) -> None:
         """Wait until every consumer has processed the events committed so far."""
@@ -178,7 +180,7 @@ class Restores:
     def wait_for_progress(self) -> None:
         """Wait until every consumer has processed an event that was committed after this call.
 
-        New events wait for a backfill or a backlog, so each page or new ledger row restarts the time limit.
+        New events wait for a backfill or a backlog, so each page or new effect restarts the time limit.
         """
         committed = self._soak.writers.committed
         earlier = len(committed)
@@ -190,7 +192,7 @@ class Restores:
 
         def position(connection: psycopg.Connection[Any]) -> list[Any]:
             gaps = connection.execute("SELECT after FROM public.consumer_gaps WHERE cause = 'restored'").fetchall()
-            return [gaps, connection.execute("SELECT count(*) FROM public.processed_messages").fetchone()]
+            return [gaps, connection.execute("SELECT count(*) FROM public.effects").fetchone()]
 
         def advanced(connection: psycopg.Connection[Any], name: str, before: list[Any]) -> bool:
             return processed(connection, name) or position(connection) != before

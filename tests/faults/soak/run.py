@@ -21,10 +21,11 @@ from typing import Self
 import redis
 
 from outbox.embedded import redis_servers
-from tests.faults.soak import delays, hangs, logs
+from tests.faults.soak import delays, hangs, logs, products
 from tests.faults.soak.alarms import Alarms
 from tests.faults.soak.database import Database
 from tests.faults.soak.invariants import Invariants, committed_events, wait_until_processed
+from tests.faults.soak.kept_copy import KeptCopy
 from tests.faults.soak.network import Fault
 from tests.faults.soak.processes import Deployment, Process, stop
 from tests.faults.soak.recorder import StreamRecorder
@@ -80,6 +81,7 @@ class Soak:
         log: File for relay and consumer output.
         concurrency: Handlers in flight per consumer process.
         joined: Consumers use ``database=``, and each new process takes the next of `DRIVERS`.
+        with_copy: A consumer also keeps a copy of a recorded table, with the faults of `kept_copy`.
 
     Attributes:
         tally: Counts of faults and their consequences.
@@ -103,6 +105,7 @@ class Soak:
         log: Path | None = None,
         concurrency: int = 1,
         joined: bool = False,
+        with_copy: bool = False,
     ) -> None:
         self._concurrency, self._pooled = concurrency, pooled
         self._drivers = itertools.cycle(DRIVERS if joined else [""])
@@ -120,6 +123,8 @@ class Soak:
             if self.separate_database:
                 self.databases["billing"] = Database(self._random, KEYS, name=postgres, pooled=pooled, separate=True)
                 stack.callback(self.databases["billing"].close)
+            self.kept_copy = KeptCopy(self) if with_copy else None
+            self._keeper = self.kept_copy.consumer if self.kept_copy else None
             self._restores = Restores(self, self._random) if self.separate_database else None
             self._scenarios = Scenarios(self, self._restores, self._random) if self._restores else None
             self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
@@ -182,7 +187,8 @@ class Soak:
         return "consumer", "run", f"tests.faults.soak.handlers:{name}"
 
     def _start(self, command: Sequence[str], database_url: str, log: Path | None, **environment: str) -> Process:
-        environment |= {"DATABASE_URL": database_url, "OUTBOX_LANES": f"{TOPIC}={self.servers.lanes}"}
+        lanes = ",".join(f"{topic}={self.servers.lanes}" for topic in (TOPIC, products.TOPIC))
+        environment |= {"DATABASE_URL": database_url, "OUTBOX_LANES": lanes, "SOAK_COPY": self._keeper or ""}
         return self.harness.start(*command, log=log or self._log, **(ENVIRONMENT | environment))
 
     # --- faults ---
@@ -203,6 +209,7 @@ class Soak:
             **({"consumer database killed": self.databases["billing"].kill} if self.separate_database else {}),
             **(self._restores.faults() if self._restores else {}),
             **self._scenario_faults(),
+            **(self.kept_copy.faults() if self.kept_copy else {}),
             **of_servers,
             **hangs.hang_faults(
                 self.servers, lambda: self.database.server, self.database.service_proxy, self._wait_for_recovery
@@ -267,7 +274,7 @@ class Soak:
         """
         # Entries that the other groups have acknowledged may be trimmed before a new group exists.
         eventually(self._groups_exist, 60, "the groups of every stream", ignoring=(redis.RedisError,))
-        self.writers = Writers(self.database.url, writer_threads, quota)
+        self.writers = Writers(self.database.url, writer_threads, quota, with_products=bool(self.kept_copy))
         try:
             # A relay retains events only for groups that it has seen.
             eventually(self._groups_are_known, 60, "relays know the groups of every stream")
@@ -281,23 +288,34 @@ class Soak:
 
     def _all_have_servers(self) -> bool:
         """Return whether every stream has a primary. Faults have no target during a failover."""
-        return all(map(self.servers.node, self.servers.streams))
+        return all(map(self.servers.node, self.streams))
 
     @property
     def groups(self) -> list[str]:
         return [*self.consumers, self.recorder.group]
 
+    @property
+    def streams(self) -> dict[str, list[str]]:
+        """The groups of each stream, including the recorded table's streams."""
+        streams = dict.fromkeys(self.servers.streams, self.groups)
+        if self._keeper:
+            streams |= {stream.replace(TOPIC, products.TOPIC): [self._keeper] for stream in self.servers.streams}
+        return streams
+
+    def streams_of(self, consumer: str) -> list[str]:
+        return [stream for stream, groups in self.streams.items() if consumer in groups]
+
     def _groups_exist(self) -> bool:
-        for stream in self.servers.streams:
+        for stream, groups in self.streams.items():
             with self.servers.client(stream) as client:
-                if len(client.xinfo_groups(stream)) < len(self.groups):
+                if len(client.xinfo_groups(stream)) < len(groups):
                     return False
         return True
 
     def _groups_are_known(self) -> bool:
         with self.database.connect() as db:
             query = "SELECT count(*) FROM public.outbox_group WHERE name = ANY (%s)"
-            return db.execute(query, (self.groups,)).fetchone() == (len(self.groups) * len(self.servers.streams),)
+            return db.execute(query, (self.groups,)).fetchone() == (sum(map(len, self.streams.values())),)
 
     def _inject_faults(self, seconds: float, max_pause_seconds: float) -> None:
         faults, rare = self.faults(), {*self.database.rare_faults(), *self._scenario_faults(), *hangs.SLOW}
@@ -340,12 +358,24 @@ class Soak:
 
     def _check(self) -> None:
         """Wait for the system to settle, then assert every invariant."""
-        found = Invariants(self.databases, self.servers, self.recorder, self.writers, self.stall_seconds, self._repair)
+        # The copy is checked first, because a repair of the projections republishes events.
+        of_copy = self.kept_copy.final_violations() if self.kept_copy else []
+        found = Invariants(
+            self.databases,
+            self.streams,
+            self._keeper,
+            self.servers,
+            self.recorder,
+            self.writers,
+            self.stall_seconds,
+            self._repair,
+        )
         self.tally.update(found.facts)
         self.tally.update(self._restores.facts if self._restores else {})
         self.tally.update(self._scenarios.facts if self._scenarios else {})
+        self.tally.update(self.kept_copy.facts if self.kept_copy else {})
         self.tally[LOST_COMMITS] = self._lost_commits
-        violations = self._failed_recoveries + found.violations + self._further_violations()
+        violations = self._failed_recoveries + of_copy + found.violations + self._further_violations()
         for deployment in self.deployments:
             deployment.check_running()
             violations += deployment.unexpected_exits

@@ -281,8 +281,10 @@ class Scenarios:
 
         def are_saved() -> bool:
             self._soak.writers.allow_more()
-            saved = (len(database.rows(query, name, oldest)) for name, database in self._soak.databases.items())
-            return set(saved) == {len(self._soak.servers.streams)}
+            return all(
+                len(database.rows(query, name, oldest)) == len(self._soak.streams_of(name))
+                for name, database in self._soak.databases.items()
+            )
 
         self._expect(are_saved, "the consumers save their positions")
 
@@ -295,8 +297,8 @@ class Scenarios:
     def _wait_until_idle(self) -> None:
         """Wait until every event is processed and acknowledged. The writers must be paused."""
         self._restores.wait_until_processed()
-        for stream in self._soak.servers.streams:
-            self._expect(partial(is_drained, self._soak.servers, stream, self._soak.groups), f"no backlog of {stream}")
+        for stream, groups in self._soak.streams.items():
+            self._expect(partial(is_drained, self._soak.servers, stream, groups), f"no backlog of {stream}")
 
     def _wait_until_trimmed(self) -> None:
         self._wait_until_idle()

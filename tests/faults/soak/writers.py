@@ -13,6 +13,7 @@ from typing import Any
 import psycopg
 
 from outbox import Event, record
+from tests.faults.soak import products
 from tests.proof import history
 from tests.support.relay_harness import LATEST, TOPIC
 from tests.support.waiting import eventually
@@ -31,6 +32,7 @@ class Writers:
 
     Args:
         quota: Transactions to run before waiting for `allow_more`. With a quota, a slow machine gets no larger backlog.
+        with_products: Each transaction also changes the recorded table.
 
     Attributes:
         tried: Events whose COMMIT was sent, with its start (`time.monotonic`).
@@ -38,7 +40,8 @@ class Writers:
         connections_lost: Number of database errors.
     """
 
-    def __init__(self, database_url: str, threads: int, quota: float = math.inf) -> None:
+    def __init__(self, database_url: str, threads: int, quota: float = math.inf, with_products: bool = False) -> None:
+        self._with_products = with_products
         self.tried: dict[history.Event, float] = {}
         self.committed: dict[history.Event, tuple[float, float]] = {}
         self.connections_lost = 0
@@ -114,6 +117,8 @@ class Writers:
         key, kind = f"k{rng.randrange(KEYS)}", rng.choice(("credited", "credited", LATEST))
         twice = kind == LATEST and rng.random() < 0.1  # a repeated version must have no effect
         events = _change(connection, key, kind, rng.randrange(1, 1_000_000), 1 + twice)
+        if self._with_products:
+            products.write(connection, rng)
         time.sleep(rng.random() * 0.1)  # limits the rate so that consumers can keep up
         if rng.random() < 0.1:
             connection.rollback()
