@@ -59,6 +59,14 @@ def limit(event: Envelope, session: Session) -> None:
     session.execute(text(statement), {"key": event.key, "version": event.version})
 
 
+def _for_each(handler: Callable[[Envelope, Session], None]) -> Callable[[list[Envelope], Session], None]:
+    def handle_batch(events: list[Envelope], session: Session) -> None:
+        for event in events:
+            handler(event, session)
+
+    return handle_batch
+
+
 def joined_ledger(service: CommittingService) -> Consumer:
     """Return `ledger` with handlers that commit their own sessions."""
     made = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS), database=service.database)
@@ -74,6 +82,10 @@ ledger.on("limited", order=Order.LATEST)(limit)
 ordered_ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
 ordered_ledger.on("paid", order=Order.KEY)(credit_in_order)
 ordered_ledger.on("limited", order=Order.LATEST)(limit)
+
+batched_ledger = Consumer("ledger", topics=[TOPIC], retry=Retry(ATTEMPTS))
+batched_ledger.on_batch("paid")(_for_each(credit))
+batched_ledger.on_batch("limited", order=Order.LATEST)(_for_each(limit))
 
 job_consumer = Consumer("job_consumer", queues=[QUEUE], retry=Retry(ATTEMPTS))
 job_consumer.job("paid")(credit)

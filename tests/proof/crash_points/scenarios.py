@@ -87,6 +87,14 @@ SCENARIOS = {
             steps.with_published_events,
         ),
         Scenario(
+            "handle-batches",
+            "the same with batch handlers, one of which advances versions",
+            steps.consume_in_batches,
+            _has("count(*) = 4 FROM effects"),
+            steps.with_published_events,
+            restart=steps.restart_in_batches,
+        ),
+        Scenario(
             "barrier",
             "PostgreSQL is killed while a consumer applies events",
             World.consume,

@@ -17,7 +17,7 @@ from consumer.operations.dead_letters import choose, requeue
 from consumer.worker.shared_state import crash_records
 from outbox.envelope import QUEUE_PREFIX
 from outbox.transport import Router
-from tests.proof.crash_points.handlers import QUEUE, TOPIC, credit, job_consumer, limit, ordered_ledger
+from tests.proof.crash_points.handlers import QUEUE, TOPIC, batched_ledger, credit, job_consumer, limit, ordered_ledger
 from tests.proof.crash_points.world import World
 
 #: Long enough for one renewal, which happens three times per claim timeout.
@@ -172,6 +172,14 @@ def with_blocked_key(world: World) -> None:
 
 def restart_in_order(world: World) -> None:
     world.restart(ordered_ledger)
+
+
+def consume_in_batches(world: World) -> None:
+    world.consume(batched_ledger)
+
+
+def restart_in_batches(world: World) -> None:
+    world.restart(batched_ledger)
 
 
 def with_dead_letter(world: World) -> None:
