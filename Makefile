@@ -127,7 +127,7 @@ endurance: $(READY)  ## run two services with failures and kills, and check that
 	@$(BIN)/python -m tests.faults.soak.endurance $(ARGS)
 
 ##@ Proofs
-.PHONY: combinations crash-points models fuzz sabotage mutants
+.PHONY: combinations crash-points models fuzz sabotage mutants release-check
 
 combinations: export PYTHONDONTWRITEBYTECODE =
 combinations: $(READY)  ## run one application over every pair of stacks, launchers, add-ons, routes and faults, resumably; see ARGS=--help
@@ -148,6 +148,9 @@ sabotage: $(READY)  ## break the code on purpose and check that the core tests a
 mutants: $(READY)  ## run mutation tests: make mutants ARGS="--only relay --sample 50"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check coverage
 	@$(BIN)/python -m tests.proof.mutants $(ARGS)
+
+release-check: $(READY)  ## fail unless every published proof has passed on the current source
+	@$(BIN)/python -m tests.proof.release
 
 # Aliases, which `make help` omits.
 .PHONY: behaviour fire pictures

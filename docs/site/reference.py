@@ -301,10 +301,11 @@ def behavior() -> Iterator[str]:
 
 def evidence() -> Iterator[str]:
     """Render the latest result of each verification program."""
-    yield "| command | last run | results |\n|---|---|---|"
+    yield "| command | commit | date | results |\n|---|---|---|---|"
     for name, found in EVIDENCE.items():
-        figures = [f"{label} {_format_value(value)}" for label, value in found.items() if label not in ("date", "rows")]
-        yield f"| `make {name}` | {found['date']} | {', '.join(figures)} |"
+        labels = [label for label in found if label not in ("commit", "date", "rows")]
+        figures = [f"{label} {_format_value(found[label])}" for label in labels]
+        yield f"| `make {name}` | {found.get('commit', 'unknown')} | {found['date']} | {', '.join(figures)} |"
 
 
 def sabotages() -> Iterator[str]:

@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from outbox.embedded import PostgresServer, ValkeyServer, postgres_servers, redis_servers
-from tests.proof.evidence import record
+from tests.proof.evidence import code_digest, record
 from tests.support.paths import ROOT
 
 WORK = ROOT / "build/matrix"
@@ -325,17 +325,10 @@ def refusals(cell: Cell, log: Path, environment: dict[str, str]) -> dict[str, in
 # --- command line ---
 
 
-def source_digest() -> str:
-    """Return a digest of the product's source code."""
-    files = [path for folder in ("outbox", "consumer", "migrations") for path in sorted((ROOT / folder).rglob("*.*"))]
-    texts = [path.read_bytes() for path in files if path.suffix in (".py", ".lua")]
-    return hashlib.sha256(b"".join(texts)).hexdigest()
-
-
 def cached_results(file: Path, again: bool) -> dict[str, dict[str, int]]:
     """Return the cached results that are still valid."""
     kept = json.loads(file.read_text()) if file.exists() and not again else {}
-    return kept["cells"] if kept.get("state") == source_digest() else {}
+    return kept["cells"] if kept.get("state") == code_digest() else {}
 
 
 def rows(results: dict[str, dict[str, int]]) -> Iterator[dict[str, str | int]]:
@@ -369,7 +362,7 @@ def main() -> int:
         return 0
     WORK.mkdir(parents=True, exist_ok=True)
     file = WORK / "results.json"
-    results, now = cached_results(file, args.again), source_digest()
+    results, now = cached_results(file, args.again), code_digest()
     failures, absent = [], []
 
     def one(cell: Cell) -> tuple[Cell, dict[str, int] | str]:

@@ -22,13 +22,11 @@ from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.restores import RELAY_ON_COPY, RESTORED_STOPPED
 from tests.faults.soak.run import BEFORE_BARRIER
 from tests.proof.core import GUARDS, by_core
-from tests.proof.evidence import record
+from tests.proof.evidence import code_digest, record
 from tests.support.paths import ROOT
 
 #: A proof that reports nothing within this time has missed the sabotage.
 TIMEOUT_SECONDS = 60
-#: Progress of an interrupted run of the slow proofs. Use --afresh after changing the code.
-PROGRESS = ROOT / "build/sabotage.json"
 
 
 class Sabotage(NamedTuple):
@@ -154,7 +152,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.proof.sabotage", description=__doc__)
     parser.add_argument("--only", choices=SABOTAGES, action="append", help="default: all")
     parser.add_argument("--by", choices=proofs, action="append", help="default: all")
-    parser.add_argument("--afresh", action="store_true", help="ignore saved progress (build/sabotage.json)")
+    parser.add_argument("--afresh", action="store_true", help="ignore saved progress")
     parser.add_argument("--verbose", action="store_true", help="print each proof's report")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     given = parser.parse_args()
@@ -190,8 +188,9 @@ def _run_core(given: argparse.Namespace) -> int:
 
 def _run_slow_proofs(given: argparse.Namespace, proofs: Sequence[str]) -> int:
     """Return the number of wrong results: undetected sabotages, and a control run that failed."""
+    progress = ROOT / f"build/sabotage-{code_digest()}.json"
     found: dict[str, dict[str, float | None]] = (
-        json.loads(PROGRESS.read_text()) if PROGRESS.exists() and not given.afresh else {}
+        json.loads(progress.read_text()) if progress.exists() and not given.afresh else {}
     )
     for name in given.only or SABOTAGES:
         if SABOTAGES[name].soak is None:
@@ -201,8 +200,8 @@ def _run_slow_proofs(given: argparse.Namespace, proofs: Sequence[str]) -> int:
                 started_at = time.monotonic()
                 output = SLOW_PROOFS[proof](name)
                 found[name][proof] = round(time.monotonic() - started_at) if output else None
-                PROGRESS.parent.mkdir(exist_ok=True)
-                PROGRESS.write_text(json.dumps(found))
+                progress.parent.mkdir(exist_ok=True)
+                progress.write_text(json.dumps(found))
                 if given.verbose:
                     print(output, flush=True)
             print(f"{name}: {_detections({proof: found[name][proof]})}", flush=True)
@@ -215,7 +214,7 @@ def _run_slow_proofs(given: argparse.Namespace, proofs: Sequence[str]) -> int:
     if given.record:
         record("sabotage", {"sabotages": len(rows) - 1, "undetected": len(wrong), "rows": rows})
     if not (given.only or given.by):  # the run is complete
-        PROGRESS.unlink()
+        progress.unlink()
     return len(wrong)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
 import shutil
 import sys
 import tempfile
@@ -14,6 +13,7 @@ from pathlib import Path
 from tests.proof.combinations import cover, scenario
 from tests.proof.combinations.cover import Case
 from tests.proof.combinations.servers import Servers
+from tests.proof.evidence import code_digest, record
 from tests.support.paths import ROOT
 
 _OUTPUT = ROOT / "build/combinations"
@@ -35,12 +35,15 @@ def main() -> int:
     )
     parser.add_argument("--afresh", action="store_true", help="also run the cases that have passed")
     parser.add_argument("--parallel", type=int, default=4, metavar="N", help="cases at once; default: 4")
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     options = parser.parse_args()
+    if options.record and (options.only or options.values):
+        parser.error("only the full cover is recorded")
     cases = options.only or [case for case in cover.full_cover() if set(options.values) <= set(case)]
     if not cases:
         parser.error(f"no case of the cover has the values {' '.join(options.values)}; name one with --only")
     _OUTPUT.mkdir(parents=True, exist_ok=True)
-    progress = _OUTPUT / f"passed-{_code_digest()}"
+    progress = _OUTPUT / f"passed-{code_digest('tests/addons', 'tests/proof/combinations')}"
     progress.touch()
     passed = [] if options.afresh or options.only else progress.read_text().split()
     remaining = [case for case in cases if str(case) not in passed]
@@ -48,6 +51,8 @@ def main() -> int:
     with Servers() as servers, ThreadPoolExecutor(options.parallel) as pool:
         failures = list(pool.map(lambda case: _run(case, servers, progress), remaining)).count(False)
     print(f"{len(cases)} cases: {failures} failures")
+    if options.record:
+        record("combinations", {"cases": len(cases), "failures": failures})
     return 1 if failures else 0
 
 
@@ -65,14 +70,6 @@ def _run(case: Case, servers: Servers, progress: Path) -> bool:
                 print(case, file=file)
     print("\n       ".join(lines), flush=True)
     return not problems
-
-
-def _code_digest() -> str:
-    digest = hashlib.sha256()
-    for folder in ("outbox", "consumer", "migrations", "tests/addons", "tests/proof/combinations"):
-        for file in sorted(path for path in (ROOT / folder).rglob("*") if path.suffix in (".py", ".lua")):
-            digest.update(file.read_bytes())
-    return digest.hexdigest()[:12]
 
 
 if __name__ == "__main__":

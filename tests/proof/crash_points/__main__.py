@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
 import multiprocessing
 import os
 import signal
@@ -22,7 +21,7 @@ from tests.proof.crash_points.points import Point, Verdict
 from tests.proof.crash_points.scenarios import SCENARIOS
 from tests.proof.crash_points.wire import Fault, ProcessResult
 from tests.proof.crash_points.world import World
-from tests.proof.evidence import record
+from tests.proof.evidence import code_digest, record
 from tests.support.paths import ROOT
 from tests.support.wal import LAZY_WAL
 
@@ -108,7 +107,7 @@ class Run:
 
     def __init__(self, pool: Pool, names: Sequence[str], args: argparse.Namespace) -> None:
         self._pool, self._names, self._given = pool, names, args
-        self._file = _PROGRESS / f"{_version()}{args.sabotage or ''}"
+        self._file = _PROGRESS / f"{code_digest('tests/proof/crash_points')}{args.sabotage or ''}"
         if args.afresh or args.sabotage:
             self._file.unlink(missing_ok=True)
         self._done = set(self._file.read_text().split()) if self._file.exists() else set()
@@ -189,16 +188,6 @@ def _describe(verdict: Verdict) -> str:
     if not verdict.violations:
         return ""
     return "\n    ".join([f"{verdict.point}, at {verdict.at}", *verdict.violations])
-
-
-def _version() -> str:
-    """Return a digest of the code under test and of this proof."""
-    digest = hashlib.sha256()
-    for folder in ("outbox", "consumer", "migrations", "tests/proof/crash_points"):
-        for path in sorted((ROOT / folder).rglob("*")):
-            if path.suffix in (".py", ".lua"):
-                digest.update(path.read_bytes())
-    return digest.hexdigest()[:12]
 
 
 # --- worker processes ---

@@ -7,8 +7,6 @@ pasted into tests/proof/models/test_models.py.
 from __future__ import annotations
 
 import argparse
-import datetime
-import json
 import logging
 import sys
 import time
@@ -18,7 +16,7 @@ from typing import Any
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
-from tests.proof.evidence import RESULTS, record
+from tests.proof.evidence import record
 from tests.proof.models.consumer_machine import WORKERS, ConsumerMachine
 from tests.proof.models.joined_machines import JoinedConsumerMachine, JoinedKeyOrderMachine
 from tests.proof.models.key_order_machine import KeyOrderMachine
@@ -52,12 +50,10 @@ def main() -> int:
         help=f"initial seed, incremented every {_EXAMPLES * STEPS} steps (default: %(default)s)",
     )
     parser.add_argument("--as-found", action="store_true", help="do not minimize a failure")
-    parser.add_argument(
-        "--record",
-        action="store_true",
-        help="save the results in evidence.json; with --seed above 1, add to the saved counts",
-    )
+    parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     options = parser.parse_args()
+    if options.record and options.only:
+        parser.error("only a run of all machines is recorded")
     logging.disable(logging.CRITICAL)  # the injected faults are logged as errors
     names = [options.only] if options.only else list(MACHINES)
     steps: Counter[str] = Counter()
@@ -84,10 +80,7 @@ def main() -> int:
                 figures[figure] = machine.lost_commits[worker]
                 print(f"{figure}: {figures[figure]}")
     if options.record:
-        before = json.loads(RESULTS.read_text()).get("models", {}) if RESULTS.exists() else {}
-        for figure, value in figures.items():
-            before[figure] = value + (before.get(figure, 0) if options.seed > 1 else 0)
-        record("models", {**before, "date": datetime.date.today().isoformat()})
+        record("models", figures | {"violations": 0})
     return 0
 
 

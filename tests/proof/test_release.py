@@ -1,0 +1,77 @@
+"""The release check, in a repository of its own."""
+
+import subprocess
+
+import pytest
+
+from tests.proof import matrix, release
+from tests.proof.evidence import current_commit
+
+pytestmark = pytest.mark.long
+
+
+def commit_all(root):
+    identity = ["-c", "user.name=Test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
+    for arguments in (["add", "."], [*identity, "commit", "--message=Change"]):
+        subprocess.run(["git", *arguments], cwd=root, check=True, capture_output=True)
+
+
+@pytest.fixture
+def root(tmp_path):
+    subprocess.run(["git", "init"], cwd=tmp_path, check=True, capture_output=True)
+    (tmp_path / "outbox").mkdir()
+    (tmp_path / "outbox/relay.py").write_text("")
+    commit_all(tmp_path)
+    return tmp_path
+
+
+def passing_results(root):
+    result = {"commit": current_commit(root), "failures": 0, "cells": len(matrix.cells())}
+    return dict.fromkeys(release.REQUIRED, result)
+
+
+def test_manual_may_change_after_the_proofs(root):
+    results = passing_results(root)
+    (root / "README.md").write_text("new")
+    commit_all(root)
+    assert list(release.problems(results, root)) == []
+
+
+@pytest.mark.parametrize("is_committed", [True, False])
+@pytest.mark.parametrize("file", ["outbox/relay.py", "outbox/new.lua", "pyproject.toml"])
+def test_changed_source_outdates_every_result(root, file, is_committed):
+    results = passing_results(root)
+    (root / file).write_text("changed")
+    if is_committed:
+        commit_all(root)
+    found = list(release.problems(results, root))
+    assert len(found) == len(results)
+    assert all(file in problem for problem in found)
+
+
+def test_results_of_uncommitted_source_are_refused_after_it_is_reverted(root):
+    (root / "outbox/relay.py").write_text("changed")
+    results = passing_results(root)
+    (root / "outbox/relay.py").write_text("")
+    found = list(release.problems(results, root))
+    assert len(found) == len(results)
+    assert all("-dirty" in problem for problem in found)
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        ("fuzz", lambda result: None),
+        ("fuzz", lambda result: {"failures": 0}),
+        ("fuzz", lambda result: {"commit": result["commit"]}),
+        ("endurance", lambda result: result | {"figures that grew": 1}),
+        ("matrix", lambda result: result | {"cells": 1}),
+        ("mutants", lambda result: result | {"commit": "00000000"}),
+    ],
+    ids=["missing", "no commit", "no verdict", "failed", "incomplete", "optional"],
+)
+def test_one_bad_result_is_named(root, name, change):
+    results = passing_results(root)
+    results[name] = change(results["fuzz"])
+    [problem] = release.problems(results, root)
+    assert problem.startswith(f"make {name}: ")
