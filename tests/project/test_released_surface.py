@@ -71,8 +71,8 @@ def test_exported_and_documented_names_are_listed():
     names = {f"{module}:{name}" for module in modules for name in pkgutil.resolve_name(module).__all__}
     errors = [name for name, value in vars(outbox.errors).items() if inspect.isclass(value)]
     names |= {f"outbox.errors:{name}" for name in errors if not name.startswith("_")}
-    methods = ("on", "on_batch", "job", "on_dead", "around", "lifespan", "ignore")
-    names |= {f"consumer:Consumer.{name}" for name in methods}
+    methods = inspect.getmembers(consumer.Consumer, inspect.isfunction)
+    names |= {f"consumer:Consumer.{name}" for name, _ in methods if not name.startswith("_")}
     manual = "".join(page.read_text() for page in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md")))
     for module, imported in re.findall(r"^ *from ((?:outbox|consumer)\b[\w.]*) import ([\w, ]+)", manual, re.MULTILINE):
         names |= {f"{module}:{name.split()[0]}" for name in imported.split(",")}
