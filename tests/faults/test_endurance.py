@@ -32,5 +32,8 @@ def test_short_run_applies_each_effect_once(tmp_path):
         samples = run.run(90)
         assert run.finish() == []
     assert run.tally["workers killed"] == 2
+    assert run.tally["resyncs of a healthy copy"] == 1
+    assert run.tally["resyncs of a damaged copy"] == 1
+    assert run.tally["schema changes"] == 4
     assert run.tally["effects"] > 0
     assert samples[-1]["store: entity_versions, rows"] > 0

@@ -17,14 +17,14 @@ from outbox.embedded import ValkeyServer
 from outbox.postgres import schema as schemas
 from pytest_outbox import new_database
 from tests.faults.soak import logs
-from tests.faults.soak.endurance import samples
-from tests.faults.soak.endurance.traffic import PRODUCTS, REJECTED_SECONDS, Traffic
+from tests.faults.soak.endurance import kept_copy, samples, schema_changes
+from tests.faults.soak.endurance.traffic import CONSTANT_PRODUCTS, PRODUCTS, REJECTED_SECONDS, Traffic
 from tests.faults.soak.processes import Deployment
 from tests.support.cached_postgres import CachedPostgres
 from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
-_CONSUMERS = {"catalog": ("catalog", "mailer"), "store": ("store",)}
+_CONSUMERS = {"catalog": ("catalog", "mailer"), "store": ("store", "shelf")}
 _TABLES = """
     CREATE TABLE products (id bigint PRIMARY KEY, cents int);
     CREATE TABLE expected (kind text, number bigint);
@@ -49,6 +49,8 @@ _AGING = """
     UPDATE consumer_checkpoints SET updated_at = updated_at - interval '1 day'
     WHERE updated_at BETWEEN now() - interval '1 day' AND now() - interval '3 minutes';
 """
+#: Autovacuum waits for 50 dead rows, so these small tables would reach their steady size only after the first quarter.
+_VACUUM = "VACUUM outbox_snapshots, consumer_copies"
 _REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.MULTILINE)
 SAMPLE_SECONDS = 15
 #: A product that differs from its copy in this many consecutive samples has lost an event.
@@ -68,6 +70,7 @@ class Service:
         schemas.upgrade(self.url, "outbox")
         schemas.upgrade(self.url, "consumer")
         self.db.execute(_TABLES)
+        self.db.execute(kept_copy.TABLE if name == "store" else schema_changes.NAME_COLUMN)
         targets = [f"tests.faults.soak.endurance.services:{consumer}" for consumer in _CONSUMERS[name]]
         concurrency = "4" if name == "store" else "1"
         start = partial(self._start, "tests.faults.soak.endurance.short_days", log=directory / f"{name}.log")
@@ -84,10 +87,17 @@ class Service:
             SELECT DISTINCT consumer, type FROM dead_letters WHERE reason = 'rejected' AND type <> 'send_to_nobody'
         """
         for consumer, kind in self.db.execute(statement).fetchall():
-            log = self._directory / "requeue.log"
             filters = ("--reason", "rejected", "--type", kind)
-            process = self._start("consumer", "dead", "requeue", consumer, *filters, "--yes", log=log)
-            assert process.wait(_SETTLE_SECONDS) == 0, log.read_text()
+            status, output = self.command("dead", "requeue", consumer, *filters, "--yes")
+            assert status == 0, output
+
+    def command(self, *arguments):
+        """Run ``consumer`` with these arguments, and return its exit code and its output."""
+        log = self._directory / "commands.log"
+        log.touch()
+        start = log.stat().st_size
+        status = self._start("consumer", *arguments, log=log).wait(_SETTLE_SECONDS)
+        return status, log.read_bytes()[start:].decode()
 
     def rows(self, statement):
         return self.db.execute(statement).fetchall()
@@ -103,19 +113,21 @@ class Endurance:
         self._stopped = threading.Event()
         self._differing = Counter()  # consecutive samples in which a product has differed from its copy
         self._stale = set()
+        self._schema_changes = schema_changes.statements()
         with ExitStack() as self._stack:
             self._postgres = self._stack.enter_context(CachedPostgres(settings={"fsync": "off"}))
             self._valkey = self._stack.enter_context(ValkeyServer())
             self._catalog = self._start_service("catalog")
             self._store = self._start_service("store")
             self._services = self._catalog, self._store
-            self._catalog.db.execute("SELECT outbox_record_changes('products', 'products', 'product', ARRAY['cents'])")
-            self._catalog.db.execute("INSERT INTO products SELECT generate_series(0, %s - 1), 1", (PRODUCTS,))
+            self._create_products()
             url = sqlalchemy.make_url(self._catalog.url).set(drivername="postgresql+psycopg")
             engine = sqlalchemy.create_engine(url)
             self._stack.callback(engine.dispose)
             executor = self._stack.enter_context(ThreadPoolExecutor(1))
-            self._traffic = executor.submit(Traffic(engine, seed).run, self._stopped)
+            traffic = Traffic(engine, seed)
+            self._kept_copy = kept_copy.KeptCopy(self._catalog, self._store, traffic, self.tally)
+            self._traffic = executor.submit(traffic.run, self._stopped)
             self._stack.callback(self._stopped.set)
             self._stack = self._stack.pop_all()
 
@@ -126,7 +138,7 @@ class Endurance:
         self._stack.close()
 
     def run(self, seconds):
-        """Take a sample and perform one step every `SAMPLE_SECONDS`. Return the samples."""
+        """Every `SAMPLE_SECONDS`, take a sample, check the copies and perform two steps. Return the samples."""
         steps = [
             partial(self._kill, self._store),
             self._age_rows,
@@ -135,6 +147,16 @@ class Endurance:
             self._store.requeue,
             self._break_connections,
         ]
+        # The lists' lengths are coprime, so that each of these steps follows each of those above.
+        copy_steps = itertools.cycle(
+            [
+                self._change_schema,
+                self._kept_copy.resync_healthy,
+                self._change_schema,
+                self._kept_copy.resync_damaged,
+                self._change_schema,
+            ]
+        )
         started = time.monotonic()
         taken = []
         with (self._directory / "samples.jsonl").open("w") as file:
@@ -145,6 +167,8 @@ class Endurance:
                 taken.append(self._sample())
                 print(json.dumps(taken[-1]), file=file, flush=True)
                 self._check_copy()
+                self._kept_copy.check()
+                next(copy_steps)()
                 step()
         return taken
 
@@ -162,7 +186,7 @@ class Endurance:
 
         with suppress(AssertionError):
             eventually(has_settled, _SETTLE_SECONDS, poll_seconds=2)
-        violations = self._differences()
+        violations = self._differences() + self._kept_copy.violations
         violations += [f"no {cause} call ran at the end" for cause in ("periodic", "unique") if (cause,) not in recent]
         if self._stale:
             violations.append(f"{len(self._stale)} products stayed stale: {list(self._stale)[:5]}")
@@ -172,6 +196,7 @@ class Endurance:
                 violations += deployment.unexpected_exits
         log = "".join((self._directory / f"{service.name}.log").read_text() for service in self._services)
         self._count(log)
+        violations += kept_copy.unrequested_resyncs(log)
         warnings = [record for record in logs.false_warnings(log, self.tally) if not _REJECTION.match(record)]
         return violations + logs.describe(warnings)
 
@@ -181,6 +206,15 @@ class Endurance:
         self._redis = harness.redis
         return Service(name, harness, self._directory, self._rng)
 
+    def _create_products(self):
+        db = self._catalog.db
+        db.execute("SELECT outbox_record_changes('products', 'products', 'product', ARRAY['cents', 'name'])")
+        db.execute("INSERT INTO products SELECT generate_series(%s::int, %s), 1", (-CONSTANT_PRODUCTS, PRODUCTS - 1))
+
+    def _change_schema(self):
+        self._catalog.db.execute(next(self._schema_changes))
+        self.tally["schema changes"] += 1
+
     def _kill(self, service):
         for role, deployment in service.victims.items():
             deployment.kill_one()
@@ -189,6 +223,7 @@ class Endurance:
     def _age_rows(self):
         for service in self._services:
             service.db.execute(_AGING)
+            service.db.execute(_VACUUM)
 
     def _break_connections(self):
         """Close the connections of the library, so that the steady processes reconnect many times."""
@@ -208,7 +243,8 @@ class Endurance:
             sources[service.name] = samples.of_database(service.db)
             for role, deployment in service.steady.items():
                 [process] = deployment.processes
-                sources[f"{service.name} {role}"] = samples.of_process(process.pid)
+                if process.poll() is None:  # `finish` reports an exit
+                    sources[f"{service.name} {role}"] = samples.of_process(process.pid)
         return {f"{source}: {name}": value for source, figures in sources.items() for name, value in figures.items()}
 
     def _check_copy(self):
@@ -217,7 +253,8 @@ class Endurance:
         self._stale.update(row for row, count in self._differing.items() if count >= _STALE_SAMPLES)
 
     def _differing_products(self):
-        return set(self._catalog.rows("TABLE products")) ^ set(self._store.rows("TABLE products"))
+        statement = "SELECT id, cents FROM products"
+        return set(self._catalog.rows(statement)) ^ set(self._store.rows(statement))
 
     def _effects(self):
         statement = "SELECT kind, number FROM effects ORDER BY position"
@@ -238,6 +275,7 @@ class Endurance:
             "applied twice": applied - expected,
             "out of order": reordered,
             "products that differ": self._differing_products(),
+            "kept products that differ": self._kept_copy.differing_rows(),
         }
         return [f"{len(each)} {name}: {list(each)[:5]}" for name, each in found.items() if each]
 

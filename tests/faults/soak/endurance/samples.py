@@ -6,7 +6,7 @@ import psutil
 from psycopg import sql
 
 _KIB = 1024
-#: The library's tables, with their partitions.
+#: The library's tables, with their partitions, and the kept copy.
 _TABLES = """
     SELECT coalesce(pg_partition_root(oid), oid)::regclass::text,
            sum(pg_table_size(oid))::bigint, sum(pg_indexes_size(oid))::bigint
@@ -14,7 +14,7 @@ _TABLES = """
         AND relname NOT IN ('products', 'effects', 'expected', 'refreshes')
     GROUP BY 1
 """
-#: Creating and dropping partitions leaves dead rows there.
+#: Replacing partitions and the recording's function leaves dead rows there.
 _SYSTEM_CATALOGS = """
     SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class
     WHERE relnamespace = 'pg_catalog'::regnamespace AND relkind = 'r'
@@ -45,6 +45,9 @@ def of_database(db):
     figures = {
         "database, connections": one("SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"),
         "database, partitions": one("SELECT count(*) FROM pg_class WHERE relispartition AND relkind = 'r'"),
+        "database, functions": one("SELECT count(*) FROM pg_proc WHERE pronamespace = 'public'::regnamespace"),
+        "database, statistics objects": one("SELECT count(*) FROM pg_statistic_ext"),
+        "database, triggers": one("SELECT count(*) FROM pg_trigger WHERE tgrelid = 'products'::regclass"),
         "system catalogs, KiB": one(_SYSTEM_CATALOGS) / _KIB,
     }
     for table, table_bytes, index_bytes in db.execute(_TABLES).fetchall():

@@ -1,4 +1,7 @@
-"""The consumers of both services. The store copies the catalog's products, and answers each order with a shipment."""
+"""The consumers of both services.
+
+The store copies the catalog's products twice, with handlers and as a kept copy, and answers each order with a shipment.
+"""
 
 import os
 import time
@@ -18,6 +21,8 @@ retry = Retry(first_seconds=0.2)
 store = Consumer("store", topics=["products", "orders", "accounts"], database=sessions, retry=retry, start="earliest")
 catalog = Consumer("catalog", topics=["shipments"], database=sessions, retry=retry, start="earliest")
 mailer = Consumer("mailer", queues=["mail"], database=sessions, retry=retry)
+shelf = Consumer("shelf", topics=["products"], database=sessions, retry=retry)
+shelf.keep_copy("kept_products", topic="products", type="product")
 
 
 def take_effect(session, kind, work, attempt):

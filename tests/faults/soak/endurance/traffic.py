@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import threading
 import time
 from datetime import timedelta
 
@@ -11,6 +12,8 @@ from outbox import Event, record
 from tests.faults.soak.endurance.services import refresh_index, send_receipt, send_to_nobody
 
 PRODUCTS = 200
+#: These have negative IDs, and never change.
+CONSTANT_PRODUCTS = 10
 _ACCOUNTS = 20
 _PER_SECOND = 8
 #: Rejected work succeeds if it is requeued after this time.
@@ -18,9 +21,14 @@ REJECTED_SECONDS = 5
 
 
 class Traffic:
-    """Products and orders always get new keys, so that state per key must expire too."""
+    """Products and orders always get new keys, so that state per key must expire too.
+
+    Attributes:
+        pause: No transaction runs while another thread holds this lock.
+    """
 
     def __init__(self, engine, seed):
+        self.pause = threading.Lock()
         self._engine = engine
         self._rng = random.Random(seed)
         self._numbers = itertools.count(PRODUCTS)
@@ -39,7 +47,7 @@ class Traffic:
         }
         while not stopped.wait(self._rng.expovariate(_PER_SECOND)):
             [transaction] = self._rng.choices(list(weights), list(weights.values()))
-            with self._engine.begin() as connection:
+            with self.pause, self._engine.begin() as connection:
                 transaction(connection)
 
     def _work(self, connection, *kinds, may_be_rejected=True):
@@ -60,7 +68,7 @@ class Traffic:
     def _change_product(self, connection, rows=1):
         statement = """
             UPDATE products SET cents = floor(random() * 10000)
-            WHERE id IN (SELECT id FROM products ORDER BY random() LIMIT :rows)
+            WHERE id IN (SELECT id FROM products WHERE id >= 0 ORDER BY random() LIMIT :rows)
         """
         connection.execute(text(statement), {"rows": rows})
 
@@ -68,7 +76,7 @@ class Traffic:
         self._change_product(connection, rows=50)
 
     def _replace_product(self, connection):
-        connection.execute(text("DELETE FROM products WHERE id = (SELECT min(id) FROM products)"))
+        connection.execute(text("DELETE FROM products WHERE id = (SELECT min(id) FROM products WHERE id >= 0)"))
         connection.execute(text("INSERT INTO products VALUES (:id, 1)"), {"id": next(self._numbers)})
 
     def _place_order(self, connection):
