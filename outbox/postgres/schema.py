@@ -262,7 +262,7 @@ def head(branch: Branch) -> str:
 def is_compatible(revision: str | None, branch: Branch) -> bool:
     """Return whether `revision` is the required revision or a newer one in the same block of a thousand.
 
-    This lets old processes continue and restart during a deployment (docs/explanation/decisions.md).
+    This lets old processes continue and restart during a deployment.
     """
     required = head(branch)
     return revision is not None and revision >= required and revision[:-3] == required[:-3]

@@ -97,6 +97,10 @@ def test_readme_is_a_front_page() -> None:
     assert next(blocks(ROOT / "README.md")).name == "shop.py"
 
 
+def test_manual_stays_short() -> None:
+    assert sum(len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")) <= 70_000
+
+
 def test_readme_code_fits_the_site_width() -> None:
     blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert [line for block in blocks for line in block.splitlines() if len(line) > 100] == []
@@ -217,8 +221,8 @@ def test_help_wraps_at_the_terminal_width() -> None:
     [("soak", "Soak test"), ("fire", "Job crash test")],
 )
 def test_documented_fault_injection_options_exist(module: str, heading: str) -> None:
-    page = (ROOT / "docs/explanation/evidence.md").read_text()
-    section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    page = (ROOT / "tests/results.md").read_text()
+    section = page.partition(f"### {heading}\n")[2].partition("\n### ")[0]
     documented = set(re.findall(r"--[a-z]+", section))
     program = [sys.executable, "-m", f"tests.faults.{module}", "--help"]
     result = forkserver.run(program, capture_output=True, text=True, check=True, cwd=ROOT)
