@@ -4,4 +4,6 @@ Each service has a database, two relays and two workers. One of each runs throug
 and the other is killed repeatedly. Retention is shortened to minutes, so that each cleanup happens many times.
 The store's kept copy is resynced regularly, and the schema of its source keeps changing.
 Redis is never flushed, because that would hide its growth.
+
+``make endurance ARGS=--sabotage`` shows that each check can fail.
 """

@@ -40,5 +40,9 @@ def compare(samples):
     return [Comparison(name, _median(early, name), _median(late, name)) for name in names]
 
 
+def violations(comparisons):
+    return [f"has grown: {each}" for each in comparisons if each.has_grown]
+
+
 def _median(samples, name):
     return statistics.median(sample.get(name, 0) for sample in samples)

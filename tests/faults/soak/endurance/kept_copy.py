@@ -18,7 +18,6 @@ _COUNTS = re.compile(r"\d+ missing, \d+ extra, \d+ different.*")
 #: The exit code and the counts of `consumer resync`.
 _HEALTHY = 0, ["0 missing, 0 extra, 0 different"]
 _DAMAGED = 3, ["1 missing, 2 extra, 3 different; these rows were corrected"]
-_CATCH_UP_SECONDS = 60
 
 
 class KeptCopy:
@@ -34,11 +33,11 @@ class KeptCopy:
     def differing_rows(self):
         return set(self._catalog.rows(_SOURCE)) ^ set(self._store.rows("TABLE kept_products"))
 
-    def check(self):
+    def check(self, timeout_seconds):
         """Wait until the copy equals its source. The traffic pauses, so that no later change can correct a row."""
         with self._traffic.pause:
             with suppress(AssertionError):
-                eventually(lambda: not self.differing_rows(), _CATCH_UP_SECONDS, poll_seconds=0.05)
+                eventually(lambda: not self.differing_rows(), timeout_seconds, poll_seconds=0.05)
             if rows := self.differing_rows():
                 self.violations.append(f"{len(rows)} kept products did not catch up: {list(rows)[:5]}")
         self._tally["comparisons of the kept copy"] += 1

@@ -55,13 +55,13 @@ _REJECTION = re.compile(rf".*Reject: {logs.INJECTED}.* action=dead_letter$", re.
 SAMPLE_SECONDS = 15
 #: A product that differs from its copy in this many consecutive samples has lost an event.
 _STALE_SAMPLES = 3
-_SETTLE_SECONDS = 120
+_COMMAND_SECONDS = 120
 
 
 class Service:
     """A database with two relays and two workers. Those in `steady` are never stopped, unlike those in `victims`."""
 
-    def __init__(self, name, harness, directory, rng):
+    def __init__(self, name, harness, directory, rng, launcher):
         self.name = name
         self.db = harness.db
         self.url = harness.database_url
@@ -73,7 +73,7 @@ class Service:
         self.db.execute(kept_copy.TABLE if name == "store" else schema_changes.NAME_COLUMN)
         targets = [f"tests.faults.soak.endurance.services:{consumer}" for consumer in _CONSUMERS[name]]
         concurrency = "4" if name == "store" else "1"
-        start = partial(self._start, "tests.faults.soak.endurance.short_days", log=directory / f"{name}.log")
+        start = partial(self._start, launcher, log=directory / f"{name}.log")
         starts = {
             "relay": partial(start, "outbox", "relay"),
             "worker": partial(start, "consumer", "run", *targets, "--concurrency", concurrency),
@@ -96,7 +96,7 @@ class Service:
         log = self._directory / "commands.log"
         log.touch()
         start = log.stat().st_size
-        status = self._start("consumer", *arguments, log=log).wait(_SETTLE_SECONDS)
+        status = self._start("consumer", *arguments, log=log).wait(_COMMAND_SECONDS)
         return status, log.read_bytes()[start:].decode()
 
     def rows(self, statement):
@@ -106,6 +106,12 @@ class Service:
 class Endurance:
     """One run. It writes the services' logs and ``samples.jsonl`` to `directory`."""
 
+    #: The module that starts each relay and worker.
+    launcher = "tests.faults.soak.endurance.short_days"
+    #: The longest waits for the kept copy during the run, and for all effects at its end.
+    catch_up_seconds = 60
+    settle_seconds = 120
+
     def __init__(self, seed, directory):
         self.tally = Counter()
         self._rng = random.Random(seed)
@@ -114,37 +120,37 @@ class Endurance:
         self._differing = Counter()  # consecutive samples in which a product has differed from its copy
         self._stale = set()
         self._schema_changes = schema_changes.statements()
-        with ExitStack() as self._stack:
-            self._postgres = self._stack.enter_context(CachedPostgres(settings={"fsync": "off"}))
-            self._valkey = self._stack.enter_context(ValkeyServer())
-            self._catalog = self._start_service("catalog")
-            self._store = self._start_service("store")
-            self._services = self._catalog, self._store
+        with ExitStack() as self.stack:
+            self._postgres = self.stack.enter_context(CachedPostgres(settings={"fsync": "off"}))
+            self.valkey = self.stack.enter_context(ValkeyServer())
+            self.catalog = self._start_service("catalog")
+            self.store = self._start_service("store")
+            self._services = self.catalog, self.store
             self._create_products()
-            url = sqlalchemy.make_url(self._catalog.url).set(drivername="postgresql+psycopg")
+            url = sqlalchemy.make_url(self.catalog.url).set(drivername="postgresql+psycopg")
             engine = sqlalchemy.create_engine(url)
-            self._stack.callback(engine.dispose)
-            executor = self._stack.enter_context(ThreadPoolExecutor(1))
+            self.stack.callback(engine.dispose)
+            executor = self.stack.enter_context(ThreadPoolExecutor(1))
             traffic = Traffic(engine, seed)
-            self._kept_copy = kept_copy.KeptCopy(self._catalog, self._store, traffic, self.tally)
+            self._kept_copy = kept_copy.KeptCopy(self.catalog, self.store, traffic, self.tally)
             self._traffic = executor.submit(traffic.run, self._stopped)
-            self._stack.callback(self._stopped.set)
-            self._stack = self._stack.pop_all()
+            self.stack.callback(self._stopped.set)
+            self.stack = self.stack.pop_all()
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        self._stack.close()
+        self.stack.close()
 
     def run(self, seconds):
         """Every `SAMPLE_SECONDS`, take a sample, check the copies and perform two steps. Return the samples."""
         steps = [
-            partial(self._kill, self._store),
+            partial(self._kill, self.store),
             self._age_rows,
-            self._catalog.requeue,
-            partial(self._kill, self._catalog),
-            self._store.requeue,
+            self.catalog.requeue,
+            partial(self._kill, self.catalog),
+            self.store.requeue,
             self._break_connections,
         ]
         # The lists' lengths are coprime, so that each of these steps follows each of those above.
@@ -167,7 +173,7 @@ class Endurance:
                 taken.append(self._sample())
                 print(json.dumps(taken[-1]), file=file, flush=True)
                 self._check_copy()
-                self._kept_copy.check()
+                self._kept_copy.check(self.catch_up_seconds)
                 next(copy_steps)()
                 step()
         return taken
@@ -176,7 +182,7 @@ class Endurance:
         """Stop the traffic, let the services catch up, and return the violations."""
         self._stopped.set()
         self._traffic.result()
-        recent = self._catalog.rows("SELECT DISTINCT cause FROM refreshes WHERE ran_at > now() - interval '1 minute'")
+        recent = self.catalog.rows("SELECT DISTINCT cause FROM refreshes WHERE ran_at > now() - interval '1 minute'")
         time.sleep(REJECTED_SECONDS)
 
         def has_settled():
@@ -185,7 +191,7 @@ class Endurance:
             return not self._differences()
 
         with suppress(AssertionError):
-            eventually(has_settled, _SETTLE_SECONDS, poll_seconds=2)
+            eventually(has_settled, self.settle_seconds, poll_seconds=2)
         violations = self._differences() + self._kept_copy.violations
         violations += [f"no {cause} call ran at the end" for cause in ("periodic", "unique") if (cause,) not in recent]
         if self._stale:
@@ -201,18 +207,18 @@ class Endurance:
         return violations + logs.describe(warnings)
 
     def _start_service(self, name):
-        url = self._stack.enter_context(new_database(self._postgres.url))
-        harness = self._stack.enter_context(RelayHarness(url, self._valkey.url))
-        self._redis = harness.redis
-        return Service(name, harness, self._directory, self._rng)
+        url = self.stack.enter_context(new_database(self._postgres.url))
+        harness = self.stack.enter_context(RelayHarness(url, self.valkey.url))
+        self.redis = harness.redis
+        return Service(name, harness, self._directory, self._rng, self.launcher)
 
     def _create_products(self):
-        db = self._catalog.db
+        db = self.catalog.db
         db.execute("SELECT outbox_record_changes('products', 'products', 'product', ARRAY['cents', 'name'])")
         db.execute("INSERT INTO products SELECT generate_series(%s::int, %s), 1", (-CONSTANT_PRODUCTS, PRODUCTS - 1))
 
     def _change_schema(self):
-        self._catalog.db.execute(next(self._schema_changes))
+        self.catalog.db.execute(next(self._schema_changes))
         self.tally["schema changes"] += 1
 
     def _kill(self, service):
@@ -228,17 +234,17 @@ class Endurance:
     def _break_connections(self):
         """Close the connections of the library, so that the steady processes reconnect many times."""
         if self._rng.random() < 0.5:
-            self._redis.client_kill_filter(_type="normal", skipme=True)
+            self.redis.client_kill_filter(_type="normal", skipme=True)
             self.tally["Redis connections killed"] += 1
         else:
-            self._catalog.db.execute("""
+            self.catalog.db.execute("""
                 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
                 WHERE application_name <> '' AND backend_type = 'client backend' AND pid <> pg_backend_pid()
             """)
             self.tally["PostgreSQL backends terminated"] += 1
 
     def _sample(self):
-        sources = {"Redis": samples.of_redis(self._redis)}
+        sources = {"Redis": samples.of_redis(self.redis)}
         for service in self._services:
             sources[service.name] = samples.of_database(service.db)
             for role, deployment in service.steady.items():
@@ -254,14 +260,14 @@ class Endurance:
 
     def _differing_products(self):
         statement = "SELECT id, cents FROM products"
-        return set(self._catalog.rows(statement)) ^ set(self._store.rows(statement))
+        return set(self.catalog.rows(statement)) ^ set(self.store.rows(statement))
 
     def _effects(self):
         statement = "SELECT kind, number FROM effects ORDER BY position"
         return [effect for service in self._services for effect in service.rows(statement)]
 
     def _differences(self):
-        expected = Counter(self._catalog.rows("TABLE expected"))
+        expected = Counter(self.catalog.rows("TABLE expected"))
         effects = self._effects()
         applied = Counter(effects)
         newest = {}
