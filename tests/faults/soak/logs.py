@@ -17,7 +17,7 @@ JUSTIFIED = {
     "PostgreSQL|database|frozen|paused": "renewal_suspended",
     "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
     # Its connection is closed, or the cluster is down.
-    "(Redis|primaries) .*killed|lagging replica|replicas? takes? over": "backfill_failed registration_failed",
+    "(Redis|primaries) .*killed|lagging replica|replicas? takes? over": "deaf backfill_failed registration_failed",
     "Redis full|evictions": "stream_paused",
     "delet|trims": "pending_deleted",
     # Redis loses data.
