@@ -1050,15 +1050,22 @@ $$
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     recording record;
+    system_id text;
 BEGIN
     SELECT * INTO recording FROM {s}._outbox_definitions(p_topic);
     IF recording.relation IS NULL THEN
         RETURN NULL;
     END IF;
+    BEGIN
+        SELECT system_identifier INTO system_id FROM pg_control_system();
+    EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR undefined_function THEN
+        NULL;  -- a hosted service can hide it, also from only some roles
+    END;
     RETURN jsonb_build_object(
         'table', recording.relation::oid,
         'type', recording.definition -> 'type',
         'catalog', ARRAY[recording.recorder::oid, recording.marker],
+        'system', system_id,
         'columns', (
             SELECT jsonb_agg(c ORDER BY place)
             FROM {s}._outbox_columns(recording.relation, recording.definition) c),
@@ -1087,11 +1094,16 @@ $$
     FROM pg_class WHERE oid = p_part
 $$
 """,
+    "_outbox_is_same_catalog": r"""
+(p_known jsonb, p_shape jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+    SELECT p_known -> 'catalog' = p_shape -> 'catalog' AND (p_known ->> 'system' = p_shape ->> 'system') IS NOT FALSE
+$$
+""",
     "_outbox_pair_parts": r"""
 (p_known jsonb, p_shape jsonb)
 RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
     WITH identity (attribute) AS (
-        SELECT CASE WHEN p_known -> 'catalog' = p_shape -> 'catalog' THEN 'link' ELSE 'name' END
+        SELECT CASE WHEN {s}._outbox_is_same_catalog(p_known, p_shape) THEN 'link' ELSE 'name' END
     )
     SELECT earlier, part
     FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
@@ -1119,7 +1131,7 @@ $$
 (p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    is_same_catalog boolean := p_known -> 'catalog' = p_shape -> 'catalog';
+    is_same_catalog boolean := {s}._outbox_is_same_catalog(p_known, p_shape);
     pair record;
     is_rewritten boolean;
     is_any_rewritten boolean := false;

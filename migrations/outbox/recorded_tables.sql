@@ -1036,21 +1036,29 @@ $$;
 -- and planning would take most of that time.
 --
 -- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
+-- system    the cluster's identifier, if it is readable, because restores into two new clusters can assign the same OIDs
 -- columns   see _outbox_columns
 -- parts     see _outbox_part
 CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     recording record;
+    system_id text;
 BEGIN
     SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
     IF recording.relation IS NULL THEN
         RETURN NULL;
     END IF;
+    BEGIN
+        SELECT system_identifier INTO system_id FROM pg_control_system();
+    EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR undefined_function THEN
+        NULL;  -- a hosted service can hide it, also from only some roles
+    END;
     RETURN jsonb_build_object(
         'table', recording.relation::oid,
         'type', recording.definition -> 'type',
         'catalog', ARRAY[recording.recorder::oid, recording.marker],
+        'system', system_id,
         'columns', (
             SELECT jsonb_agg(c ORDER BY place)
             FROM "public"._outbox_columns(recording.relation, recording.definition) c),
@@ -1083,11 +1091,16 @@ CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean) RETURNS jsonb LANGUA
     FROM pg_class WHERE oid = p_part
 $$;
 
+-- Returns whether the OIDs of two shapes can be compared.
+CREATE FUNCTION _outbox_is_same_catalog(p_known jsonb, p_shape jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
+    SELECT p_known -> 'catalog' = p_shape -> 'catalog' AND (p_known ->> 'system' = p_shape ->> 'system') IS NOT FALSE
+$$;
+
 -- Pairs the parts of two shapes.
 CREATE FUNCTION _outbox_pair_parts(p_known jsonb, p_shape jsonb)
 RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
     WITH identity (attribute) AS (
-        SELECT CASE WHEN p_known -> 'catalog' = p_shape -> 'catalog' THEN 'link' ELSE 'name' END
+        SELECT CASE WHEN "public"._outbox_is_same_catalog(p_known, p_shape) THEN 'link' ELSE 'name' END
     )
     SELECT earlier, part
     FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
@@ -1120,7 +1133,7 @@ $$;
 CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    is_same_catalog boolean := p_known -> 'catalog' = p_shape -> 'catalog';
+    is_same_catalog boolean := "public"._outbox_is_same_catalog(p_known, p_shape);
     pair record;
     is_rewritten boolean;
     is_any_rewritten boolean := false;
@@ -1330,5 +1343,5 @@ GRANT EXECUTE ON FUNCTION
     _outbox_try_lock, _outbox_renew, _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version,
     _outbox_new_id, _outbox_write_reader, _outbox_read_query, _outbox_can_note, _outbox_shape, _outbox_part,
     _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe, _outbox_note_gap, _outbox_activity,
-    _outbox_note_stop, _outbox_note_start, _outbox_fault
+    _outbox_note_stop, _outbox_note_start, _outbox_fault, _outbox_is_same_catalog
 TO PUBLIC;

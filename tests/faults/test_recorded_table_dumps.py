@@ -1,13 +1,16 @@
 """A recorded table keeps recording after `pg_dump` and a restore."""
 
 import json
+import subprocess
 from textwrap import dedent
 
 import pytest
 
+from outbox.embedded import PostgresServer
 from outbox.postgres import schema
 from tests.faults.recorded.services import Service, client_programs
 from tests.faults.test_restore_in_place import SingleDatabase
+from tests.outbox.recorded_tables.database import connect
 from tests.support.snippets import shown
 
 pytestmark = pytest.mark.long
@@ -126,3 +129,30 @@ def test_change_of_type_before_the_first_write_after_a_restore(
     restore_plain(SingleDatabase(original, programs, tmp_path), SingleDatabase(catalog, programs, tmp_path))
     catalog.db.execute(f"ALTER TABLE products ALTER name TYPE {change}")
     assert ("table-unrecorded" in catalog.problems()) == is_reported
+
+
+def test_restore_into_another_cluster_that_assigns_the_same_oids(stack, database_url):
+    db = stack.enter_context(connect(database_url, autocommit=True))
+    programs = client_programs(db)
+    write = "UPDATE products SET name = left(md5(name), 9)"
+
+    def move(url):
+        """Use initdb, because a cached data directory would repeat the system identifier."""
+        server = stack.enter_context(PostgresServer(binaries=programs, settings={"fsync": "off"}))
+        dump = subprocess.check_output([programs / "pg_dump", "--format=custom", "--no-owner", "--no-acl", url])
+        subprocess.run([programs / "pg_restore", "--no-owner", "--dbname", server.url], input=dump, check=True)
+        return stack.enter_context(connect(server.url, autocommit=True))
+
+    db.execute("""
+        CREATE TABLE products (id int PRIMARY KEY, name varchar(9));
+        INSERT INTO products VALUES (1, 'tea');
+        SELECT outbox_record_changes('products', 'products', 'product', ARRAY['name'])
+    """)
+    first = move(database_url)
+    for statement in (write, "VACUUM FULL products", write, "ALTER TABLE products ALTER name TYPE varchar(20)", write):
+        first.execute(statement)
+    second = move(first.url)
+    second.execute(write)
+    oids = "SELECT shape -> 'catalog' FROM outbox_recordings"
+    assert first.value(oids) == second.value(oids)
+    assert second.problems() == []

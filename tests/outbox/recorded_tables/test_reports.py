@@ -388,3 +388,19 @@ def test_call_warns_of_a_key_that_can_be_too_long(db, key, width):
     db.record(columns=[])
     db.remove_notice_handler(keep)
     assert [f"can have {width} characters" in warning for warning in warnings] == ([True] if width else [])
+
+
+def test_role_that_may_not_read_the_system_identifier_records_and_notices_a_replaced_column(db, roles):
+    owner, _ = roles
+    db.execute(f"""
+        REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC;
+        GRANT ALL ON outbox_recordings TO {owner};
+        SET ROLE {owner}
+    """)
+    recorded(db)
+    db.execute("RESET ROLE")
+    assert db.copy_of() == {"1": 1, "11": 11}
+    assert reports(db, ()) == []
+    db.execute("ALTER TABLE products DROP cents, ADD cents int")
+    [report] = reports(db, ())
+    assert "converted or replaced" in report
