@@ -6,7 +6,7 @@ from typing import Final
 
 import psycopg
 
-from outbox.errors import TransportError, TransportUnavailable
+from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
@@ -87,7 +87,9 @@ class Describer:
         try:
             if self._server.is_own(topic):
                 registry.describe(name or "", topic, recording)
-        except TransportError as error:  # it is stored again within a minute
+        except NodeUnavailable:  # it is stored again within a minute, and the node's streams report the outage
+            pass
+        except TransportError as error:  # it is stored again within a minute too
             if isinstance(error, TransportUnavailable) and error.code != "OOM":
                 raise
             self._log_failure(error)

@@ -2,12 +2,15 @@
 
 import uuid
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from outbox.doctor.table_checks import check_recorded_tables
+from outbox.errors import NodeUnavailable
 from outbox.store import Store
 from outbox.transport import Router
+from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.snapshots import SnapshotRequest
 from tests.support import loop_clock
 from tests.support.copies import Services
@@ -150,6 +153,16 @@ def test_description_follows_the_recording_and_survives_data_loss(services, tran
     assert _described(transport)
     services.catalog.execute("SELECT outbox_stop_recording('products')")
     services.until(lambda: not _described(transport))
+
+
+def test_description_waits_quietly_for_an_unavailable_node(services, transport, caplog):
+    services.until(lambda: _described(transport))
+    services.catalog.record(columns=["name"])
+    with mock.patch.object(OutboxRegistry, "describe", side_effect=NodeUnavailable("frozen", "TimeoutError")) as failed:
+        services.until(lambda: failed.called)
+    services.run_for(65)
+    assert _described(transport)[""].fields == ["name"]
+    assert "kept copies are not filled" not in caplog.text
 
 
 def test_relay_publishes_without_the_table_of_snapshots(services, caplog):
