@@ -10,12 +10,13 @@ import pytest
 
 from outbox.embedded import postgres_servers, redis_servers
 from tests.faults import sabotage
-from tests.faults.soak import hangs, logs, processes, restores, scenarios
+from tests.faults.soak import hangs, kept_copy, logs, processes, restores, scenarios
 from tests.faults.soak.__main__ import options, slices
 from tests.faults.soak.broken import BrokenConsumer, BrokenRelay, Sabotaged
 from tests.faults.soak.invariants import APPLIED_TWICE, LOST
 from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.network import Fault
+from tests.faults.soak.products import WRONG_ROWS
 from tests.faults.soak.run import BEFORE_BARRIER, KINDS, LOST_COMMITS, Soak
 from tests.faults.soak.services import verdict
 from tests.faults.soak.services.run import ServiceSoak
@@ -57,6 +58,10 @@ class OnCluster(Sabotaged):
     with_faults = ("slots moved", "primaries killed, replicas take over", "relays killed", "external deletions")
 
 
+class Resynced(Sabotaged):
+    with_faults = (*kept_copy.NAMES, restores.RESTORED_WITH_FLUSH, "PostgreSQL failovers, some lost")
+
+
 class BarrierCrashes(Sabotaged):
     with_faults = (BEFORE_BARRIER,)
 
@@ -74,6 +79,15 @@ def test_every_invariant_holds_under_every_fault(kind: str) -> None:
 def test_every_invariant_holds_through_a_restore_and_copies() -> None:
     with Restored() as soak:
         assert run_each_fault_once(soak)[restores.LOST_ROWS] > 0
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("soak")
+def test_a_kept_copy_follows_schema_changes_a_restore_and_a_failover() -> None:
+    with Resynced(with_copy=True) as soak:
+        tally = run_each_fault_once(soak)
+    assert tally[kept_copy.RESYNCS] >= 2
+    assert tally[kept_copy.SCHEMA_CHANGES] == 4
 
 
 @pytest.mark.extended
@@ -203,13 +217,14 @@ def test_every_invariant_holds_on_the_applications_connections() -> None:
         run_each_fault_once(soak)
 
 
-#: A change to the effects that violates each invariant, and no other.
+#: A change to the consumer's tables that violates each invariant, and no other.
 FORGERIES = {
     LOST: "DELETE FROM public.effects WHERE outbox = 'eu' AND version = 1",
     APPLIED_TWICE: "INSERT INTO public.effects (event_id) SELECT event_id FROM public.effects LIMIT 1",
     OUT_OF_ORDER: "UPDATE public.effects SET number = DEFAULT WHERE outbox = 'eu' AND version = 1",
     WRONG_OUTBOX: "UPDATE public.effects SET outbox = NULL WHERE outbox = 'eu'",
     PHANTOMS: "INSERT INTO public.effects (event_id) VALUES (gen_random_uuid())",
+    WRONG_ROWS: "UPDATE public.prices SET cents = -1 WHERE id = 'eur1'",
 }
 
 

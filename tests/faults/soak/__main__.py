@@ -23,7 +23,7 @@ from tests.faults.soak.key_order import KeyOrderSoak
 from tests.faults.soak.products import WRONG_ROWS
 from tests.faults.soak.restores import LOST_ROWS
 from tests.faults.soak.run import FALSE_ALARMS, FALSE_WARNINGS, KINDS, LOST_COMMITS, WRITERS, FaultInjectionError, Soak
-from tests.proof.evidence import record
+from tests.proof.evidence import code_digest, record
 from tests.support.paths import ROOT
 
 #: Progress of an unfinished run.
@@ -100,7 +100,8 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def main(arguments: Sequence[str]) -> int:
-    args, asked = options(arguments), shlex.join(arguments)
+    args = options(arguments)
+    asked = [*arguments, code_digest()]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes
     before = json.loads(PROGRESS.read_text()) if PROGRESS.exists() else {}
     if before.get("asked") != asked:

@@ -65,7 +65,7 @@ class KeptCopy:
         self.facts: Counter[str] = Counter()
         self._soak, self._source, self._database = soak, soak.database, soak.databases[self.consumer]
         with self._source.connect() as connection:
-            connection.execute(products.SOURCE)
+            products.create_source(connection)
         with self._database.connect() as connection:
             connection.execute(products.COPY)
 
@@ -136,7 +136,7 @@ class KeptCopy:
 
     def _compare(self) -> products.Differences:
         with self._source.connect() as source, self._database.connect() as copy:
-            return products.compare(source, copy)
+            return products.compare(copy, source)
 
     def _problems(self) -> list[str]:
         problems = json.loads(self._soak.command("outbox", "status", "--json"))["problems"]

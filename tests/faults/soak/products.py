@@ -14,15 +14,12 @@ WRONG_ROWS = "rows of the kept copy that differ"
 _KEYS = 1000
 _BULK_KEYS = 40
 
-#: Half of the keys exist before the recording. No writer changes the rows whose keys begin with "r".
-SOURCE = f"""
+_SOURCE = """
     CREATE TABLE public.products (
         id text PRIMARY KEY, name varchar(20), cents integer, inserted_at timestamptz DEFAULT clock_timestamp()
-    );
-    INSERT INTO public.products SELECT 'p' || i, 'initial', i FROM generate_series(0, {_KEYS - 1}, 2) i;
-    INSERT INTO public.products SELECT 'r' || i, 'reserved', i FROM generate_series(1, 5) i;
-    SELECT public.outbox_record_changes('public.products', '{TOPIC}', '{TYPE}', ARRAY['name', 'cents', 'inserted_at'])
-"""  # noqa: S608
+    )
+"""
+_RECORD = "SELECT public.outbox_record_changes('public.products', %s, %s, ARRAY['name', 'cents', 'inserted_at'])"
 COPY = "CREATE TABLE public.prices (id text PRIMARY KEY, name text, cents bigint, inserted_at timestamptz)"
 
 #: Rows are locked in key order, so that writers cannot deadlock.
@@ -50,13 +47,25 @@ class Differences(NamedTuple):
         return ", ".join(f"{len(keys)} {kind} {keys[:5]}" for kind, keys in self._asdict().items())
 
 
-def write(connection: psycopg.Connection[Any], rng: random.Random) -> None:
+def create_source(connection: psycopg.Connection[Any], prefix: str = "") -> None:
+    """Record a table that has half of the writers' keys, and the keys r1 to r5, which no writer uses.
+
+    Args:
+        prefix: Begins every key, because several outboxes must not share one.
+    """
+    ids = [f"{prefix}p{number}" for number in range(0, _KEYS, 2)] + [f"{prefix}r{number}" for number in range(1, 6)]
+    connection.execute(_SOURCE)
+    connection.execute(_UPSERT, {"ids": ids, "name": "initial", "cents": 0})
+    connection.execute(_RECORD, (TOPIC, TYPE))
+
+
+def write(connection: psycopg.Connection[Any], rng: random.Random, prefix: str = "") -> None:
     """Insert, update or delete one row, or occasionally many, in the open transaction."""
     connection.execute("LOCK public.products IN ROW EXCLUSIVE MODE")  # keeps the columns' names until the commit
     statement = rng.choice((_UPSERT, _UPDATE, _DELETE)).format(cents=columns(connection)[2].name)
     numbers = rng.sample(range(_KEYS), _BULK_KEYS if rng.random() < 0.02 else 1)
     values = {"name": f"name {rng.randrange(1_000_000)}", "cents": rng.randrange(1_000_000)}
-    connection.execute(statement, values | {"ids": [f"p{number}" for number in numbers]})
+    connection.execute(statement, values | {"ids": [f"{prefix}p{number}" for number in numbers]})
 
 
 def columns(connection: psycopg.Connection[Any]) -> list[psycopg.Column]:
@@ -64,9 +73,9 @@ def columns(connection: psycopg.Connection[Any]) -> list[psycopg.Column]:
     return connection.execute("SELECT * FROM public.products LIMIT 0").description or []
 
 
-def compare(source: psycopg.Connection[Any], copy: psycopg.Connection[Any]) -> Differences:
+def compare(copy: psycopg.Connection[Any], *sources: psycopg.Connection[Any]) -> Differences:
     """Compare the listed columns by position, because faults rename one and add others."""
-    expected = {key: row[:3] for key, *row in source.execute("TABLE public.products")}
+    expected = {key: row[:3] for source in sources for key, *row in source.execute("TABLE public.products")}
     found = {key: row for key, *row in copy.execute("TABLE public.prices")}
     return Differences(
         missing=sorted(expected.keys() - found.keys()),

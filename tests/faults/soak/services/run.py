@@ -17,6 +17,7 @@ from outbox.embedded import ValkeyServer
 from outbox.postgres import schema as schemas
 from outbox.transport.naming import qualified, streams_of
 from pytest_outbox import new_database
+from tests.faults.soak import products
 from tests.faults.soak.services.service import TOPICS, Service
 from tests.faults.soak.services.verdict import Committed
 from tests.faults.soak.services.worker import TABLES
@@ -25,6 +26,8 @@ from tests.support.relay_harness import RelayHarness
 from tests.support.waiting import eventually
 
 STARTS = (None, "earliest", "latest")
+#: Tally key.
+COPIES = "kept copies compared"
 _SNAPSHOT = """
     local snapshot = {}
     for i, key in ipairs(redis.call('KEYS', '*')) do
@@ -59,13 +62,17 @@ class ServiceSoak:
         seed: Determines the changes and their order, but not their timing.
         sabotage: A key of `worker.SABOTAGES`.
         settle_seconds: Longest wait for consumers to catch up.
+        with_copy: Each consumer also keeps a copy of a table that the unnamed outbox records.
     """
 
-    def __init__(self, seed=1, *, log=None, sabotage=None, settle_seconds=60):
+    def __init__(self, seed=1, *, log=None, sabotage=None, settle_seconds=60, with_copy=False):
         self.tally = Counter()
+        self.changes = 0
         self._rng = random.Random(seed)
         self._sabotage = sabotage
         self._settle_seconds = settle_seconds
+        self._with_copy = with_copy
+        self._is_comparing = False  # the recorded table is not written meanwhile
         self._numbers = itertools.count()
         self._services = []  # those that run and are not being changed
         self._stopped = 0  # consumers whose groups prevent trimming
@@ -79,6 +86,8 @@ class ServiceSoak:
             self._valkey = self._stack.enter_context(ValkeyServer())
             self._outboxes = {name: self._start_outbox(name) for name in _OUTBOXES}
             self._redis = self._outboxes[""].redis
+            if with_copy:
+                products.create_source(self._outboxes[""].db)
             self._producer = self._stack.enter_context(ThreadPoolExecutor(1)).submit(self._produce, seed)
             self._stack.callback(self._finished.set)
             self._bystander = self._join("earliest", self._new_database("consumer", TABLES))
@@ -228,10 +237,20 @@ class ServiceSoak:
         forbidden = set()
         if start == "latest":
             forbidden.update(self._bystander.effects(before=time.time() - _OLD_SECONDS))
+        if self._with_copy:  # a renamed consumer gets an empty table, because a fill deletes no extra rows
+            database.db.execute("DROP TABLE IF EXISTS public.prices")
+            database.db.execute(products.COPY)
         launch = partial(database.start, log=self._log, **_ENVIRONMENT)
         order = self._rng.choice(("ANY", "KEY"))
         service = Service(
-            name, database, launch, start=start, order=order, sabotage=self._sabotage, forbidden=forbidden
+            name,
+            database,
+            launch,
+            start=start,
+            order=order,
+            sabotage=self._sabotage,
+            with_copy=self._with_copy,
+            forbidden=forbidden,
         )
         service.join(delay_seconds=self._rng.choice((0, 1)))
         return service
@@ -265,6 +284,21 @@ class ServiceSoak:
         with suppress(AssertionError):
             eventually(are_consistent, self._settle_seconds, poll_seconds=0.2)
         self._violations += violations
+        if self._with_copy:
+            for service in services:
+                self._check_copy(service)
+
+    def _check_copy(self, service):
+        compare = partial(products.compare, service.database.db, self._outboxes[""].db)
+        self._is_comparing = True
+        try:
+            eventually(lambda: not compare().total, self._settle_seconds, poll_seconds=0.2)
+        except AssertionError:
+            found = compare()
+            self.tally[products.WRONG_ROWS] += found.total
+            self._violations.append(f"the kept copy of {service.name} has {found}")
+        self._is_comparing = False
+        self.tally[COPIES] += 1
 
     # --- producers and servers ---
 
@@ -290,6 +324,8 @@ class ServiceSoak:
             topic = rng.choice(TOPICS)
             connection = connections[name]
             [event_id] = self._outboxes[name].write(1, connection, topic=topic, key=f"{name}-{rng.randrange(20)}")
+            if self._with_copy and not name and not self._is_comparing:
+                products.write(connection, rng)
             self._finished.wait(_TRANSACTION_SECONDS)
             connection.execute("INSERT INTO journal VALUES (%s, %s, %s, %s)", (event_id, name, topic, time.time()))
             connection.commit()
@@ -313,5 +349,6 @@ class ServiceSoak:
 
     def _record(self, change, consumer=""):
         self.tally[change] += 1
+        self.changes += 1
         with self._log.open("a") as log:
             print(datetime.now().astimezone(), "CHANGE", change, consumer, file=log)

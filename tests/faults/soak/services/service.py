@@ -19,12 +19,12 @@ class Service:
         forbidden: The IDs of the events that it must not apply.
     """
 
-    def __init__(self, name, database, launch, *, start, order, sabotage, forbidden):
+    def __init__(self, name, database, launch, *, start, order, sabotage, with_copy, forbidden):
         self.name = name
         self.database = database
         self._launch = launch
         self._start = start
-        self._options = {"name": name, "start": start, "order": order, "sabotage": sabotage}
+        self._options = {"name": name, "start": start, "order": order, "sabotage": sabotage, "with_copy": with_copy}
         self._forbidden = forbidden
         self._owed_since = 0.0
         self._process = None

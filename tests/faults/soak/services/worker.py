@@ -16,6 +16,7 @@ from consumer.settings import ConsumerSettings
 from consumer.worker import Worker
 from consumer.worker.restores.checkpoints import Checkpointer
 from consumer.worker.start_times import StartTimes
+from tests.faults.soak import products
 
 #: No unique constraint, so duplicate effects appear as rows. Times are Unix seconds.
 TABLES = """
@@ -28,11 +29,13 @@ SABOTAGES = {
 }
 
 
-def main(name, topics, start, order, delay_seconds, sabotage):
+def main(name, topics, start, order, delay_seconds, sabotage, with_copy):
     logging.basicConfig(level=logging.INFO, format=f"%(asctime)s %(levelname)s {name}: %(message)s")
     if sabotage:
         SABOTAGES[sabotage].start()
-    consumer = Consumer(name, topics=topics, start=start)
+    consumer = Consumer(name, topics=[*topics, products.TOPIC] if with_copy else topics, start=start)
+    if with_copy:
+        consumer.keep_copy("public.prices", topic=products.TOPIC, type=products.TYPE)
 
     @consumer.on("credited", order=Order[order])
     def record_effect(event, session):

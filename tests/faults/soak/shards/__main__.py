@@ -31,7 +31,8 @@ def main() -> int:
         print(f"{number:12,} {name}")
     if args.record:
         size = {"minutes": round(args.seconds / 60, 1), "outboxes": len(LANES), "faults": soak.faults.total()}
-        record("soak-shards", size | {name: soak.facts[name] for name in ("events", ISOLATED)} | violations)
+        facts = {name: soak.facts[name] for name in ("events", ISOLATED)}
+        record("soak-shards", size | facts | violations | {"violations": sum(violations.values())})
     is_violated = any(violations.values())
     print("invariants VIOLATED" if is_violated else "every invariant holds")
     return int(is_violated)

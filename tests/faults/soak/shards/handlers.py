@@ -6,6 +6,7 @@ from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from consumer import Consumer, Envelope, Order, Retry
+from tests.faults.soak import products
 from tests.faults.soak.handlers import fail_randomly, service
 from tests.support.relay_harness import TOPIC
 
@@ -26,5 +27,6 @@ def record_effect(event: Envelope, session: Session) -> None:
 
 
 _retry = Retry(attempts=1000, first_seconds=0.2, longest_seconds=1)
-ledger = Consumer("ledger", topics=[TOPIC], retry=_retry, database=service and service.database)
+ledger = Consumer("ledger", topics=[TOPIC, products.TOPIC], retry=_retry, database=service and service.database)
 ledger.on("credited", order=Order.KEY)(service.handler(record_effect) if service else record_effect)
+ledger.keep_copy("public.prices", topic=products.TOPIC, type=products.TYPE)

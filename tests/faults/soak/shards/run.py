@@ -21,7 +21,7 @@ import redis
 
 from outbox.embedded import PostgresServer, redis_servers
 from outbox.postgres import schema as schemas
-from tests.faults.soak import hangs, logs
+from tests.faults.soak import hangs, logs, products
 from tests.faults.soak.network import Fault
 from tests.faults.soak.processes import Deployment, Process, stop
 from tests.faults.soak.run import ENVIRONMENT, FALSE_WARNINGS, MAX_RARE_FAULTS, FaultInjectionError
@@ -80,6 +80,7 @@ class ShardSoak:
             harness = RelayHarness(self._database.url, self._servers.url, client=ExitStack())
             self.ledger: psycopg.Connection[Any] = stack.enter_context(harness).db
             self.ledger.execute(TABLES)
+            self.ledger.execute(products.COPY)
             self._log = log or Path(stack.enter_context(tempfile.NamedTemporaryFile()).name)
             self._log.write_bytes(b"")
             start = partial(harness.start, log=self._log, **ENVIRONMENT)
@@ -141,6 +142,7 @@ class ShardSoak:
         """Return the number of violations of each invariant."""
         rows = self.ledger.execute("SELECT event_id::text, outbox, key, version FROM public.effects ORDER BY number")
         return count_violations(self._committed(), [Change(*row) for row in rows]) | {
+            products.WRONG_ROWS: self._wrong_rows(),
             STALLED: self.facts[STALLED],
             DEAD_LETTERS: self._number("SELECT count(*) FROM public.dead_letters"),
             OPEN_GAPS: self._open_gaps(),
@@ -272,6 +274,7 @@ class ShardSoak:
             eventually(lambda: not self._open_gaps(), _STALL_SECONDS, poll_seconds=0.2)
             # Republished entries could still be applied twice.
             eventually(self._is_drained, _STALL_SECONDS, ignoring=(redis.RedisError,), poll_seconds=0.2)
+            eventually(lambda: not self._wrong_rows(), _STALL_SECONDS, poll_seconds=0.5)
         self.facts["events"] = len(ids)
         for shard in self._shards:
             self.facts[f"events of outbox {shard.label}"] = len(shard.journal())
@@ -292,6 +295,11 @@ class ShardSoak:
         return self._number(
             "SELECT count(DISTINCT event_id) FROM public.effects WHERE event_id = ANY (%s::uuid[])", ids
         )
+
+    def _wrong_rows(self) -> int:
+        with ExitStack() as stack:
+            sources = [stack.enter_context(shard.connect()) for shard in self._shards]
+            return products.compare(self.ledger, *sources).total
 
     def _open_gaps(self) -> int:
         return self._number("SELECT count(*) FROM public.consumer_gaps WHERE state = 'pending'")

@@ -17,6 +17,7 @@ from outbox.embedded import PostgresServer
 from outbox.postgres import schema as schemas
 from outbox.transport import streams_of
 from outbox.transport.naming import Namespace
+from tests.faults.soak import products
 from tests.faults.soak.processes import Deployment, Process
 from tests.faults.soak.shards.verdict import Change
 from tests.support.proxy import Proxy, port_of, through
@@ -68,6 +69,7 @@ class Shard:
             schemas.upgrade(self._server.url, "outbox")
             with psycopg.connect(self._server.url) as connection:
                 connection.execute(_TABLES)
+                products.create_source(connection, prefix=self.label)
             self.proxy = stack.enter_context(Proxy(port_of(self._server.url)))
             self._stack = stack.pop_all()
         environment = {"DATABASE_URL": through(self.proxy, self._server.url), "OUTBOX_LANES": f"{TOPIC}={lanes}"}
@@ -88,9 +90,12 @@ class Shard:
         self.stop_producing()
         self._stack.close()
 
+    def connect(self) -> psycopg.Connection[Any]:
+        return psycopg.connect(self._server.url, autocommit=True)
+
     def journal(self) -> list[Change]:
         """Return the committed events, including those whose confirmation was lost."""
-        with psycopg.connect(self._server.url) as connection:
+        with self.connect() as connection:
             rows = connection.execute("SELECT event_id::text, key, version FROM public.journal")
             return [Change(event_id, self.name, key, version) for event_id, key, version in rows]
 
@@ -128,6 +133,7 @@ class Shard:
             record(connection, event)
             connection.execute("INSERT INTO public.journal VALUES (%s, %s, %s)", (event.id, key, version))
             ids.append(str(event.id))
+        products.write(connection, rng, prefix=self.label)
         if rng.random() < 0.1:
             connection.rollback()
         else:
