@@ -55,13 +55,13 @@ def describe_environment(bench: Bench) -> dict[str, Any]:
             **servers,
             "Python": platform.python_version(),
             **{library: importlib.metadata.version(library) for library in _LIBRARIES},
-            "commit": _commit(),
+            "commit": current_commit(),
         },
         "settings": {"PostgreSQL": POSTGRES_SETTINGS, "Valkey": VALKEY_SETTINGS},
     }
 
 
-def _commit() -> str:
+def current_commit() -> str:
     """Return the abbreviated commit of the checkout, followed by ``-dirty`` if tracked files have changed."""
     command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
     try:

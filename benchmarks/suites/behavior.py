@@ -31,6 +31,7 @@ from psycopg import sql
 
 from benchmarks.harness.deployment import SETTLE_SECONDS, Deployment, Outcome, wait_until
 from benchmarks.harness.environments import ROOT, Library, Unavailable
+from benchmarks.reporting.report import current_commit
 from benchmarks.suites.outboxes import DJANGO, FASTSTREAM, NODII, OMNI_BOX, OURS
 from benchmarks.workload.wallet import AMOUNT
 from outbox.embedded import PostgresServer, ValkeyServer
@@ -302,6 +303,8 @@ def main() -> int:
         if name in names:
             cells |= found[names.index(name)]
             libraries[name] = {"version": _version(name), "date": f"{date.today()}", "cells": cells}
+            if not LIBRARIES[name].packages:  # this project
+                libraries[name]["commit"] = current_commit()
         elif cells:
             libraries[name] = before[name]
     results = {
