@@ -55,13 +55,13 @@ def describe_environment(bench: Bench) -> dict[str, Any]:
             **servers,
             "Python": platform.python_version(),
             **{library: importlib.metadata.version(library) for library in _LIBRARIES},
-            "commit": current_commit(),
+            "commit": _commit(),
         },
         "settings": {"PostgreSQL": POSTGRES_SETTINGS, "Valkey": VALKEY_SETTINGS},
     }
 
 
-def current_commit() -> str:
+def _commit() -> str:
     """Return the abbreviated commit of the checkout, followed by ``-dirty`` if tracked files have changed."""
     command = ["git", "describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]
     try:

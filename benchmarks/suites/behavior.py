@@ -31,10 +31,10 @@ from psycopg import sql
 
 from benchmarks.harness.deployment import SETTLE_SECONDS, Deployment, Outcome, wait_until
 from benchmarks.harness.environments import ROOT, Library, Unavailable
-from benchmarks.reporting.report import current_commit
 from benchmarks.suites.outboxes import DJANGO, FASTSTREAM, NODII, OMNI_BOX, OURS
 from benchmarks.workload.wallet import AMOUNT
 from outbox.embedded import PostgresServer, ValkeyServer
+from tests.proof.evidence import COMMIT
 from tests.support.proxy import Proxy, port_of
 
 RESULTS = ROOT / "benchmarks/behavior.json"
@@ -304,7 +304,7 @@ def main() -> int:
             cells |= found[names.index(name)]
             libraries[name] = {"version": _version(name), "date": f"{date.today()}", "cells": cells}
             if not LIBRARIES[name].packages:  # this project
-                libraries[name]["commit"] = current_commit()
+                libraries[name]["commit"] = COMMIT
         elif cells:
             libraries[name] = before[name]
     results = {

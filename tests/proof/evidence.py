@@ -46,11 +46,11 @@ COMMIT = current_commit()
 
 
 def code_digest(*folders: str) -> str:
-    """Return a digest of the product's code and of `folders`. A proof resumes only progress with the same digest."""
+    """Return a digest of the source and of `folders`. A proof resumes only progress that has the same digest."""
     digest = hashlib.sha256()
-    for folder in ("outbox", "consumer", "migrations", *folders):
-        for path in sorted((ROOT / folder).rglob("*")):
-            if path.suffix in (".py", ".lua"):
+    for name in (*SOURCE, *folders):
+        for path in sorted([ROOT / name, *(ROOT / name).rglob("*")]):
+            if path.is_file() and "__pycache__" not in path.parts:
                 digest.update(path.read_bytes())
     return digest.hexdigest()[:12]
 

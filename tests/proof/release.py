@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -12,24 +13,25 @@ from tests.proof import matrix
 from tests.proof.evidence import changed_source, stored_results
 from tests.support.paths import ROOT
 
-#: The results that a release needs. Any other stored result is checked too.
-REQUIRED = (
-    "combinations",
-    "crash-points",
-    "endurance",
-    "endurance ARGS=--sabotage",
-    "fuzz",
-    "matrix",
-    "models",
-    "sabotage",
-    "sabotage ARGS='--by core'",
-    "soak",
-    "soak ARGS=--database",
-    "soak ARGS=--key-order",
-    "soak-jobs ARGS='--cluster --flush'",
-    "soak-services",
-    "soak-shards",
-)
+#: The results that a release needs, each with a figure and its minimum. Any other stored result is checked too.
+REQUIRED = {
+    "bench-failures": ("scenarios", 10),
+    "combinations": ("cases", 1),  # only the full cover is recorded, as with the crash points and the sabotages
+    "crash-points": ("scenarios", 1),
+    "endurance": ("minutes", 90),
+    "endurance ARGS=--sabotage": ("sabotages", 1),
+    "fuzz": ("inputs", 200_000),
+    "matrix": ("cells", len(matrix.cells())),
+    "models": ("restore steps", 500),
+    "sabotage": ("sabotages", 1),
+    "sabotage ARGS='--by core'": ("sabotages", 1),
+    "soak": ("faults", 50),
+    "soak ARGS=--database": ("faults", 50),
+    "soak ARGS=--key-order": ("faults", 40),
+    "soak-jobs ARGS='--cluster --flush'": ("kills", 100),
+    "soak-services": ("minutes", 1),
+    "soak-shards": ("minutes", 1),
+}
 #: Each result has at least one of these figures, which must be zero.
 VERDICTS = ("failures", "violations", "undetected", "figures that grew")
 
@@ -56,17 +58,26 @@ def _problem(name: str, result: Mapping[str, Any] | None, root: Path) -> str | N
     verdicts = {label: result[label] for label in VERDICTS if label in result}
     if not verdicts or any(verdicts.values()):
         return f"it has not passed: {verdicts}"
-    if name == "matrix" and result["cells"] < len(matrix.cells()):
-        return f"only {result['cells']} of {len(matrix.cells())} cells have run"
+    if name in REQUIRED:
+        label, minimum = REQUIRED[name]
+        if result[label] < minimum:
+            return f"its run was too short: {label} {result[label]}, of at least {minimum}"
     return None
 
 
+def _failure_behavior() -> dict[str, Any]:
+    """Return this library's column of the comparison as a result."""
+    column = json.loads((ROOT / "benchmarks/behavior.json").read_text())["libraries"]["outbox-consumer"]
+    cells = column["cells"].values()
+    return column | {"scenarios": len(cells), "failures": sum(not cell["good"] for cell in cells)}
+
+
 def main() -> int:
-    found = list(problems(stored_results()))
+    found = list(problems(stored_results() | {"bench-failures": _failure_behavior()}))
     for problem in found:
         print(problem)
     if found:
-        print("Commit the source, and run these proofs with --record.")
+        print("Commit the source, and run these again. All but bench-failures need --record.")
         return 1
     print("Every proof has passed on the current source.")
     return 0

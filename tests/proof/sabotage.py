@@ -157,8 +157,8 @@ def main() -> int:
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     given = parser.parse_args()
     chosen = given.by or proofs
-    if given.record and given.only and "core" in chosen:
-        parser.error("the core suite is recorded only with every sabotage: omit --only, or name other proofs with --by")
+    if given.record and (given.only or given.by not in (None, ["core"])):
+        parser.error("only a full run, or a full run with --by core, is recorded")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # runs cleanup, which stops the child processes
     wrong = _run_core(given) if "core" in chosen else 0
     if slow := [proof for proof in chosen if proof in SLOW_PROOFS]:

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from tests.proof import matrix, release
+from tests.proof import release
 from tests.proof.evidence import current_commit
 
 pytestmark = pytest.mark.long
@@ -26,8 +26,8 @@ def root(tmp_path):
 
 
 def passing_results(root):
-    result = {"commit": current_commit(root), "failures": 0, "cells": len(matrix.cells())}
-    return dict.fromkeys(release.REQUIRED, result)
+    result = {"commit": current_commit(root), "failures": 0}
+    return {name: result | {label: minimum} for name, (label, minimum) in release.REQUIRED.items()}
 
 
 def test_manual_may_change_after_the_proofs(root):
@@ -68,7 +68,7 @@ def test_results_of_uncommitted_source_are_refused_after_it_is_reverted(root):
         ("matrix", lambda result: result | {"cells": 1}),
         ("mutants", lambda result: result | {"commit": "00000000"}),
     ],
-    ids=["missing", "no commit", "no verdict", "failed", "incomplete", "optional"],
+    ids=["missing", "no commit", "no verdict", "failed", "short", "optional"],
 )
 def test_one_bad_result_is_named(root, name, change):
     results = passing_results(root)

@@ -110,6 +110,7 @@ def main(arguments: Sequence[str]) -> int:
     plan = list(slices(args, before["seed"]))
     if done:
         print(f"{len(done)} of {len(plan)} slices are already complete; delete {PROGRESS} to start over")
+    stopped = False
     for part in plan:
         if str(part) in done:
             continue
@@ -123,7 +124,9 @@ def main(arguments: Sequence[str]) -> int:
             break
     variant = ["--key-order"] * args.key_order + ["--database"] * args.database
     variant += [f"--writers {args.writers}"] * (args.writers != WRITERS)
-    code = summary(done, args.record, f"soak ARGS={shlex.quote(' '.join(variant))}" if variant else "soak")
+    is_complete = len(done) == len(plan) and not stopped
+    target = f"soak ARGS={shlex.quote(' '.join(variant))}" if variant else "soak"
+    code = summary(done, args.record and is_complete, target)
     if left := len(plan) - len(done):
         print(f"{left} of {len(plan)} slices remain; run the same command to resume")
         return 1

@@ -1,7 +1,7 @@
 """A kept copy in the soak test: its checks, resyncs, and schema changes of its source.
 
 The copy must follow every fault unaided. An operator acts only on a report of ``outbox status``, with the remedy that
-the manual gives, and every resync must count exactly the rows that the test expects.
+the manual gives. A resync of an intact or a damaged copy must count exactly the damaged rows.
 """
 
 from __future__ import annotations

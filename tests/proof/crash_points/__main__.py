@@ -138,12 +138,11 @@ class Run:
         print(f"{len(self._names)} scenarios, {singles:,} points, {pairs:,} pairs: {self._failures} failures; {took} s")
         if self._missed:
             print(f"{self._missed} points were not reached because the process finished first")
-        if not self._failures:
-            if not self._given.scenarios:
-                self._file.unlink(missing_ok=True)
-            if save:
-                figures = {"scenarios": len(self._names), "points": singles + pairs - self._missed, "failures": 0}
-                record("crash-points", figures)
+        if not self._failures and not self._given.scenarios:
+            self._file.unlink(missing_ok=True)
+        if save:
+            size = {"scenarios": len(self._names), "points": singles + pairs - self._missed}
+            record("crash-points", size | {"failures": self._failures})
         return int(self._failures > 0)
 
     def _try(self, description: str, selected: Sequence[Point]) -> None:

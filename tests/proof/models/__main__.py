@@ -68,6 +68,8 @@ def main() -> int:
                 if failure:
                     print(f"{name}: guarantee violated after {steps[name]} steps\n{failure}")
                     print(f"To reproduce: make models ARGS='--only {name} --steps 1 --seed {number}'", flush=True)
+                    if options.record:
+                        record("models", {f"{name} steps": steps[name], "violations": 1})
                     return 1
             number += 1
             summary = ", ".join(f"{name} {steps[name]}" for name in names)
