@@ -4,7 +4,7 @@ import json
 import signal
 
 from consumer.ledger.gaps import list_gaps
-from tests.faults.soak import processes
+from tests.faults.soak import processes, products
 from tests.faults.soak.services import verdict, worker
 from tests.support.waiting import eventually
 
@@ -53,6 +53,8 @@ class Service:
 
     def violations(self, journal):
         gaps = list_gaps(self.database.db, "public", self.name)
+        if self._start is None:  # its handler might also need events of the copy's topic, so their gap is a true report
+            gaps = [gap for gap in gaps if (gap.stream, gap.state) != (products.TOPIC, "skipped")]
         evidence = verdict.violations(
             journal, self.effects(), gaps, start=self._start, owed_since=self._owed_since, forbidden=self._forbidden
         )
