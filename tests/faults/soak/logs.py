@@ -19,6 +19,7 @@ JUSTIFIED = {
     # Its connection is closed, or the cluster is down.
     "(Redis|primaries) .*killed|lagging replica|replicas? takes? over": "deaf backfill_failed registration_failed",
     "Redis full|evictions": "stream_paused",
+    "Redis full": "description_failed",  # it refuses the write
     "delet|trims": "pending_deleted",
     # Redis loses data.
     "flush|delet|trims|evictions|wrong type|destroyed|Redis .*(killed|restored|loading|replaced)|replica|empty": (
