@@ -6,6 +6,7 @@ import datetime
 import io
 import json
 import os
+import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import dataclass
@@ -136,7 +137,9 @@ def show(texts: Sequence[str | None], number: int, parts: Sequence[bytes]) -> No
     )
     json.dumps([failure_record(letter), field_records(field_pairs(parts), payload=True)])
     lines = [failure_line(letter), *dead_letter_lines("readers", letter, parts, payload=True)]
-    assert all(map(str.isprintable, lines))
+    # A payload keeps unassigned and private characters, which may be newer emoji or icons, and its spaces and joiners.
+    characters = set("".join(lines)) - {"\u200c", "\u200d"}
+    assert not {unicodedata.category(character) for character in characters} & {"Cc", "Cf", "Cs", "Zl", "Zp"}
 
 
 def _must_be_storable(text: str) -> None:
