@@ -31,6 +31,7 @@ from tests.outbox.relay.groups import ManualGroup
 from tests.support.dashboard import client, log_in
 from tests.support.relay_harness import TOPIC, RelayHarness, drain
 from tests.support.teams import Team
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -338,7 +339,13 @@ def test_consuming_team_sees_the_loss_without_the_producers_database(
 def test_overview_shows_the_recovery(harness: RelayHarness) -> None:
     def overview() -> str:
         browser = client(harness.database_url, harness.redis_url, key_prefix=harness.prefix, sources=None)
-        return log_in(browser).get("/").text
+        log_in(browser)
+
+        def loaded_page() -> str | None:
+            page = browser.get("/").text
+            return None if "Data will be available" in page else page  # on a busy machine, its query can time out
+
+        return eventually(loaded_page)
 
     relay = harness.relay()
     publish(harness, relay, 2)
