@@ -296,7 +296,8 @@ def behavior() -> Iterator[str]:
             yield f"| {row} | " + " | ".join(f"{'✓' if cell['good'] else '✗'} {cell['text']}" for cell in cells) + " |"
     if passed_by_all:
         yield f"\nEvery library also passes these scenarios: {'; '.join(passed_by_all)}."
-    yield f"\nTested on {' and '.join(sorted({info['date'] for info in libraries.values()}))}."
+    dates = " and ".join(sorted({info["date"] for info in libraries.values()}))
+    yield f"\nTested on {dates}, with commit {libraries['outbox-consumer']['commit']} of this library."
 
 
 def evidence() -> Iterator[str]:
