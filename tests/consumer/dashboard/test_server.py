@@ -75,7 +75,7 @@ app = flask.Flask("slow")
 @app.get("/")
 def slow():
     signal.raise_signal(signal.SIGUSR1)
-    time.sleep(1.5)
+    time.sleep(1.5)  # outlasts the main thread's wait, after which it handles the signals
     print("finished", flush=True)
     return ""
 
@@ -102,3 +102,23 @@ def test_sigterm_in_a_finalizer_stops_the_server_after_its_running_request(datab
             assert process.stdout.read() == "finished\n"
         finally:
             process.kill()
+
+
+SERVER_FAILS = """
+from unittest import mock
+from consumer.dashboard import server
+from outbox.settings import DashboardSettings
+
+server.create_app = mock.Mock()
+with mock.patch("waitress.server.TcpWSGIServer.run", side_effect=OSError("select has failed")):
+    server.serve(DashboardSettings(dashboard_host="127.0.0.1", dashboard_port=0), "public")
+"""
+
+
+@pytest.mark.long
+def test_process_exits_if_its_server_fails(database_url, redis_url):
+    environment = os.environ | {"DATABASE_URL": database_url, "REDIS_URL": redis_url}
+    command = [sys.executable, "-c", SERVER_FAILS]
+    result = subprocess.run(command, cwd=ROOT, env=environment, text=True, capture_output=True, timeout=30)
+    assert result.returncode == 1
+    assert "select has failed" in result.stderr
