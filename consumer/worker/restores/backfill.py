@@ -35,6 +35,9 @@ _LOGGED_IDS = 20
 #: For the ledger rows of missing jobs. Short, because the worker fetches nothing meanwhile and a later poll retries.
 _LOCK_TIMEOUT_SECONDS = 0.25
 
+#: What became of the stream entries that a reply relies on. If they are lost, the request must be repeated.
+_EntryState = Literal["processed", "processing", "lost"]
+
 
 def mode_of(gap: Gap) -> Literal["publish", "list", "count"]:
     """Return the `BackfillRequest.mode` for a gap."""
@@ -80,16 +83,14 @@ class Backfiller:
         if mode == "count" and reply.honors_start and (reply.events or gap.through is None):
             self._ledger.gaps.reopen_skipped(connection, gap)
         elif mode == "count":
-            if gap.through is None and self._has_backlog(gap.stream, reply.through):
-                return False  # the estimate may include events that the group is about to process
-            self._store_count(connection, gap, reply)
-            if not reply.honors_start and self._start_time_of(gap.stream) is not None:
-                _log.warning(
-                    'the relay of stream %s does not support start="latest", so old events can arrive after a pause, '
-                    "a restore or a loss of Redis data. Upgrade that relay",
-                    gap.stream,
-                    extra={"action": "relay_outdated", "stream": gap.stream},
-                )
+            state = self._estimate_state(gap, reply)
+            if state == "processed":
+                self._store_count(connection, gap, reply)
+                self._warn_if_start_is_ignored(gap, reply)
+            elif state == "lost":
+                self._ledger.gaps.update(connection, gap, progress=False)
+            else:
+                return False
         elif mode == "list":
             self._compare(connection, gap, reply)
         else:
@@ -102,7 +103,7 @@ class Backfiller:
                 return False
         return True
 
-    def _page_state(self, gap: Gap, reply: BackfillReply) -> Literal["processed", "processing", "lost"]:
+    def _page_state(self, gap: Gap, reply: BackfillReply) -> _EntryState:
         if reply.marker is None:
             return "processed"
         name = self._consumer.name
@@ -116,13 +117,29 @@ class Backfiller:
         acked = next((group.acked or 0 for group in state.groups if group.name == name), 0)
         return "processed" if acked >= published.seq else "processing"
 
-    def _has_backlog(self, stream: str, through: int) -> bool:
-        """Return whether the group has unfinished entries that may belong to the batches up to `through`."""
-        return any(
-            (group.pending or group.undelivered) and (group.acked or 0) < through
-            for group in self._transport.inspect(stream).groups
-            if group.name == self._consumer.name
-        )
+    def _estimate_state(self, gap: Gap, reply: BackfillReply) -> _EntryState:
+        """A count without a known boundary is an estimate, which includes entries that the group has yet to process."""
+        if gap.through is not None or not reply.events:
+            return "processed"
+        state = self._transport.inspect(gap.stream)
+        published = Marker.parse(reply.marker or "")
+        if published and (state.marker is None or state.marker.seq < published.seq):
+            return "lost"
+        group = next((group for group in state.groups if group.name == self._consumer.name), None)
+        if group is None or state.missing:  # the worker recreates the group, and the relay replaces the entries
+            return "processing"
+        if (group.pending or group.undelivered) and (group.acked or 0) < reply.through:
+            return "processing"
+        return "processed"
+
+    def _warn_if_start_is_ignored(self, gap: Gap, reply: BackfillReply) -> None:
+        if not reply.honors_start and self._start_time_of(gap.stream) is not None:
+            _log.warning(
+                'the relay of stream %s does not support start="latest", so old events can arrive after a pause, '
+                "a restore or a loss of Redis data. Upgrade that relay",
+                gap.stream,
+                extra={"action": "relay_outdated", "stream": gap.stream},
+            )
 
     def _expected(self, reply: BackfillReply) -> list[uuid.UUID]:
         """Return the listed events that leave a ledger row."""

@@ -250,6 +250,7 @@ class BackfillRange:
             self.request.id,
             through=self.through,
             events=events,
+            marker=str(self._state.marker) if self._state.marker else None,
             listed=list(sample.items()),
             honors_start=self._honors_start,
         )

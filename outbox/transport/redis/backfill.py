@@ -63,7 +63,8 @@ class BackfillReply(msgspec.Struct, frozen=True):
         through: The last batch of the range.
         events: Events in the range, from the start of the page.
         done: The page is the last.
-        marker: The replay stream's marker after the page, or None if nothing was published.
+        marker: The replay stream's marker after the page, or None if nothing was published. For ``count``, it is the
+            marker of the stream itself, which earlier releases omit.
         listed: ID and type of the page's events for ``list``, or of a sample for ``count``.
         entries: The fields of some of the wanted events, at least one if any is listed.
         expired: Set if retention has deleted batches or events of the range. It is ``certain`` if the group has

@@ -242,6 +242,49 @@ def test_events_that_await_republication_are_not_reported_as_skipped(scene, capl
     assert "gap_skipped" not in actions(caplog)
 
 
+def delete_stream(scene):
+    scene.redis.delete(scene.outbox.key())
+
+
+def trim_stream(scene):
+    scene.redis.xtrim(scene.outbox.key(), maxlen=0, approximate=False)
+
+
+def destroy_group(scene):
+    scene.redis.xgroup_destroy(scene.outbox.key(), "ledger")
+
+
+@pytest.mark.parametrize("is_counted_first", [True, False])
+@pytest.mark.parametrize("lose", [delete_stream, trim_stream, destroy_group])
+def test_loss_of_counted_events_is_not_reported_as_skipped(scene, caplog, lose, is_counted_first):
+    first = Consumer("first", topics=[TOPIC])
+    first.ignore("credited")
+    workers = [scene.worker(scene.database(), first), scene.worker()]
+    for worker in workers:
+        worker.run_once()
+    requests = f"{scene.outbox.key()}:backfill"
+    request = scene.redis.hget(requests, "ledger")
+    scene.redis.hdel(requests, "ledger")  # the relay receives it only after the events
+    ids = scene.outbox.write(3)
+    acknowledged = "SELECT coalesce(max(acked), 0) FROM outbox_group WHERE name = 'first'"
+    run_until(scene, workers[:1], lambda: scene.outbox.one(acknowledged))
+
+    def count():
+        scene.redis.hset(requests, "ledger", request)
+        scene.relay._backfills._full_poll.trigger()
+        scene.relay._backfills.run_due()
+
+    if is_counted_first:
+        count()
+    lose(scene)
+    if not is_counted_first:
+        count()
+    for _ in range(3):  # before the relay has noticed the loss
+        workers[1].run_once()
+    run_until(scene, workers, lambda: scene.production.effects() == sorted(ids) and not gaps(scene))
+    assert "gap_skipped" not in actions(caplog)
+
+
 def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(scene):
     workers, _ = start_late(scene)
     dismiss(scene, "skipped")
