@@ -45,7 +45,10 @@ class Traffic:
             self._enqueue_unique: 4,
             send_to_nobody.enqueue: 0.5,
         }
-        while not stopped.wait(self._rng.expovariate(_PER_SECOND)):
+        # The schedule is absolute, so that neither the pauses nor the machine's load change the rate.
+        due_at = time.monotonic()
+        while not stopped.wait(max(0, due_at - time.monotonic())):
+            due_at += self._rng.expovariate(_PER_SECOND)
             [transaction] = self._rng.choices(list(weights), list(weights.values()))
             with self.pause, self._engine.begin() as connection:
                 transaction(connection)
