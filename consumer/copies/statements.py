@@ -15,7 +15,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import tuple_row
 
-from consumer.ledger.statements import ApplicationConnection, Connection
+from consumer.ledger.statements import ApplicationConnection, Connection, uncached
 
 #: See `Processor.transaction`.
 Transaction = Callable[[], AbstractContextManager[Connection]]
@@ -25,7 +25,8 @@ def query(connection: Connection | ApplicationConnection, statement: str) -> lis
     """Execute a statement without parameters, and return its rows."""
     if isinstance(connection, ApplicationConnection):
         return list(connection.execute(statement))
-    cursor = psycopg.Cursor(connection, row_factory=tuple_row).execute(statement, prepare=False)
+    with uncached(connection):
+        cursor = psycopg.Cursor(connection, row_factory=tuple_row).execute(statement)
     return cursor.fetchall() if cursor.description else []
 
 

@@ -22,6 +22,7 @@ import re
 import uuid
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Final
 
@@ -177,6 +178,17 @@ def execute(
     if isinstance(connection, ApplicationConnection):
         return connection.execute(query, parameters)  # type: ignore[no-any-return]  # iterated like a cursor
     return ReadCommittedCursor(connection, row_factory=tuple_row).execute(query, parameters, **options)
+
+
+@contextmanager
+def uncached(connection: psycopg.BaseConnection[Any]) -> Iterator[None]:
+    """Bypass psycopg's statement cache, which keeps the last 100 texts even if they ran with ``prepare=False``."""
+    threshold = connection.prepare_threshold
+    connection.prepare_threshold = None
+    try:
+        yield
+    finally:
+        connection.prepare_threshold = threshold
 
 
 @lru_cache(maxsize=1024)

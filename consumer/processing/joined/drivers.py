@@ -16,6 +16,7 @@ from psycopg import generators
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
+from consumer.ledger.statements import uncached
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.greenlets import TaskLock, in_greenlet
 from consumer.processing.joined.watches import AsyncpgWatch, Psycopg2Watch, Unwatched
@@ -162,7 +163,8 @@ class Psycopg(Driver):
         return pipeline.Pipeline(self.native)
 
     def query(self, text: str) -> list[Row]:
-        cursor = psycopg.Cursor(self.native, row_factory=tuple_row).execute(text, prepare=False)
+        with uncached(self.native):
+            cursor = psycopg.Cursor(self.native, row_factory=tuple_row).execute(text)
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _cancel(self) -> None:
@@ -184,7 +186,8 @@ class AsyncPsycopg(Driver):
         return sqlalchemy.util.await_only(self._query_uncached(text))
 
     async def _query_uncached(self, text: str) -> list[Row]:
-        cursor = await psycopg.AsyncCursor(self.native, row_factory=tuple_row).execute(text, prepare=False)
+        with uncached(self.native):
+            cursor = await psycopg.AsyncCursor(self.native, row_factory=tuple_row).execute(text)
         return await cursor.fetchall() if cursor.description else []
 
     async def _send(self, script: str) -> int:

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import gc
+import tracemalloc
 
 import flask
 import pytest
@@ -66,6 +68,23 @@ def check_life_cycle(services, consumer, **settings):
     services.store.execute("UPDATE prices SET cents = 9 WHERE id = 1; INSERT INTO prices VALUES (9)")
     assert services.resync(consumer) == Differences(extra=1, different=1)
     assert not services.differing()
+
+
+@pytest.mark.parametrize("driver", [None, "psycopg", "psycopg_async", "asyncpg"])
+def test_connection_does_not_retain_the_rows(services, engine_for, driver):
+    row_bytes = 200_000
+    services.create(rows=1, copy_shape=CHECKED)
+    services.start(copying(database=engine_for(driver, **ONE_CONNECTION)) if driver else copying())
+    tracemalloc.start()
+    try:
+        for letter in "abcdefghijklmnopqrst":
+            services.catalog.execute("UPDATE products SET name = repeat(%s, %s)", [letter, row_bytes])
+            services.until_equal()
+        gc.collect()
+        retained_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert retained_bytes < 10 * row_bytes
 
 
 def task_scoped(engine):
