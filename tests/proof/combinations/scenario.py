@@ -55,7 +55,8 @@ _JUSTIFIED = {
     "slow": {"handler_slow"},
     "hang": {"connection_dropped", "handler_slow", "renewal_suspended"},
     "kill": {"process_died", "process_ended", "reload_waits"},
-    "token": {"renewal_suspended"},
+    # The server refuses the old password just before the new one is issued, which can fail an attempt at the fill.
+    "token": {"renewal_suspended", "snapshot_failed", "resync_stalled"},
 }
 #: The stacks whose log handler has an engine of its own.
 _WITH_LOG_ENGINE = ("asyncpg", "own_sync", "own_async")
