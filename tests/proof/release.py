@@ -65,15 +65,15 @@ def _problem(name: str, result: Mapping[str, Any] | None, root: Path) -> str | N
     return None
 
 
-def _failure_behavior() -> dict[str, Any]:
+def failure_behavior(root: Path = ROOT) -> dict[str, Any]:
     """Return this library's column of the comparison as a result."""
-    column = json.loads((ROOT / "benchmarks/behavior.json").read_text())["libraries"]["outbox-consumer"]
+    column = json.loads((root / "benchmarks/behavior.json").read_text())["libraries"]["outbox-consumer"]
     cells = column["cells"].values()
     return column | {"scenarios": len(cells), "failures": sum(not cell["good"] for cell in cells)}
 
 
 def main() -> int:
-    found = list(problems(stored_results() | {"bench-failures": _failure_behavior()}))
+    found = list(problems(stored_results() | {"bench-failures": failure_behavior()}))
     for problem in found:
         print(problem)
     if found:

@@ -1,5 +1,6 @@
 """The release check, in a repository of its own."""
 
+import json
 import subprocess
 
 import pytest
@@ -75,3 +76,16 @@ def test_one_bad_result_is_named(root, name, change):
     results[name] = change(results["fuzz"])
     [problem] = release.problems(results, root)
     assert problem.startswith(f"make {name}: ")
+
+
+@pytest.mark.parametrize("is_good", [True, False])
+def test_each_scenario_of_the_comparison_must_end_well(root, is_good):
+    stored = json.loads((release.ROOT / "benchmarks/behavior.json").read_text())
+    column = stored["libraries"]["outbox-consumer"]
+    column["commit"] = current_commit(root)
+    next(iter(column["cells"].values()))["good"] = is_good
+    (root / "benchmarks").mkdir()
+    (root / "benchmarks/behavior.json").write_text(json.dumps(stored))
+    results = passing_results(root) | {"bench-failures": release.failure_behavior(root)}
+    expected = [] if is_good else ["make bench-failures: it has not passed: {'failures': 1}"]
+    assert list(release.problems(results, root)) == expected
