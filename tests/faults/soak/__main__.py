@@ -94,7 +94,7 @@ def options(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--database", action="store_true", help="use Consumer(database=…), on each driver in turn")
     parser.add_argument("--quota", type=int, default=QUOTA, help="producer transactions per fault; 0 for no limit")
     parser.add_argument("--writers", type=int, default=WRITERS, help="producers, each of up to 20 events per second")
-    parser.add_argument("--log", type=Path, help="file for relay and consumer logs")
+    parser.add_argument("--log", type=Path, help="file for relay and consumer logs; default: build/soak.log")
     parser.add_argument("--record", action="store_true", help="save the results in evidence.json")
     return parser.parse_args(arguments)
 
@@ -110,12 +110,13 @@ def main(arguments: Sequence[str]) -> int:
     plan = list(slices(args, before["seed"]))
     if done:
         print(f"{len(done)} of {len(plan)} slices are already complete; delete {PROGRESS} to start over")
+    log = args.log.resolve() if args.log else _empty_default_log()
     stopped = False
     for part in plan:
         if str(part) in done:
             continue
         print(f"\n{part}", flush=True)
-        found, stopped = run(part, args.log and args.log.resolve())
+        found, stopped = run(part, log)
         if found and not (stopped and len(plan) > 1):
             done[str(part)] = found
             PROGRESS.parent.mkdir(exist_ok=True)
@@ -134,7 +135,15 @@ def main(arguments: Sequence[str]) -> int:
     return code
 
 
-def run(part: Slice, log: Path | None) -> tuple[dict[str, Any] | None, bool]:
+def _empty_default_log() -> Path:
+    """A seed does not repeat the timing of a failure, so its log may be the only evidence."""
+    log = ROOT / "build/soak.log"
+    log.parent.mkdir(exist_ok=True)
+    log.write_text("")
+    return log
+
+
+def run(part: Slice, log: Path) -> tuple[dict[str, Any] | None, bool]:
     """Return the slice's result (None if aborted) and whether it was interrupted."""
     violations, began, stopped = "", time.monotonic(), False
     with (KeyOrderSoak if part.key_order else Soak)(

@@ -18,8 +18,7 @@ JUSTIFIED = {
     "Redis (frozen|deaf)": "deaf backfill_failed registration_failed",  # a Redis command times out
     # Its connection is closed, or the cluster is down.
     "(Redis|primaries) .*killed|lagging replica|replicas? takes? over": "deaf backfill_failed registration_failed",
-    "Redis full|evictions": "stream_paused",
-    "Redis full": "description_failed",  # it refuses the write
+    "Redis full|evictions": "stream_paused description_failed",  # it refuses the write
     "delet|trims": "pending_deleted",
     # Redis loses data.
     "flush|delet|trims|evictions|wrong type|destroyed|Redis .*(killed|restored|loading|replaced)|replica|empty": (
