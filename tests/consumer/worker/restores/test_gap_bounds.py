@@ -222,14 +222,8 @@ def test_oversized_batch_label_does_not_stop_acknowledgements(scene):
 
 
 def test_events_that_await_republication_are_not_reported_as_skipped(scene, caplog):
-    first = Consumer("first", topics=[TOPIC])
-    first.ignore("credited")
-    workers = [scene.worker(scene.database(), first), scene.worker()]
-    for worker in workers:
-        worker.run_once()
-    ids = scene.outbox.write(3)
-    acknowledged = "SELECT coalesce(max(acked), 0) FROM outbox_group WHERE name = 'first'"
-    run_until(scene, workers[:1], lambda: scene.outbox.one(acknowledged))
+    workers = start_together(scene)
+    ids = finish_in_first(scene, workers[0])
     flush_redis(scene)
 
     def is_counted():  # the relay replies before it has noticed the loss
@@ -254,35 +248,85 @@ def destroy_group(scene):
     scene.redis.xgroup_destroy(scene.outbox.key(), "ledger")
 
 
-@pytest.mark.parametrize("is_counted_first", [True, False])
-@pytest.mark.parametrize("lose", [delete_stream, trim_stream, destroy_group])
-def test_loss_of_counted_events_is_not_reported_as_skipped(scene, caplog, lose, is_counted_first):
+def withhold_request(scene, consumer):
+    """Take a consumer's request from Redis, and return a function that makes the relay answer it."""
+    requests = f"{scene.outbox.key()}:backfill"
+    request = scene.redis.hget(requests, consumer)
+    scene.redis.hdel(requests, consumer)
+
+    def answer():
+        scene.redis.hset(requests, consumer, request)
+        scene.relay._backfills._full_poll.trigger()
+        scene.relay._backfills.run_due()
+
+    return answer
+
+
+def start_together(scene):
+    """Start the consumers "first" and "ledger" before their stream exists."""
     first = Consumer("first", topics=[TOPIC])
     first.ignore("credited")
     workers = [scene.worker(scene.database(), first), scene.worker()]
     for worker in workers:
         worker.run_once()
-    requests = f"{scene.outbox.key()}:backfill"
-    request = scene.redis.hget(requests, "ledger")
-    scene.redis.hdel(requests, "ledger")  # the relay receives it only after the events
+    return workers
+
+
+def finish_in_first(scene, worker):
+    """Write events, and run until the outbox knows that the consumer "first" has finished them."""
     ids = scene.outbox.write(3)
-    acknowledged = "SELECT coalesce(max(acked), 0) FROM outbox_group WHERE name = 'first'"
-    run_until(scene, workers[:1], lambda: scene.outbox.one(acknowledged))
+    drain(scene.relay)
+    finished = "SELECT count(*) FROM outbox_group WHERE name = 'first' AND acked = (SELECT max(seq) FROM outbox_batch)"
+    run_until(scene, [worker], lambda: scene.outbox.one(finished))
+    return ids
 
-    def count():
-        scene.redis.hset(requests, "ledger", request)
-        scene.relay._backfills._full_poll.trigger()
-        scene.relay._backfills.run_due()
 
+def check_nothing_is_skipped(scene, workers, ids, caplog):
+    for _ in range(3):  # before the relay has noticed the loss
+        workers[1].run_once()
+    run_until(scene, workers, lambda: scene.production.effects() == sorted(ids) and not gaps(scene))
+    assert "gap_skipped" not in actions(caplog)
+
+
+@pytest.mark.parametrize("is_counted_first", [True, False])
+@pytest.mark.parametrize("lose", [delete_stream, trim_stream, destroy_group])
+def test_loss_of_counted_events_is_not_reported_as_skipped(scene, caplog, lose, is_counted_first):
+    workers = start_together(scene)
+    count = withhold_request(scene, "ledger")
+    ids = finish_in_first(scene, workers[0])
     if is_counted_first:
         count()
     lose(scene)
     if not is_counted_first:
         count()
-    for _ in range(3):  # before the relay has noticed the loss
-        workers[1].run_once()
-    run_until(scene, workers, lambda: scene.production.effects() == sorted(ids) and not gaps(scene))
-    assert "gap_skipped" not in actions(caplog)
+    check_nothing_is_skipped(scene, workers, ids, caplog)
+
+
+def test_loss_of_counted_events_in_a_failover_is_not_reported_as_skipped(scene, caplog):
+    workers = start_together(scene)
+    count = withhold_request(scene, "ledger")
+    ids = finish_in_first(scene, workers[0])
+    replica = {key: scene.redis.dump(key) for key in (scene.outbox.key(), f"{scene.outbox.key()}:relay")}
+    ids += finish_in_first(scene, workers[0])
+    count()
+    for key, value in replica.items():
+        scene.redis.restore(key, 0, value, replace=True)
+    check_nothing_is_skipped(scene, workers, ids, caplog)
+
+
+def test_skipped_events_are_reported_after_a_loss_has_outdated_their_count(scene):
+    first = Consumer("first", topics=[TOPIC])
+    first.ignore("credited")
+    workers = [scene.worker(scene.database(), first)]
+    finish_in_first(scene, workers[0])
+    flush_redis(scene)  # without a marker, the next consumer gets only an estimate
+    workers.append(scene.worker())
+    workers[1].run_once()
+    count = withhold_request(scene, "ledger")
+    finish_in_first(scene, workers[0])
+    count()
+    delete_stream(scene)
+    run_until(scene, workers, lambda: any(gap.state == "skipped" and gap.events for gap in gaps(scene)))
 
 
 def test_consumer_that_starts_after_a_flush_does_not_bring_skipped_events_back(scene):
