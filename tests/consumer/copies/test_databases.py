@@ -6,6 +6,7 @@ import gc
 import tracemalloc
 
 import flask
+import psycopg
 import pytest
 import sqlalchemy
 from flask_sqlalchemy import SQLAlchemy
@@ -15,6 +16,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 
 from consumer import Retry
 from consumer.background import BackgroundServices
+from consumer.copies.statements import query
 from outbox import Event, record
 from outbox.migrate import migrate
 from outbox.settings import RelaySettings
@@ -85,6 +87,15 @@ def test_connection_does_not_retain_the_rows(services, engine_for, driver):
     finally:
         tracemalloc.stop()
     assert retained_bytes < 10 * row_bytes
+
+
+def test_connection_retains_its_prepare_threshold(services):
+    with psycopg.connect(services.store.url, prepare_threshold=7) as connection:
+        assert query(connection, "SELECT 1") == [(1,)]
+        assert connection.prepare_threshold == 7
+        with pytest.raises(psycopg.errors.DivisionByZero):
+            query(connection, "SELECT 1 / 0")
+        assert connection.prepare_threshold == 7
 
 
 def task_scoped(engine):
