@@ -109,7 +109,9 @@ def by_soak(name: str) -> str:
             running.run(10, max_pause_seconds=3)
         except AssertionError as error:
             assert not any(deployment.unexpected_exits for deployment in running.deployments), "a process exited"
-            return str(error) if re.search(sabotage.violation, str(error)) else ""
+            if re.search(sabotage.violation, str(error)):
+                return str(error)
+            print(f"{name}: the soak test failed without the expected violation: {error}", flush=True)
     return ""
 
 
