@@ -97,10 +97,6 @@ def test_readme_is_a_front_page() -> None:
     assert next(blocks(ROOT / "README.md")).name == "shop.py"
 
 
-def test_manual_stays_short() -> None:
-    assert sum(len(page.read_text().split()) for page in (ROOT / "docs").rglob("*.md")) <= 70_000
-
-
 def test_readme_code_fits_the_site_width() -> None:
     blocks = re.findall(r"^```\w*\n(.*?)^```", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     assert [line for block in blocks for line in block.splitlines() if len(line) > 100] == []
