@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, get_args
@@ -213,7 +213,7 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
     Attributes:
         id, topic, type, key, version, time, source, headers: As recorded. `time` falls back to the timestamp in a
             UUIDv7 ID.
-        data: The payload bytes, as recorded.
+        data: The payload bytes, as recorded. The repr omits them, because the payload's class may hide fields.
         content_type: Media type of `data`.
         payload: The decoded JSON value, or bytes for other media types. Integers are exact. Converted to the type in
             the handler's annotation, if any.
@@ -238,6 +238,16 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
     run_at: datetime | None = None
     outbox: str | None = None
     attempt: int = 1
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
+        return f"{type(self).__name__}({fields})"
+
+    def __rich_repr__(self) -> Iterator[tuple[str, Any]]:  # type: ignore[override]  # Rich accepts any iterable
+        """Yield the fields to show. Pretty-printers call this instead of `repr`, and the inherited one has `data`."""
+        for name in self.__struct_fields__:
+            if name != "data":
+                yield name, getattr(self, name)
 
     def derived_id(self, name: str) -> uuid.UUID:
         """Return a deterministic ID for a follow-up event: the UUIDv5 (RFC 9562, section 5.5) of `id` and `name`.

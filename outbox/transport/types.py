@@ -131,7 +131,7 @@ class Delivery:
 
     stream: str
     receipt: str
-    fields: Mapping[bytes, bytes]
+    fields: Mapping[bytes, bytes] = field(repr=False)  # the payload's class may hide some of its fields
     count: int = 1
     precedes_start: bool = field(default=False, init=False, repr=False, compare=False)
     is_screened: bool = field(default=False, init=False, repr=False, compare=False)
@@ -184,7 +184,7 @@ class Settled:
     """
 
     status: str
-    result: bytes | None = None
+    result: bytes | None = field(default=None, repr=False)
     error: str | None = None
     attempts: int = 1
 
@@ -216,9 +216,9 @@ class JobState:
     count: int
     by: str | None
     deadline: datetime | None
-    result: bytes | None
+    result: bytes | None = field(repr=False)
     error: str | None
-    fields: Mapping[bytes, bytes]
+    fields: Mapping[bytes, bytes] = field(repr=False)
     outbox: str | None = None
     attempts: int | None = None
 

@@ -117,7 +117,7 @@ class Trace:
     now: datetime
     schema: str
     event: OutboxRow | None = None
-    payload: bytes | None = None
+    payload: bytes | None = field(default=None, repr=False)
     searched: bool = True
     kept_since: datetime | None = None
     sealed: bool = False
