@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Job, check_queue
+from outbox.envelope.events import mark_recorded
 from outbox.errors import InvalidEvent
 from outbox.settings import check_prefix, redis_address
 from outbox.transport import JobState, ListTransport, Router
@@ -41,6 +42,7 @@ def enqueue(redis: str | ListTransport | Router, *jobs: Job, prefix: str = "") -
             raise InvalidEvent(
                 "payload", f"has {len(job.data)} bytes, more than the limit of {DEFAULT_MAX_PAYLOAD_BYTES}"
             )
+        mark_recorded(job)
     with _lists(redis, prefix) as lists:
         return lists.enqueue(jobs)
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
+from outbox.envelope.events import mark_recorded
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
 from outbox.loggers import Logger
@@ -149,6 +150,8 @@ class Writer:
         self._validate(events)
         if not events:
             return []
+        for event in events:
+            mark_recorded(event)
         trace_headers = otel.current_headers()
         return [_row(event, trace_headers) for event in events]
 

@@ -80,10 +80,17 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class JobResult:
-    """A job's return value as JSON, or a note on why it is not stored."""
+    """What remains of a handler's return value.
 
-    json: bytes | None = None
+    Attributes:
+        json: A job's return value.
+        note: The reason why that is not stored.
+        unrecorded: The type of an event or job that the handler returned instead of recording it.
+    """
+
+    json: bytes | None = field(default=None, repr=False)
     note: str | None = None
+    unrecorded: str | None = None
 
 
 NO_RESULT: Final = JobResult()

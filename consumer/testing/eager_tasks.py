@@ -20,7 +20,9 @@ from sqlalchemy.util import await_only
 
 from consumer.handlers import enqueueing, tasks
 from consumer.handlers.enqueueing import running_loop
+from consumer.processing.calls.wrapper import unrecorded_type
 from consumer.processing.django_support import requests as django_requests
+from consumer.processing.failures.advice import unrecorded_advice
 from consumer.testing.driver_calls import DriverCalls
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job
@@ -208,7 +210,8 @@ class _Commits:
 def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if not inspect.iscoroutinefunction(task.handler):
         with _own_session(database):
-            task.handler(task.arguments.typed(envelope(job)))
+            returned = task.handler(task.arguments.typed(envelope(job)))
+        _warn_if_unrecorded(job, returned)
     elif running_loop():  # the caller blocks its own loop
         with ThreadPoolExecutor(1) as thread:
             thread.submit(copy_context().run, _call, task, job, database).result()
@@ -219,9 +222,15 @@ def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
 
 async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if inspect.iscoroutinefunction(task.handler):
-        await task.handler(task.arguments.typed(envelope(job)))
+        returned = await task.handler(task.arguments.typed(envelope(job)))
+        _warn_if_unrecorded(job, returned)
     else:  # as in a worker, no event loop runs in its thread
         await asyncio.to_thread(_call, task, job, database)
+
+
+def _warn_if_unrecorded(job: Job, returned: object) -> None:
+    if event_type := unrecorded_type(returned):
+        warnings.warn(unrecorded_advice(job.type, event_type), RuntimeWarning, stacklevel=1)
 
 
 @contextmanager

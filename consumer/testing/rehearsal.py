@@ -85,7 +85,8 @@ class Rehearsal:
     ) -> Result:
         """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
-        As in production, the consumer receives only those of its own topics or queues.
+        As in production, the consumer receives only those of its own topics or queues. A handler that returns an
+        event instead of recording it causes a `RuntimeWarning`.
 
         Args:
             times: Deliveries per event.
@@ -109,6 +110,7 @@ class Rehearsal:
             print(f"consumer.testing: delivery order uses seed={result.seed}")  # pytest shows it on failure
             left = self._shuffled(left, rng)
         self._reporter.result, self._transactions.committed_events = result, result.recorded
+        self._reporter.warnings = set()
         with LifespanUser(self._consumer):
             self._run_waiting(self._ledger.retries.wake_types(self._consumer), tried := Counter[int]())
             while left:
@@ -120,6 +122,8 @@ class Rehearsal:
             assert wait.event is not None
             is_postponed = wait.error_class == POSTPONED
             result.waiting.append(Unfinished(wait.event, "postponed" if is_postponed else wait.reason, wait.error))
+        for message in sorted(self._reporter.warnings):
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
         if strict:
             raise_failures(result)
         return result

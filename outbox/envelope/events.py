@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, get_args
@@ -55,8 +55,14 @@ if TYPE_CHECKING:
         def __set__(self, instance: object, value: str | int | uuid.UUID | None) -> None: ...
 
 
+class _Recordable:
+    """Gives an event a slot that is not a field, so that comparisons, copies and pickles ignore it."""
+
+    __slots__ = ("_is_recorded",)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(_Recordable):
     """A fact that a producer records in its business transaction.
 
     Args:
@@ -134,6 +140,16 @@ class Event:
     def all_headers(self) -> Mapping[str, str]:
         """The headers as they are recorded."""
         return self.headers
+
+
+def mark_recorded(event: Event) -> None:
+    """Note that the application has recorded or enqueued this object, whether or not that commits."""
+    object.__setattr__(event, "_is_recorded", True)
+
+
+def is_recorded(event: Event) -> bool:
+    """Return whether `mark_recorded` was called with this object."""
+    return hasattr(event, "_is_recorded")
 
 
 def _checked_bytes(payload: bytes | bytearray | memoryview, content_type: str | None) -> bytes:
@@ -243,11 +259,9 @@ class Envelope(msgspec.Struct, Generic[P_co], frozen=True):
         fields = ", ".join(f"{name}={value!r}" for name, value in self.__rich_repr__())
         return f"{type(self).__name__}({fields})"
 
-    def __rich_repr__(self) -> Iterator[tuple[str, Any]]:  # type: ignore[override]  # Rich accepts any iterable
-        """Yield the fields to show. Pretty-printers call this instead of `repr`, and the inherited one has `data`."""
-        for name in self.__struct_fields__:
-            if name != "data":
-                yield name, getattr(self, name)
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        """Return the fields to show. Pretty-printers call this instead of `repr`, and the inherited one has `data`."""
+        return [(name, getattr(self, name)) for name in self.__struct_fields__ if name != "data"]
 
     def derived_id(self, name: str) -> uuid.UUID:
         """Return a deterministic ID for a follow-up event: the UUIDv5 (RFC 9562, section 5.5) of `id` and `name`.

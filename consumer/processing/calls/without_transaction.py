@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from consumer.handlers import Execute, Registered
 from consumer.processing.aio.calls import AsyncCall
-from consumer.processing.calls.wrapper import Contained, Wrapped, encode_result, own_context, refuse_unexecuted
+from consumer.processing.calls.wrapper import Contained, Wrapped, own_context, refuse_unexecuted, result_of
 from consumer.processing.containment import timeouts
 from consumer.processing.django_support import requests as django_requests
 from consumer.processing.outcomes import NO_RESULT, JobResult
@@ -68,4 +68,4 @@ def _result(result: object) -> JobResult:
     if isinstance(result, Execute):
         raise HandlerMisuse("the handler returned an Execute but has no transaction: declare it as (job, session)")
     refuse_unexecuted(result)
-    return encode_result(result)
+    return result_of(result, is_job=True)

@@ -7,7 +7,7 @@ import inspect
 import os
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import FrozenInstanceError, is_dataclass
+from dataclasses import FrozenInstanceError, is_dataclass, replace
 from typing import Any
 
 import sqlalchemy
@@ -19,8 +19,9 @@ from consumer.handlers.table import Wrapper
 from consumer.processing.aio.calls import copy_decimal_context
 from consumer.processing.django_support import requests as django_requests
 from consumer.processing.failures.errors import brief
-from consumer.processing.outcomes import JobResult
-from outbox.envelope import encode_json
+from consumer.processing.outcomes import NO_RESULT, JobResult
+from outbox.envelope import Event, encode_json
+from outbox.envelope.events import is_recorded
 from outbox.errors import HandlerMisuse, SettingsError
 
 _MAX_RESULT_BYTES = 64 << 10
@@ -94,7 +95,26 @@ def thread_context(parent: contextvars.Context) -> contextvars.Context:
     return context
 
 
-def encode_result(result: object) -> JobResult:
+def result_of(returned: object, *, is_job: bool) -> JobResult:
+    """Convert a handler's return value. Only that of a job is stored."""
+    if returned is None:
+        return NO_RESULT
+    result = _encode_result(returned) if is_job else NO_RESULT
+    if event_type := unrecorded_type(returned):
+        return replace(result, unrecorded=event_type)
+    return result
+
+
+def unrecorded_type(returned: object) -> str | None:
+    """Return the type of the first returned event that nothing has recorded. Service functions often do both."""
+    values = returned if isinstance(returned, (list, tuple)) else [returned]
+    for value in values:
+        if issubclass(type(value), Event) and not is_recorded(value):  # `isinstance` would evaluate a lazy object
+            return value.type
+    return None
+
+
+def _encode_result(result: object) -> JobResult:
     """Encode a job's result. A result that cannot be stored does not fail the job, whose work is done."""
     try:
         encoded = encode_json(result, "result")

@@ -1,4 +1,4 @@
-"""Suggest the fix for other libraries' errors that indicate a missing integration step."""
+"""Suggest the fix for a returned event, and for other libraries' errors that indicate a missing integration step."""
 
 from __future__ import annotations
 
@@ -21,6 +21,14 @@ _BY_MESSAGE: Final = {
     "attached to a different loop": _OTHER_LOOP,
     "Working outside of application context": _NO_APP_CONTEXT,
 }
+
+
+def unrecorded_advice(handled: str, returned: str) -> str:
+    """Return the warning for a handler that returned an event or job instead of recording it."""
+    return (
+        f"the handler of {handled} returned the event or job {returned}, which was discarded: a return value is not "
+        "published. Call outbox.record(session, event) in the handler"
+    )
 
 
 def advice_for(error: BaseException) -> str | None:

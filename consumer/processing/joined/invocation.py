@@ -19,10 +19,10 @@ from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
     call_each,
-    encode_result,
     execute,
     own_context,
     refuse_unexecuted,
+    result_of,
 )
 from consumer.processing.containment import timeouts
 from consumer.processing.failures import errors
@@ -31,7 +31,7 @@ from consumer.processing.joined.database import Database, current_scope
 from consumer.processing.joined.greenlets import outside_loop
 from consumer.processing.joined.leftovers import Attempt, current_attempt
 from consumer.processing.joined.loan import Hook, Loan, current_loan, is_separate
-from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.outcomes import JobResult
 from outbox.envelope import Envelope
 from outbox.errors import HandlerMisuse, Reject
 
@@ -85,7 +85,7 @@ class JoinedInvocation:
             raise self.loan.failure
         if driver.is_closed:
             raise psycopg.OperationalError("the connection was lost and the handler caught the error; let it propagate")
-        return encode_result(result) if is_job and result is not None else NO_RESULT
+        return result_of(result, is_job=is_job)
 
     def close(self, *, committed: bool | None) -> list[Exception]:
         """Run the hooks of the commit or the rollback, and return their errors. A commit in doubt runs neither."""

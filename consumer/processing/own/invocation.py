@@ -20,15 +20,15 @@ from consumer.processing.calls.wrapper import (
     Contained,
     Wrapped,
     call_each,
-    encode_result,
     execute,
     own_context,
     refuse_unexecuted,
+    result_of,
 )
 from consumer.processing.containment import timeouts
 from consumer.processing.django_support.atomic import OuterBlocks, is_atomic_wrapped
 from consumer.processing.django_support.thread import serve_async_orm
-from consumer.processing.outcomes import NO_RESULT, JobResult
+from consumer.processing.outcomes import JobResult
 from consumer.processing.own import sessions
 from consumer.processing.own.django_orm import Aliases, DjangoScope
 from consumer.processing.own.flask_sessions import refuse_lost_work
@@ -197,7 +197,7 @@ class OwnInvocation:
             sessions.before_commit(session)
         else:
             self._prepare_commit()
-        return encode_result(result) if is_job and result is not None else NO_RESULT
+        return result_of(result, is_job=is_job)
 
     def _prepare_commit(self) -> None:
         if self._session:
