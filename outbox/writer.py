@@ -26,6 +26,7 @@ from outbox.postgres import drivers
 from outbox.postgres.discarded import warn_if_discarded
 from outbox.postgres.drivers import connection_of, interceptors
 from outbox.postgres.schema import MissingTablesTranslator
+from outbox.postgres.split_sessions import warn_if_split
 from outbox.settings import check_schema
 from outbox.telemetry import tracing as otel
 from outbox.test_runners.running_test import running_test
@@ -77,17 +78,18 @@ class Writer:
                 the transaction must be rolled back.
         """
         rows = self._rows(events)
-        orm_session = None
-        begins_transaction = False
-        if drivers.is_session(session):
-            orm_session = drivers.unscoped(session)
-            begins_transaction = not orm_session.in_transaction()
+        is_session = drivers.is_session(session)
+        is_sqlalchemy = is_session or drivers.is_sqlalchemy_connection(session)
+        owner = drivers.unscoped(session)
+        begins_transaction = is_sqlalchemy and not owner.in_transaction()
         connection = connection_of(session, "record", autocommit=self._accepts_autocommit)
         if not rows:
             return
-        if orm_session is not None:
-            drivers.flush(orm_session)
-            warn_if_discarded(orm_session, connection, events[0].type, despite_other_writes=begins_transaction)
+        if is_session:
+            drivers.flush(owner)
+            warn_if_split(owner, connection, events[0].type)
+        if is_sqlalchemy:
+            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=begins_transaction)
         self._store(session, connection, events, rows)
 
     def _store(self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[InsertRow]) -> None:

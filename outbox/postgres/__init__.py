@@ -5,7 +5,8 @@
 - `isolation`: The isolation level of the library's own statements.
 - `poolers`: Detection of connection poolers.
 - `drivers`: Access to the caller's transaction.
-- `discarded`: The warning about events that a closed Session discards.
+- `discarded`: The warning about events that a closed Session or Connection discards.
+- `split_sessions`: The warning about an event in another database than its Session's writes.
 - `schema`: The migration runner and revision checks.
 - `restores`: Waiting while a dump is restored over the tables.
 - `caller_migration`: Migrations inside the caller's transaction.

@@ -1,7 +1,7 @@
-"""Warn when closing a Session discards events that nobody decided to discard.
+"""Warn when closing a SQLAlchemy Session or Connection discards events that nobody decided to discard.
 
 The usual cause is a call after the commit, which begins a transaction that is never committed. SQLAlchemy has no event
-before ``close()``, so that method of the one Session is wrapped. Only a close that discards events asks the server.
+before ``close()``, so that method of the one object is wrapped. Only a close that discards events asks the server.
 In a handler, the server's locks are those of the whole event, so the handler's view of the connection decides instead.
 """
 
@@ -12,11 +12,13 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from outbox.errors import NoTransaction
 from outbox.loggers import Logger
+from outbox.postgres.drivers import refuse_autocommit
 
 if TYPE_CHECKING:
     import psycopg
-    from sqlalchemy import Connection
+    from sqlalchemy import Connection, RootTransaction
     from sqlalchemy.orm import Session
 
 _log = Logger("outbox.writer")
@@ -38,26 +40,30 @@ def transaction_status(connection: psycopg.Connection[Any], transaction_id: str)
     return str(status)
 
 
-def warn_if_discarded(session: Session, connection: Connection, type: str, *, despite_other_writes: bool) -> None:
-    """Note an event in the Session's transaction.
+def warn_if_discarded(
+    owner: Session | Connection, connection: Connection, type: str, *, despite_other_writes: bool
+) -> None:
+    """Note an event in the transaction of `connection`.
 
     Args:
+        owner: The object that the application closes: the connection itself, or its Session.
         despite_other_writes: Otherwise, a transaction that has other writes counts as abandoned on purpose.
     """
-    close = vars(session).setdefault("close", _Close(session))
+    close = vars(owner).setdefault("close", _Close(owner))
     if not isinstance(close, _Close):  # other code has wrapped it
         return
+    transaction = connection.get_transaction() or connection.begin()  # as the INSERT would
     if note_event := getattr(connection.connection, "note_event", None):  # a handler's view
         note_event(despite_other_writes=despite_other_writes)
-    if despite_other_writes or close.connection() is not connection:
-        close.connection = weakref.ref(connection)
+    if despite_other_writes or close.transaction() is not transaction:
+        close.transaction = weakref.ref(transaction)
         close.type = type
         close.despite_other_writes = despite_other_writes
 
 
 def log_discarded(type: str) -> None:
     _log.warning(
-        "the job or event %s was discarded, because its Session was closed without a commit; "
+        "the job or event %s was discarded, because its Session or Connection was closed without a commit; "
         "enqueue or record it before the commit",
         type,
         extra={"action": "job_not_committed"},
@@ -68,32 +74,39 @@ class _Close:
     """Replaces ``close()``. Its references are weak, because a cycle would keep a connection out of the pool.
 
     Attributes:
-        connection: That of the last transaction with events. A commit or rollback closes it.
+        transaction: The last one with events.
     """
 
-    connection: Any = staticmethod(lambda: None)
+    transaction: Any = staticmethod(lambda: None)
     type = ""
     despite_other_writes = False
 
-    def __init__(self, session: Session) -> None:
-        self._session = weakref.ref(session)
+    def __init__(self, owner: Session | Connection) -> None:
+        self._owner = weakref.ref(owner)
 
     def __call__(self) -> None:
-        session: Any = self._session()
+        owner: Any = self._owner()
         try:
             with suppress(Exception):  # the transaction has failed, in any driver
-                self._check(session, self.connection())
+                self._check(owner, self.transaction())
         finally:
-            if session is not None:
-                type(session).close(session)
+            if owner is not None:
+                type(owner).close(owner)
 
-    def _check(self, session: Session, connection: Connection | None) -> None:
-        if connection is None or connection.closed or connection.invalidated or connection.dialect.name != "postgresql":
+    def _check(self, owner: Session | Connection, transaction: RootTransaction | None) -> None:
+        if transaction is None or not transaction.is_active:
             return
-        if connection is session.bind:  # its transaction outlives the Session
+        connection = transaction.connection
+        if connection.invalidated or connection.dialect.name != "postgresql":
+            return
+        if connection is getattr(owner, "bind", None):  # its transaction outlives the Session
             return
         if report_events := getattr(connection.connection, "report_events", None):  # a handler's view
             report_events(partial(log_discarded, self.type))
+            return
+        try:
+            refuse_autocommit(connection.connection.dbapi_connection)
+        except NoTransaction:  # a task's call has committed by itself
             return
         has_events, has_only_events = connection.exec_driver_sql(_WRITES).one()
         if has_events and (has_only_events or self.despite_other_writes):

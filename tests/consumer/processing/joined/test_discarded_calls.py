@@ -6,8 +6,9 @@ from sqlalchemy.orm import Session, scoped_session
 
 from consumer import Consumer
 from outbox import Event, record
+from outbox.postgres import split_sessions
 from tests.consumer.processing.application import Application, run
-from tests.support.bank import ADD_NOTE
+from tests.support.bank import ADD_NOTE, Note
 from tests.support.restore import records
 
 EVENT = {"topic": "orders", "type": "placed", "payload": {}}
@@ -25,7 +26,7 @@ STEPS = {
     "lock": lambda session: session.execute(sa.text("SELECT 1 FROM wallets FOR UPDATE")),
     "record": lambda session: record(session, Event(**EVENT)),
     "enqueue": follow_up.enqueue,
-    "commit": Session.commit,
+    "commit": lambda session: session.commit(),
     "rollback": Session.rollback,
     "savepoint": Session.begin_nested,
     "release": lambda session: session.get_nested_transaction().commit(),
@@ -73,6 +74,17 @@ def test_handler_warns_like_the_direct_call(app, bank, caplog, steps, warnings):
     assert warnings_in(caplog) == warnings
 
 
+@pytest.mark.parametrize(("steps", "warnings"), [("write commit record", 1), ("write record commit read", 0)])
+def test_connection_warns_like_a_session(app, caplog, steps, warnings):
+    def handle(event):
+        with app.engine.connect() as connection:
+            for step in steps.split():
+                STEPS[step](connection)
+
+    assert app.run(handle) == ["applied"]
+    assert warnings_in(caplog) == warnings
+
+
 def test_failed_attempt_is_quiet(app, caplog):
     def handle(event):
         with app.Session() as session:
@@ -111,6 +123,21 @@ def test_async_session_warns(async_app, bank, caplog):
 
     assert run(bank, async_app.consumer(), handle) == ["applied"]
     assert warnings_in(caplog) == 1
+
+
+def test_two_binds_of_the_events_transaction_are_one_database(sync_app, bank, caplog, monkeypatch):
+    monkeypatch.setattr(split_sessions, "_next_check", {})
+
+    def handle(event):
+        with Session(
+            sync_app.engine, binds={Note: sync_app.engine.execution_options(logging_token="notes")}
+        ) as session:
+            session.add(Note(body="note"))
+            STEPS["record"](session)
+            session.commit()
+
+    assert sync_app.run(handle) == ["applied"]
+    assert not records(caplog, "separate_commit")
 
 
 def test_delay_warns_despite_other_writes(sync_app, bank, caplog):
