@@ -1,6 +1,6 @@
 """Producer-side SQL, by subject. Each module states its invariants.
 
-* `inserts`: counting the rows that the writer inserted.
+* `inserts`: the released names of `outbox.inserts`.
 * `windows`: reading new and sealed events.
 * `wakeups`: asking producers for a notification.
 * `batches`: sealing and looking up batches.
@@ -10,7 +10,7 @@
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
 * `recorded_tables`, `existing_rows`: tables that record their own changes, and the rows that they had before.
-* `table_events`: reading recorded tables' events back in tests.
+* `table_events`: reading events back in tests.
 * `snapshots`: recorded tables' rows, as pages for kept copies.
 * `events`, `reconciliation`, `status`: operator queries.
 * `server`, `functions`: server properties, sessions, privileges and available built-in functions.

@@ -1,4 +1,4 @@
-"""Read back the events of recorded tables, for `outbox.testing`.
+"""Read events back from the outbox, for `outbox.testing`.
 
 The statements take no parameters, so that they run on any driver's DB-API connection, in the application's transaction.
 """
@@ -6,6 +6,7 @@ The statements take no parameters, so that they run on any driver's DB-API conne
 from __future__ import annotations
 
 import uuid
+from collections import Counter
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final
@@ -16,17 +17,23 @@ from outbox.envelope import Event
 from outbox.envelope.payload import decode_json
 
 _OUTBOXES: Final = """
-    SELECT nspname::text,
-        CASE WHEN is_readable THEN coalesce(pg_sequence_last_value(s.oid), 0) END,
+    SELECT nspname::text, t.oid::bigint,
+        has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(t.oid, 'SELECT'),
         EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid AND proname ~ '^_outbox_recording_')
-    FROM pg_catalog.pg_class s
-    JOIN pg_catalog.pg_namespace n ON n.oid = s.relnamespace
+    FROM pg_catalog.pg_class v
+    JOIN pg_catalog.pg_namespace n ON n.oid = v.relnamespace
     JOIN pg_catalog.pg_class t ON t.relnamespace = n.oid AND t.relname = 'outbox'
-    CROSS JOIN LATERAL (
-        SELECT has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(t.oid, 'SELECT')
-            AND has_table_privilege(s.oid, 'SELECT')
-    ) AS privileges (is_readable)
-    WHERE s.relname = 'outbox_position_seq' AND s.relkind = 'S'
+    WHERE v.relname = 'outbox_schema_version'
+"""
+
+_LOCKS: Final = """
+    SELECT 1 FROM pg_catalog.pg_locks l
+    WHERE mode = 'AccessExclusiveLock' AND pid IS DISTINCT FROM pg_backend_pid()
+        AND database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+        AND relation IN (SELECT {oid} UNION SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = {oid})
+        AND NOT EXISTS (
+            SELECT FROM pg_catalog.pg_stat_activity a WHERE a.pid = l.pid AND application_name ~ '^outbox relay'
+        )
 """
 
 _ROWS: Final = """
@@ -35,20 +42,17 @@ _ROWS: Final = """
             SELECT definition ->> 'topic', (definition ->> 'type') || suffix
             FROM {schema}._outbox_definitions(), unnest(ARRAY['.saved', '.deleted']) AS suffix
         ) AND content_type IS NULL THEN data END
-    FROM {schema}.outbox WHERE position > {after}
+    FROM {schema}.outbox WHERE extract(epoch FROM created_at) * 1000000 >= {microseconds}
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """An outbox of the connection's database.
-
-    Attributes:
-        last_position: The last that any transaction has taken. None if the role cannot read the table or its sequence.
-    """
+    """An outbox of the connection's database."""
 
     schema: str
-    last_position: int | None
+    oid: int
+    is_readable: bool
     has_recorded_tables: bool
 
 
@@ -67,10 +71,22 @@ class Row:
     event: Event | None
 
 
-def database_name(connection: Any) -> str:
-    """Return the name of the connection's database."""
-    [(name,)] = _fetch(connection, "SELECT current_database()::text")
-    return str(name)
+@dataclass(frozen=True, slots=True)
+class Moment:
+    """A time on a database's clock, in microseconds since 1970.
+
+    A position could not serve as a start: ``TRUNCATE … RESTART IDENTITY`` locks the sequence, and sets it back.
+    """
+
+    database: str
+    microseconds: int
+
+
+def now(connection: Any) -> Moment:
+    """Return the connection's database and its time. Takes no lock."""
+    statement = "SELECT current_database()::text, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint"
+    [row] = _fetch(connection, statement)
+    return Moment(*row)
 
 
 def outboxes(connection: Any) -> list[Outbox]:
@@ -78,9 +94,29 @@ def outboxes(connection: Any) -> list[Outbox]:
     return [Outbox(*row) for row in _fetch(connection, _OUTBOXES)]
 
 
-def rows_after(connection: Any, schema: str, after: int) -> list[Row]:
-    """Return the visible rows after a position. Uses the primary key, and locks no row."""
-    statement = sql.SQL(_ROWS).format(schema=sql.Identifier(schema), after=after)
+def is_locked(connection: Any, outbox: Outbox) -> bool:
+    """Return whether a read would wait for another session, such as a test's after TRUNCATE.
+
+    A relay's locks do not count, because it releases them without the test's help.
+    """
+    return bool(_fetch(connection, _LOCKS.format(oid=outbox.oid)))
+
+
+def count_rows(connection: Any, ids: list[uuid.UUID]) -> Counter[uuid.UUID]:
+    """Count the visible rows with each ID in every outbox that is not locked. Scans the tables."""
+    counts: Counter[uuid.UUID] = Counter()
+    for outbox in outboxes(connection):
+        if is_locked(connection, outbox):
+            continue
+        table = sql.Identifier(outbox.schema, "outbox")
+        statement = sql.SQL("SELECT event_id::text FROM {} WHERE event_id = ANY ({})").format(table, ids)
+        counts.update(uuid.UUID(id_text) for (id_text,) in _fetch(connection, statement.as_string(None)))
+    return counts
+
+
+def rows_since(connection: Any, schema: str, start: Moment) -> list[Row]:
+    """Return the visible rows that were inserted since `start`. Scans the table, and locks no row."""
+    statement = sql.SQL(_ROWS).format(schema=sql.Identifier(schema), microseconds=start.microseconds)
     rows = []
     for position, id_text, is_own, topic, event_type, key, version, data in _fetch(
         connection, statement.as_string(None)

@@ -3,6 +3,9 @@
 Committed rows are read with `capture`'s URL, or on Django's connection. A transaction that the test will roll back is
 visible only to its own connection, so it is read there. The reads use the driver's connection, and therefore do not
 count in a test's assertions about queries.
+
+Invariant: a read does not disturb the test. It waits for none of the test's locks, leaves no connection or transaction
+open, and is skipped if the test has made it impossible. The result then keeps the events of the earlier reads.
 """
 
 from __future__ import annotations
@@ -12,44 +15,28 @@ import threading
 import uuid
 import warnings
 from collections import deque
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any, TypeVar
 
+import psycopg
+from psycopg.pq import TransactionStatus
 from sqlalchemy import Connection
 from sqlalchemy.event import listen, remove
 from sqlalchemy.orm import Session
 
 from outbox.envelope import Event
-from outbox.postgres import connections, drivers
-from outbox.store.table_events import Row, database_name, outboxes, rows_after
+from outbox.errors import SettingsError
+from outbox.postgres import drivers
+from outbox.store.table_events import Moment, Row, is_locked, now, outboxes, rows_since
+from outbox.testing.server import Server
 from outbox.testing.trackers import SQLAlchemyTracker, Write, django_test_depth
 
+_T = TypeVar("_T")
 _IN_FAILED_TRANSACTION = "25P02"
-
-
-class _Start:
-    """The position of each outbox of one database at the start of the block."""
-
-    def __init__(self, connection: Any) -> None:
-        self._positions = {outbox.schema: outbox.last_position for outbox in outboxes(connection)}
-
-    def rows_since(self, connection: Any) -> list[Row]:
-        rows = []
-        for outbox in outboxes(connection):
-            if not outbox.has_recorded_tables:
-                continue
-            after = self._positions.get(outbox.schema, 0)
-            if after is None or outbox.last_position is None:
-                warnings.warn(
-                    f"capture omits the events of recorded tables in schema {outbox.schema!r}; grant the test's role "
-                    "SELECT on outbox and outbox_position_seq",
-                    RuntimeWarning,
-                    stacklevel=1,
-                )
-                continue
-            rows += rows_after(connection, outbox.schema, after)
-        return rows
+#: The start of a database that the test creates within the block.
+_BEGINNING = Moment(database="", microseconds=0)
 
 
 class TableEvents:
@@ -62,13 +49,13 @@ class TableEvents:
         self._is_frozen = False
         self._positions: dict[uuid.UUID, int] = {}  # also of the events of `record`
         self._committed: dict[uuid.UUID, Event] = {}
-        self._server: tuple[Any, _Start] | None = None
-        self._database = ""
+        self._server: Server | None = None
+        self._server_start = _BEGINNING
         self._trackers: dict[Connection, SQLAlchemyTracker] = {}
         self._in_sqlalchemy_test: dict[uuid.UUID, Write] = {}
-        self._django_starts: dict[tuple[str, str], _Start] = {}  # by alias and database
+        self._django_starts: dict[tuple[str, str], Moment] = {}  # by alias and database
         self._in_django_test: dict[Any, list[Row]] = {}  # by connection
-        if database_url and not database_url.startswith("sqlite"):
+        if database_url:
             self._watch_server(database_url)
         if "django.db" in sys.modules:
             self._watch_django()
@@ -106,12 +93,9 @@ class TableEvents:
     def _refresh(self) -> None:
         if self._is_frozen:
             return
-        if self._server:
-            connection, start = self._server
-            self._keep_committed(start.rows_since(connection))
+        self._keep_committed(self._ask_server(partial(_read_rows, self._server_start)) or [])
         for django in self._in_django_test:
-            with _unless_aborted():
-                self._read_django(django)
+            self._read_django(django)
 
     def _keep_committed(self, rows: list[Row]) -> list[Row]:
         """Keep the committed events, which retention may delete, and return the rows of the open transaction."""
@@ -121,10 +105,19 @@ class TableEvents:
                 self._committed[row.id] = row.event
         return [row for row in rows if row.is_own]
 
+    def _ask_server(self, query: Callable[[Any], _T]) -> _T | None:
+        """Return None if the URL leads to no PostgreSQL database, which is no fault without recorded tables."""
+        if self._server is None:
+            return None
+        try:
+            with closing(self._server):
+                return self._server.read(query)
+        except (psycopg.OperationalError, SettingsError):
+            return None
+
     def _watch_server(self, database_url: str) -> None:
-        connection = self._cleanup.enter_context(connections.connect(database_url, "outbox capture", autocommit=True))
-        self._server = connection, _Start(connection)
-        self._database = database_name(connection)
+        self._server = Server(database_url)
+        self._server_start = self._ask_server(now) or _BEGINNING
         listen(Session, "after_commit", self._after_commit)
         self._cleanup.callback(remove, Session, "after_commit", self._after_commit)
 
@@ -136,12 +129,7 @@ class TableEvents:
         # An active Session is the consumer's, which fires this hook itself after a real COMMIT.
         if session.is_active or session.in_nested_transaction() or not connection.in_transaction():
             return
-        assert self._server is not None
-        _, start = self._server
-        rows = []
-        with _unless_aborted():  # without the lock, because an async driver suspends here
-            if database_name(connection.connection) == self._database:
-                rows = start.rows_since(connection.connection)
+        rows = _read_sqlalchemy(self._server_start, connection)  # without the lock, because an async driver suspends
         with self._lock:
             for row in self._keep_committed(rows):
                 if row.event and row.id not in self._in_sqlalchemy_test:
@@ -167,39 +155,93 @@ class TableEvents:
                 self._add_django(django)
 
     def _add_django(self, connection: Any, **_: object) -> None:
-        if connection.vendor != "postgresql" or not _is_open(connection):
+        if connection.vendor != "postgresql":
             return
-        with self._lock, _unless_aborted():
-            if _database_of(connection) not in self._django_starts:
-                self._django_starts[_database_of(connection)] = _Start(connection.connection)
+        with self._lock:
+            if _database_of(connection) not in self._django_starts and (start := _ask_django(connection, now)):
+                self._django_starts[_database_of(connection)] = start
             if threading.current_thread() is self._thread:
                 self._in_django_test.setdefault(connection, [])
 
     def _read_django(self, django: Any) -> None:
         start = self._django_starts.get(_database_of(django))
-        if start is None or not _is_open(django):
+        if start is None:
             return
-        own_rows = self._keep_committed(start.rows_since(django.connection))
+        rows = _ask_django(django, partial(_read_rows, start))
+        if rows is None:
+            return
+        own_rows = self._keep_committed(rows)
         depth = django_test_depth(django)
         # While a block of the application is open, its rows cannot be told from those of the blocks that have ended.
         if depth and depth == len(django.atomic_blocks) and not django.needs_rollback:
             self._in_django_test[django] = own_rows
 
 
-def _is_open(django: Any) -> bool:
-    return django.connection is not None and not django.connection.closed
+def _read_rows(start: Moment, connection: Any) -> list[Row]:
+    """Return the rows since `start` of each outbox that has recorded tables."""
+    rows = []
+    for outbox in outboxes(connection):
+        if not outbox.has_recorded_tables:
+            continue
+        if not outbox.is_readable:
+            warnings.warn(
+                f"capture omits the events of recorded tables in schema {outbox.schema!r}; grant the test's role "
+                "SELECT on outbox",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        elif not is_locked(connection, outbox):
+            rows += rows_since(connection, outbox.schema, start)
+    return rows
+
+
+def _read_sqlalchemy(start: Moment, connection: Connection) -> list[Row]:
+    """Read in the test's transaction, unless that has failed, has lost its session or is in another database."""
+    if connection.invalidated:
+        return []
+    driver = connection.connection
+    try:
+        if now(driver).database != start.database:
+            return []
+        return _read_rows(start, driver)
+    except connection.dialect.loaded_dbapi.Error as error:
+        if drivers.sqlstate(error) == _IN_FAILED_TRANSACTION or connection.dialect.is_disconnect(error, driver, None):
+            return []
+        raise
+
+
+def _ask_django(django: Any, query: Callable[[Any], _T]) -> _T | None:
+    """Call `query` with Django's driver connection. Return None if that is closed, busy or in a failed transaction."""
+    driver = django.connection
+    if driver is None or driver.closed:
+        return None
+    status = driver.info.transaction_status
+    if status not in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
+        return None
+    begins_transaction = status == TransactionStatus.IDLE and not driver.autocommit
+    if begins_transaction and not _belongs_to_this_thread(django):  # the rollback could undo its owner's next write
+        return None
+    try:
+        return query(driver)
+    except django.Database.Error:
+        if driver.closed:
+            return None
+        raise
+    finally:
+        if begins_transaction and not driver.closed:
+            driver.rollback()
+
+
+def _belongs_to_this_thread(django: Any) -> bool:
+    from django.db import DatabaseError
+
+    try:
+        django.validate_thread_sharing()
+    except DatabaseError:
+        return False
+    return True
 
 
 def _database_of(django: Any) -> tuple[str, str]:
     """Include the name, which Django's test runner changes."""
     return django.alias, django.settings_dict["NAME"]
-
-
-@contextmanager
-def _unless_aborted() -> Iterator[None]:
-    """Skip the reads if the application's transaction has failed."""
-    try:
-        yield
-    except Exception as error:
-        if drivers.sqlstate(error) != _IN_FAILED_TRANSACTION:
-            raise

@@ -11,18 +11,20 @@ import sqlite3
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, Protocol
 
+import psycopg
 import sqlalchemy
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.orm import Session
 
 from outbox.envelope import Event
-from outbox.postgres import connections
 from outbox.postgres.drivers import sqlstate, unscoped
-from outbox.store.inserts import count_rows
+from outbox.store.table_events import count_rows
+from outbox.testing.server import Server
 
 State = Literal["open", "committed", "rolled back"]
 
@@ -230,18 +232,24 @@ class ServerTracker:
     """Looks up the events in the outbox, for drivers that do not report their commits."""
 
     def __init__(self, database_url: str, cleanup: ExitStack) -> None:
-        self._connection = cleanup.enter_context(connections.connect(database_url, "outbox capture", autocommit=True))
+        self._server = cleanup.enter_context(closing(Server(database_url)))
         self._writes: list[Write] = []
         self._earlier: dict[uuid.UUID, int] = {}  # the rows that had each ID before its first write
 
     def add(self, write: Write, session: Any) -> None:
         # A call inserts all of its events or none, so the first one represents it.
         if (first := write.events[0].id) not in self._earlier:
-            self._earlier[first] = count_rows(self._connection, [first])[first]
+            self._earlier[first] = self._server.read(partial(count_rows, ids=[first]))[first]
         self._writes.append(write)
 
     def refresh(self) -> None:
-        rows = count_rows(self._connection, list(self._earlier))
+        if all(write.state == "committed" for write in self._writes):
+            return
+        try:
+            with closing(self._server):
+                rows = self._server.read(partial(count_rows, ids=list(self._earlier)))
+        except psycopg.OperationalError:  # the test has dropped the database or stopped the server
+            return
         rows.subtract(self._earlier)
         rows.subtract(Counter(write.events[0].id for write in self._writes if write.state == "committed"))
         for write in reversed(self._writes):  # of several attempts with one ID, the last is the one that committed

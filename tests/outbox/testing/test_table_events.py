@@ -160,7 +160,7 @@ def test_role_that_cannot_read_the_outbox_is_warned(url: str) -> None:
     with psycopg.connect(url) as connection:
         connection.execute(f"CREATE ROLE {role}")
     separator = "&" if "?" in url else "?"
-    with pytest.warns(RuntimeWarning, match="outbox_position_seq"), capture(f"{url}{separator}options=-crole%3D{role}"):
+    with pytest.warns(RuntimeWarning, match="SELECT on outbox"), capture(f"{url}{separator}options=-crole%3D{role}"):
         pass
 
 
@@ -169,13 +169,15 @@ from examples.django.settings import *
 DATABASES["default"]["TEST"] = {{"NAME": "test_{name}"}}
 """
 _TESTS = """
-from contextlib import suppress
+from contextlib import closing, suppress
 from django.db import DataError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from django.utils.timezone import now
 from examples.django.orders.models import Total
 from outbox import Event, record
 from outbox.testing import capture
+
+IDLE = 0
 
 def setUpModule():
     with connection.cursor() as cursor:
@@ -224,6 +226,32 @@ class InTransactionTestCase(Committed, TransactionTestCase):
             save("a")
         self.assertEqual([event.key for event in events], ["a"])
 
+    def test_autocommit_off(self):
+        connection.ensure_connection()
+        transaction.set_autocommit(False)
+        with capture() as events:
+            self.assertEqual(connection.connection.info.transaction_status, IDLE)
+            save("a")
+            self.assertEqual(events, [])
+            transaction.commit()
+            self.assertEqual(len(events), 1)
+        self.assertEqual(connection.connection.info.transaction_status, IDLE)
+        transaction.set_autocommit(True)
+
+    def test_ended_session_keeps_the_result(self):
+        with capture() as events:
+            save("a")
+            self.assertEqual(len(events), 1)
+            with closing(connection.copy()) as other, other.cursor() as cursor:
+                cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [connection.connection.info.backend_pid])
+        connection.close()
+        self.assertEqual(len(events), 1)
+
+    def test_another_connection_holds_the_lock(self):
+        with closing(connection.copy()) as other, other.cursor() as cursor, capture() as events:
+            cursor.execute("BEGIN; TRUNCATE outbox RESTART IDENTITY")
+            self.assertEqual(events, [])
+
 class WithoutDatabase(SimpleTestCase):
     def test_no_connection_is_opened(self):
         connection.close()
@@ -239,4 +267,4 @@ def test_django_needs_no_url(tmp_path: Path, postgres_url: str) -> None:
     environment: dict[str, Any] = os.environ | {"DATABASE_URL": postgres_url, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-m", "django", "test", "own_tests", "--settings=own_settings", "--noinput"]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert (done.returncode, "Ran 6 tests" in done.stderr) == (0, True), done.stderr
+    assert (done.returncode, "Ran 9 tests" in done.stderr) == (0, True), done.stderr
