@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 
 from consumer.processing.outcomes import APPLIED, DEAD, LOCKED, PARKED, RETRY, Item, Outcome
 from consumer.worker.batch_size import BatchSizer
@@ -15,7 +15,7 @@ from consumer.worker.fetching.reader import DeliveryReader
 from consumer.worker.fetching.reclaim import Reclaimer
 from consumer.worker.fetching.retries import RetryPoller
 from consumer.worker.fetching.ticks import Ticker
-from consumer.worker.fetching.turns import RETRIES, Turns, source_of
+from consumer.worker.fetching.turns import Turns
 from consumer.worker.key_order.lanes import LaneOwnership
 from consumer.worker.key_order.locked_keys import LockedKeys
 from consumer.worker.key_order.sequencer import Sequencer
@@ -23,6 +23,7 @@ from consumer.worker.pausing.limits import FailureLimits
 from consumer.worker.polling import Poller
 from consumer.worker.restores.gaps import GapTracker
 from consumer.worker.restores.lost_events import LostEventTracker
+from consumer.worker.sources import RETRIES, deliveries_by_source, source_of
 from consumer.worker.start_times import StartTimes
 from consumer.worker.subscription import Subscription
 from outbox import clock
@@ -74,58 +75,71 @@ class Fetcher:
             context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
         )
         self._scanner = self._sequencer or self._reclaimer
-        self._turns = Turns(context.settings.concurrency)
+        self.turns = Turns()
         self._unscanned: set[str] = set()  # the topics that were skipped at the last attempt to reclaim
         self._idle = False  # the last read covered every topic, and was empty
         self._suspect_ran = False  # the last fetch was a suspect's turn, so other work comes next
         self._redelivery_sources: list[Callable[[set[str]], list[Delivery]]] = [self._reclaim, self._lease]
         self._redeliveries_first = False
 
-    def fetch(self, max_wait_seconds: float = math.inf) -> list[Delivery]:
-        """Fetch a page for a pool of handlers, from the sources whose turn it is, or else from the next with work."""
-        self._turns.readmit_due()
+    def fetch(self, max_wait_seconds: float, supplied: Set[str]) -> list[Delivery]:
+        """Fetch a page for a pool of handlers, from the sources whose turn it is, or else from the next with work.
+
+        The pool has no room for more of the `supplied` sources. Their turns continue, so the round does too.
+        """
         while True:
-            spent = self._turns.spent
-            found = self._fetch(spent, max_wait_seconds)
-            if not found:
-                self._turns.start_round()
-            if found or not spent:
+            due = self.turns.next_due(supplied)
+            skipped = self._skipped(due, supplied)
+            found = self._fetch(skipped, max_wait_seconds)
+            if found:
+                self.turns.charge_reading(found)
                 return found
-
-    @property
-    def has_spent_sources(self) -> bool:
-        return bool(self._turns.spent)
-
-    def fetch_out_of_turn(self) -> list[Delivery]:
-        """Fetch a page from all sources without blocking, for handlers that would otherwise stay idle."""
-        return self._fetch(set(), 0.0)
+            if due is None and supplied - self.turns.spent:
+                return []
+            self._move_on(due)
+            if not skipped:
+                return []
 
     def in_turn(self) -> list[Delivery]:
-        """Return the fetched deliveries whose turn it is. They come either from Redis or from PostgreSQL."""
-        fetched = self._deliveries.of(FETCHED)
-        if spent := self._turns.spent:
-            fetched = [delivery for delivery in fetched if source_of(delivery) not in spent]
-        return [*leased(fetched)] or fetched
+        """Return the fetched deliveries that may run now, by turn. They come either from Redis or from PostgreSQL."""
+        fetched = deliveries_by_source(self._deliveries.of(FETCHED))
+        sources = self.turns.in_order(fetched)
+        if RETRIES in sources:
+            sources = sources[: sources.index(RETRIES)] or [RETRIES]
+        return [delivery for source in sources for delivery in fetched[source]]
 
     def fetch_in_turn(self) -> list[Delivery]:
         """Fetch until `in_turn` has deliveries or no source has work. Those of a spent source wait, in their order."""
-        # Sources return only here, before a read. Otherwise two slow ones could alternate, and no other would be read.
-        self._turns.readmit_due()
         while True:
             waiting = self._deliveries.of(FETCHED)
-            skipped = self._turns.spent | set(map(source_of, waiting))
+            supplied = set(map(source_of, waiting))
+            due = self.turns.next_due(supplied)
+            skipped = self._skipped(due, supplied)
+            found = []
             if bytes_of(waiting) < READ_BYTES:
                 found = self._fetch(skipped, math.inf)
                 self._sizer.record_read(found)
-                # A suspect runs at once. The lock may outlast its suspect, so check that nothing is overtaken.
-                if found and self._suspect_lock.is_held and not waiting:
-                    return found
-            if fetched := self.in_turn():
-                return fetched
-            self._turns.start_round()
+            # A suspect runs at once. The lock may outlast its suspect, so check that nothing is overtaken.
+            if found and self._suspect_lock.is_held and not waiting:
+                return found
+            if not found:
+                self._move_on(due)
             fetched = self.in_turn()
             if fetched or not skipped:
                 return fetched
+
+    def _skipped(self, due: str | None, supplied: Set[str]) -> set[str]:
+        """Return the sources that the next page must not come from. A `due` source is asked alone."""
+        if due is None:
+            return self.turns.spent | supplied
+        return {RETRIES, *map(topic_of, self._gaps.available_streams())} - {due}
+
+    def _move_on(self, due: str | None) -> None:
+        """Continue after an empty page, which was asked of the `due` source or of all that still have their turn."""
+        if due is None:
+            self.turns.start_round()
+        else:
+            self.turns.pass_over(due)
 
     def screen(self, found: list[Delivery], *, all_streams: bool = False) -> list[Delivery]:
         """Return the deliveries that may run, and release those of the streams that could not be checked."""
@@ -137,7 +151,11 @@ class Fetcher:
         return found
 
     def _fetch(self, skipped: set[str], max_wait_seconds: float) -> list[Delivery]:
-        return self.screen(self._next_page(skipped, max_wait_seconds))
+        if skipped:
+            return self.screen(self._next_page(skipped, 0.0))
+        with self.turns.waiting():  # the read may block, and no source is waiting for its turn
+            found = self._next_page(skipped, max_wait_seconds)
+        return self.screen(found)
 
     def _next_page(self, skipped: set[str], max_wait_seconds: float) -> list[Delivery]:
         """Fetch new, reclaimed or due deliveries, in rotation, from the sources that are not `skipped`.
@@ -153,18 +171,18 @@ class Fetcher:
         if not self._suspect_ran and self._reclaimer.is_suspect_overdue:
             return self._next_suspect()
         self._suspect_ran = False
-        # Scan a topic as soon as it returns. Otherwise it might sit out whenever the rotation reaches the scan.
+        # Scan a topic as soon as its turn begins. Otherwise it might be skipped whenever the rotation reaches the scan.
         if self._unscanned - skipped and (found := self._reclaim(skipped)):
             return found
         self._redeliveries_first = not self._redeliveries_first
         if self._redeliveries_first and (found := self._redeliver(skipped)):
             return found
         self._redeliveries_first = False
-        found = self._read(skipped, 0.0 if skipped else max_wait_seconds)
+        found = self._read(skipped, max_wait_seconds)
         self._idle = not found and skipped <= {RETRIES}
         if self._idle:
             found = self._next_suspect()
-        if skipped and not found:  # a source returns early only if these have no work either
+        if skipped and not found:  # the round ends only if these have no work either
             found = self._redeliver(skipped)
         return found
 
@@ -190,8 +208,7 @@ class Fetcher:
         self._retries.expect_suspects()
 
     def reschedule(self, items: Sequence[Item], counts: Counter[Outcome]) -> None:
-        """Charge finished items to their sources, and bring forward the checks that their outcomes require."""
-        self._turns.charge(items)
+        """Bring forward the checks that the outcomes of finished items require."""
         self._ticker.check_after(items)
         if counts[LOCKED] and any(item.leased_retry and item.outcome is LOCKED for item in items):
             self._retries.postpone()  # avoids a busy loop

@@ -15,7 +15,7 @@ from consumer.worker.subscription import Subscription
 from outbox import clock
 from outbox.errors import GroupLost, NodeUnavailable, StreamUnusable, TransportError
 from outbox.loggers import Logger
-from outbox.transport import Delivery, decode_ahead
+from outbox.transport import Delivery, decode_ahead, topic_of
 from outbox.transport.types import READ_BYTES, bytes_of
 
 _log = Logger("consumer.worker")
@@ -47,6 +47,8 @@ class DeliveryReader:
         self._prefetching: threading.Thread | None = None  # until its result is taken
         self._prefetch_error: Exception | None = None
         self._has_backlog = False  # the last read returned the full count
+        self._active: set[str] = set()  # the streams whose last read returned deliveries
+        self._latest = ""  # the stream of the last delivery
         self._failed_reads = 0
         # A read that stops early must starve no stream or queue, so the next one starts elsewhere.
         self._next_stream = 0
@@ -61,7 +63,8 @@ class DeliveryReader:
         """
         try:
             found = self._take_prefetched() or self._read_from(streams, wait)
-            self._has_backlog = len(found) >= self._sizer.count
+            self._has_backlog = len(found) >= self._largest_count(streams)
+            self._record_active(streams, found)
             self._failed_reads = 0
             return found
         except (GroupLost, StreamUnusable) as error:
@@ -78,8 +81,7 @@ class DeliveryReader:
         """Prefetch if there is a backlog and processing is fast enough that the deliveries will not wait long."""
         is_fast = running > _PREFETCH_ABOVE and not waiting
         if self._has_backlog and is_fast and streams and not (self._consumer.has_queues or self._prefetching):
-            arguments = streams, self._sizer.count
-            thread = threading.Thread(target=self._prefetch, args=arguments, name="read-ahead", daemon=True)
+            thread = threading.Thread(target=self._prefetch, args=(streams,), name="read-ahead", daemon=True)
             with suppress(RuntimeError):  # no thread available: the worker reads on demand
                 thread.start()
                 self._prefetching = thread  # only a started thread can be joined
@@ -89,9 +91,9 @@ class DeliveryReader:
         if thread := self._prefetching:
             thread.join()
 
-    def _prefetch(self, streams: list[str], count: int) -> None:
+    def _prefetch(self, streams: list[str]) -> None:
         try:
-            self._deliveries.add(self._read_pages(streams, count, 0), PREFETCHED)
+            self._deliveries.add(self._read_pages(streams, 0), PREFETCHED)
         except Exception as error:
             self._prefetch_error = error
 
@@ -110,37 +112,54 @@ class DeliveryReader:
         if not streams:  # other workers own all lanes
             self._stopping.wait(wait)
             return []
-        if self._consumer.has_queues and self._sizer.count < len(streams):
+        if self._consumer.has_queues and self._largest_count(streams) < len(streams):
             for queue in sorted(streams, key=lambda each: self._queue_tried_at.get(each, 0.0)):
                 self._queue_tried_at[queue] = clock.monotonic()
-                found = self._transport.read(self._consumer.name, self._name, [queue], self._sizer.count, 0)
+                found = self._transport.read(self._consumer.name, self._name, [queue], self._count([queue]), 0)
                 if found:
                     return found
-        return self._read_pages(streams, self._sizer.count, wait)
+        return self._read_pages(streams, wait)
 
-    def _read_pages(self, streams: list[str], count: int, wait: float) -> list[Delivery]:
-        """Continue the current round, or start one. A round reads up to `count` deliveries per stream."""
+    def _record_active(self, streams: list[str], found: list[Delivery]) -> None:
+        self._active.difference_update(streams)
+        self._active.update(map(attrgetter("stream"), found))
+        if found:
+            self._latest = found[-1].stream
+
+    def _count(self, streams: list[str]) -> int:
+        """Return the count of a request, which all its streams share. It suits those that are likely to have work."""
+        likely = streams
+        if len(streams) > 1:
+            likely = [stream for stream in streams if stream in self._active] or [self._latest]
+        return min(self._sizer.count(topic_of(stream)) for stream in likely)
+
+    def _largest_count(self, streams: list[str]) -> int:
+        return max((self._sizer.count(topic_of(stream)) for stream in streams), default=1)
+
+    def _read_pages(self, streams: list[str], wait: float) -> list[Delivery]:
+        """Continue the current round, or start one. A round reads each stream up to the count of its source."""
         unfinished = self._unfinished
         self._unfinished = []
         current = set(streams)
-        reads = [(each, min(remaining, count)) for each, remaining in unfinished if current.issuperset(each)]
+        count = self._largest_count(streams)
+        reads = [(each, min(left, self._count(each))) for each, left in unfinished if current.issuperset(each)]
         found = self._read_shared(reads, count, 0)
         if found:
             return found
         if len(streams) <= _PAGE:
-            return self._read_shared([(streams, count)], count, wait)
+            return self._read_shared([(streams, self._count(streams))], count, wait)
         self._next_stream = (self._next_stream + _PAGE) % len(streams)
         rotated = streams[self._next_stream :] + streams[: self._next_stream]
-        reads = [(rotated[at : at + _PAGE], count) for at in range(0, len(rotated), _PAGE)]
-        found = self._read_shared(reads, count, 0)
+        parts = [rotated[at : at + _PAGE] for at in range(0, len(rotated), _PAGE)]
+        found = self._read_shared([(part, self._count(part)) for part in parts], count, 0)
         if found or not wait:
             return found
-        return self._read_shared([(streams, count)], count, wait)  # all are empty, so block on them together
+        return self._read_shared([(streams, self._count(streams))], count, wait)  # all are empty, so block on them
 
     def _read_shared(self, first: list[_Read], count: int, wait: float) -> list[Delivery]:
         """Read one page for each set of streams, then pages of each stream that filled its share, up to READ_BYTES.
 
-        If `count` is large enough for prefetching, stop after one fetch and leave the rest of the round to the next
+        If the largest `count` allows prefetching, stop after one fetch and leave the rest of the round to the next
         call: a prefetch overlaps with only one fetch, so the worker would wait for a larger read.
         """
         found = list[Delivery]()
@@ -161,11 +180,13 @@ class DeliveryReader:
                 break  # keep the claimed deliveries; the next read handles the error
             found += page
             size += bytes_of(page)
-            if share < remaining and len(page) >= share:
+            if len(page) >= share:
                 counts = Counter(map(attrgetter("stream"), page))
-                reads.extend(([stream], remaining - share) for stream in streams if counts[stream] >= share)
+                taken = self._count(streams) - remaining + share  # by each stream that filled its share, in this round
+                rests = [([stream], self._count([stream]) - taken) for stream in streams if counts[stream] >= share]
+                reads.extend((each, rest) for each, rest in rests if rest > 0)
                 # In a cluster, a blocking read ends with the first reply, although the others may have a backlog too.
-                if wait:
+                if wait and share < remaining:
                     silent = [stream for stream in streams if stream not in counts]
                     if len(silent) > 1:
                         reads.append((silent, remaining))

@@ -109,9 +109,8 @@ class Reclaimer:
         for stream in streams:
             cursor = self._cursors.setdefault(stream, _START)
             if cursor is not None and size < READ_BYTES and topic_of(stream) not in skipped:
-                claim = self._subscription.claim(
-                    stream, self._settings.claim_seconds, self._sizer.count, cursor or None
-                )
+                count = self._sizer.count(topic_of(stream))
+                claim = self._subscription.claim(stream, self._settings.claim_seconds, count, cursor or None)
                 self._cursors[stream] = claim.cursor if claim else None
                 if claim:
                     found += claim.deliveries

@@ -13,6 +13,7 @@ from consumer.ledger.polls import Findings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.context import WorkerContext
 from consumer.worker.polling import Poller
+from consumer.worker.sources import RETRIES
 from outbox import clock
 from outbox.scheduler import Timer
 from outbox.transport import Delivery
@@ -93,7 +94,7 @@ class RetryPoller:
             return []
         is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
         suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
-        count = self._sizer.retry_count
+        count = self._sizer.count(RETRIES)
         found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token)
         has_suspect = bool(found) and found[0].starts > 1
         if suspects and not has_suspect:
@@ -155,7 +156,7 @@ class RetryPoller:
     def _read_ahead(self, found: list[LeasedRetry]) -> list[LeasedRetry]:
         """Return the events that are parked behind `found`. A suspected poison message stays alone."""
         # With concurrency, events that wait for their key do not delay the others.
-        limit = self._settings.batch_size if self._settings.concurrency > 1 else self._sizer.count
+        limit = self._settings.batch_size if self._settings.concurrency > 1 else self._sizer.count(RETRIES)
         per_key = min(_READ_AHEAD, limit // len(found))
         may_have_successors = self._has_key_order or any(row.reason == KEY_BLOCKED for row in found)
         if not (per_key and may_have_successors) or found[0].starts > 1:

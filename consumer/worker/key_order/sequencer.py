@@ -155,7 +155,8 @@ class Sequencer:
             if topic_of(stream) in skipped:
                 continue
             cursor = entries[start - 1].receipt if start else None
-            count = _count_unsuspected(entries[start : start + self._sizer.count], owned[stream])
+            page = entries[start : start + self._sizer.count(topic_of(stream))]
+            count = _count_unsuspected(page, owned[stream])
             if count:
                 if bytes_of(found) < READ_BYTES:
                     found += self._claim(stream, cursor, count)

@@ -8,13 +8,14 @@ from __future__ import annotations
 import math
 import uuid
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 from consumer.processing.outcomes import Item, Outcome
 from consumer.worker.batch_size import FETCH_BYTES, RELEASE_SECONDS
 from consumer.worker.deliveries import FETCHED, RUNNING, SUSPECT, leased
 from consumer.worker.running.base import Dispatcher
 from consumer.worker.running.pool import HandlerPool
+from consumer.worker.sources import items_by_source, source_of
 from outbox import clock
 from outbox.errors import DatabaseUnavailable, StaleConsumer, TransportError
 from outbox.loggers import Logger
@@ -35,8 +36,6 @@ _BUSY_READ_SECONDS = 0.02
 _WAIT_SECONDS = 0.1
 #: While the pool has work, results accumulate for this long and share their round trips.
 _ACCUMULATE_SECONDS = 0.01
-#: The slots that a source leaves to the others while it sits out. A full pool would stop the reading of their events.
-_RESERVED_SLOTS = 1
 
 
 class ConcurrentDispatcher(Dispatcher):
@@ -48,6 +47,7 @@ class ConcurrentDispatcher(Dispatcher):
         self._concurrency = self._settings.concurrency
         self._slots = self._settings.handler_connections if self._consumer.is_transactional else self._concurrency
         self._pool = HandlerPool(self._processor, self._progress.calls, self._deliveries, self._settings)
+        self._item_seconds: dict[str, float] = {}  # by source, for its last finished items; infinite until then
         self._last_read = 0  # number of deliveries
         self._delivery_bytes = 0  # average size in the last fetch
         self._items: dict[int, Item] = {}  # by id(delivery), from submission to settlement
@@ -68,14 +68,17 @@ class ConcurrentDispatcher(Dispatcher):
         self._submit()
         self._release_surplus()
         has_room = self._fetch()
-        has_added_load = self._submit()
-        if not has_added_load and self._fetcher.has_spent_sources:
-            self._fetch(out_of_turn=True)
-            self._submit()
-        is_full = bool(self._items) and not (has_room or self._finished)
-        if is_full and self._pool.wait(_WAIT_SECONDS) and self._pool.ready >= self._concurrency / 2:
-            self._stopping.wait(_ACCUMULATE_SECONDS)
+        self._submit()
+        if self._items and not (has_room or self._finished):
+            self._wait()
         return counts
+
+    def _wait(self) -> None:
+        """Wait for results. If slots stay idle meanwhile, the time counts towards the turn that leaves them idle."""
+        is_saturated = self._pool.load >= self._slots
+        with self._fetcher.turns.waiting() if is_saturated else nullcontext():
+            if self._pool.wait(_WAIT_SECONDS) and self._pool.ready >= self._concurrency / 2:
+                self._stopping.wait(_ACCUMULATE_SECONDS)
 
     def suspend(self, error: Exception) -> None:
         """Record finished jobs without Redis. Otherwise their claims would expire and other workers repeat them."""
@@ -115,12 +118,8 @@ class ConcurrentDispatcher(Dispatcher):
                 self._pool.abort()
             self._pool.close()
 
-    def _fetch(self, *, out_of_turn: bool = False) -> bool:
-        """Fetch one page if there is room. Return whether there is room for more.
-
-        Args:
-            out_of_turn: Include the sources that sit out, because the others' events need no further handler.
-        """
+    def _fetch(self) -> bool:
+        """Fetch one page if there is room. Return whether there is room for more."""
         if self._renewal.is_suspended:  # a fetch would renew the lanes, and take deliveries back from the other workers
             return False
         owned = self._deliveries.of(FETCHED, RUNNING)
@@ -138,16 +137,19 @@ class ConcurrentDispatcher(Dispatcher):
             room = min(max(room, 2 * self._last_read), batch_size)
             if memory_room < room:
                 self._pool.set_aside_hot_keys(_HOT_KEY_SECONDS)
-        room = min(room, memory_room, self._fetch_limit())
-        if out_of_turn:
-            room = min(room, slots - load - _RESERVED_SLOTS)
+        limit = min(batch_size, memory_room, self._fetch_limit())
+        room = min(room, limit)
         if room <= 0:
             return False
-        self._sizer.count = math.ceil(room / self._lanes)
-        if out_of_turn:
-            found = self._fetcher.fetch_out_of_turn()
-        else:
-            found = self._fetcher.fetch(_BUSY_READ_SECONDS if owned else math.inf)
+        rooms = self._rooms_by_source(owned, load)
+        counts = {source: math.ceil(min(own, limit) / self._lanes) for source, own in rooms.items() if own > 0}
+        self._sizer.set_counts(counts, default=math.ceil(room / self._lanes))
+        supplied = rooms.keys() - counts.keys()
+        found = self._fetcher.fetch(_BUSY_READ_SECONDS if owned else math.inf, supplied)
+        if supplied and not found:
+            return False
+        for source in set(map(source_of, found)):
+            self._item_seconds.setdefault(source, math.inf)
         if not leased(found):
             self._last_read = len(found)
         if found:
@@ -155,6 +157,25 @@ class ConcurrentDispatcher(Dispatcher):
         if found and self._suspect_lock.is_held:
             self._suspect = found[0]
         return len(found) < room
+
+    def _rooms_by_source(self, owned: list[Delivery], load: int) -> dict[str, int]:
+        """Return how many deliveries of each known source could start soon, by the duration of its own calls.
+
+        The pool starts items in their order. A slow source therefore gets only free slots: items that waited in the
+        pool would take the slots of the next turn.
+        """
+        if len(self._item_seconds) <= 1:  # the pool's average is that of the only source
+            return {}
+        owned_by_source = Counter(map(source_of, owned))
+        rooms = {}
+        for source, seconds in self._item_seconds.items():
+            room = self._slots + int(self._prefetch_seconds() / max(seconds, 1e-6)) - load
+            if not owned_by_source[source]:  # it joins the queue, however much the others have fetched ahead
+                room = max(room, 1)
+            elif self._consumer.has_key_order and load < self._slots:  # look further ahead, for other keys
+                room += min(owned_by_source[source], len(owned) - load)
+            rooms[source] = room
+        return rooms
 
     def _fetch_limit(self) -> int:
         """Return how many deliveries of the recent size fit in a fetch. They are all decoded at once."""
@@ -170,11 +191,8 @@ class ConcurrentDispatcher(Dispatcher):
             return seconds
         return seconds * parallelism.stretch
 
-    def _submit(self) -> bool:
-        """Make the pool's waiting items match the owned deliveries, which may have been blocked or released.
-
-        Returns whether that added to the pool's load.
-        """
+    def _submit(self) -> None:
+        """Make the pool's waiting items match the owned deliveries, which may have been blocked or released."""
         owned = {id(delivery): delivery for delivery in self._deliveries.of(FETCHED, RUNNING)}
         if id(self._suspect) not in owned:
             self._suspect = None
@@ -188,10 +206,10 @@ class ConcurrentDispatcher(Dispatcher):
         self._items.update((id(item.delivery), item) for item in items)
         self._finished += [item for item in items if item.outcome]
         if self._stopping.is_set():
-            return False
+            return
         if owned:
             self._renewal.start()
-        return self._pool.submit((item for item in items if not item.outcome), self._suspect)
+        self._pool.submit((item for item in items if not item.outcome), self._suspect)
 
     def _without_running_jobs(self, items: list[Item]) -> list[Item]:
         """Delay a second delivery of a job until the first is recorded, as no ledger row excludes it before that."""
@@ -241,10 +259,29 @@ class ConcurrentDispatcher(Dispatcher):
             self._settled_at = clock.monotonic()
             seconds = min(self._settled_at - started, self._pool.item_seconds * len(items))  # excludes idle time
             counts = self._settle(items, seconds)
+            self._charge(items)
         error = self._pool.take_error()
         if error:
             raise error
         return counts
+
+    def _charge(self, items: list[Item]) -> None:
+        """Charge finished items to their sources' turns, and record how long they took."""
+        slots = self._slots
+        if self._consumer.is_transactional:
+            slots = self._pool.parallelism.limit
+        self._fetcher.turns.charge(items, slots)
+        for source, own in items_by_source(items).items():
+            self._record_calls(source, own)
+
+    def _record_calls(self, source: str, finished: list[Item]) -> None:
+        single_calls = [item.seconds for item in finished if item.is_single]
+        if single_calls:
+            self._item_seconds[source] = sum(single_calls) / len(single_calls)
+        elif not any(item.is_single and source_of(item.delivery) == source for item in self._items.values()):
+            # Pages of ignored events and batches grow fourfold, as in `BatchSizer`.
+            seconds = self._item_seconds.get(source, math.inf)
+            self._item_seconds[source] = min(seconds, self._prefetch_seconds()) / 4
 
     def _forget(self, items: list[Item]) -> None:
         for item in items:

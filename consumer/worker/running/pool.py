@@ -109,20 +109,14 @@ class HandlerPool:
             heads = [heap[0].added_at for heap in (self._waiting.transactional, self._waiting.direct) if heap]
         return clock.monotonic() - min(heads) if heads else 0.0
 
-    def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> bool:
-        """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone.
-
-        Returns whether any of them can use a free handler, which those that wait for their key cannot.
-        """
+    def submit(self, items: Iterable[Item], suspect: Delivery | None = None) -> None:
+        """Add items, and resume unless an error has not been taken yet. The item of `suspect` runs alone."""
         with self._changed:
             self._context = contextvars.copy_context()
-            ready_before = self._waiting.ready
             for item in items:
                 self._waiting.add(item, item.delivery is suspect)
-            has_added_load = self._waiting.ready > ready_before
             self._is_suspended = self._is_closed or self._error is not None
             self._start_ready()
-            return has_added_load
 
     def suspend(self, *, permanently: bool = False) -> None:
         """Start nothing until the next `submit`."""

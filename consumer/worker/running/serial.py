@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import Counter
 
@@ -12,6 +13,7 @@ from consumer.worker.batch_size import RELEASE_SECONDS
 from consumer.worker.deliveries import FETCHED, PREFETCHED, RUNNING, claimed
 from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.base import Dispatcher
+from consumer.worker.sources import source_of
 from consumer.worker.suspects import SUSPECT_AFTER
 from outbox import clock
 from outbox.transport import Delivery
@@ -27,6 +29,7 @@ class SerialDispatcher(Dispatcher):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._started = 0.0
+        self._turn_seconds = math.inf  # what the fetch's sources had left of their turns at its start
         self._relieving = threading.Lock()  # guards the next two
         self._detached: list[Item] = []  # finished before a slow call, and not yet settled
         self._detached_counts = Counter[Outcome]()
@@ -55,8 +58,9 @@ class SerialDispatcher(Dispatcher):
         if finished:  # a suspect runs alone, so it has its outcome
             self._context.suspect_lock.release()
         is_overrun = self._sizer.is_overrun
-        self._sizer.end(items, self._processor.handler_seconds)
+        self._sizer.end(items, self._turn_seconds)
         counts = self._settle(finished, clock.monotonic() - self._started)
+        self._fetcher.turns.charge(finished)
         if is_overrun and counts and not self._stopping.is_set():  # slow handlers delay the rest, and all other work
             self._release_unstarted()
         self._settle_detached()
@@ -96,6 +100,7 @@ class SerialDispatcher(Dispatcher):
         """Mark as many deliveries as fit in one fetch as running, and read the next ones meanwhile."""
         self._started = clock.monotonic()
         size = self._sizer.fetch_size(fetched)
+        self._turn_seconds = self._fetcher.turns.seconds_left(set(map(source_of, fetched[:size])))
         self._renewal.start()
         self._sizer.begin()
         self._fetcher.prefetch(size, len(self._deliveries.of(FETCHED)) - size)
@@ -112,7 +117,8 @@ class SerialDispatcher(Dispatcher):
         """Return whether to start no further delivery of this fetch. It must not block the event loop."""
         if self._stopping.is_set():
             return True
-        if self._sizer.is_overrun and not self._processor.is_splitting:  # the parts would form the same batch again
+        is_over = self._sizer.is_overrun or self._sizer.has_run_for(self._turn_seconds)
+        if is_over and not self._processor.is_splitting:  # the parts would form the same batch again
             return True
         is_long = clock.monotonic() >= self._started + _LONG_FETCH_SECONDS
         return is_long and not is_on_loop() and self._limits.is_paused_by_operator(in_transaction=True)

@@ -79,7 +79,7 @@ def test_slow_single_event_does_not_keep_batches_small():
     sizer = BatchSizer(60, lambda: 1, after_crash=False, jobs=False)
     sizes = []
     for type, seconds in [("single", 86_400), ("e", 0), ("e", 0), ("e", 0)]:
-        sizer.end([Item(delivery(type, 1), handler=consumer.handler(type), outcome=APPLIED)], seconds)
+        sizer.end([Item(delivery(type, 1), handler=consumer.handler(type), outcome=APPLIED, seconds=seconds)])
         sizes.append(sizer.batch)
     assert sizes == [1, 4, 16, 60]
 

@@ -223,7 +223,7 @@ def test_check_within_a_fetch_reads_only_the_pause(site):
     Pauses(GROUP).begin(site.db)
     loop_clock.advance(2)
     site.statements.clear()
-    with mock.patch.object(worker._dispatcher, "_sizer", mock.Mock(is_overrun=False)):
+    with mock.patch.object(worker._dispatcher, "_sizer", mock.Mock(is_overrun=False, has_run_for=lambda _: False)):
         assert worker._dispatcher._should_stop()
     assert site.statements == ["Pauses.current"]
 

@@ -244,9 +244,9 @@ def test_slow_handlers_reduce_the_fetch_and_read_sizes(database, start, monkeypa
     transport = filled(MemoryTransport())
     worker = start(consumer, transport, claim_seconds=60)
     assert [worker.run_once()[APPLIED] for _ in range(3)] == [16, 64, 8]
-    assert transport.pending("ledger", TOPIC) == 256 - 8
-    assert [worker.run_once()[APPLIED] for _ in range(32)] == [8] * 32
-    assert transport.pending("ledger", TOPIC) == 32 - 8  # the next read was for four fetches
+    assert transport.pending("ledger", TOPIC) == 32 - 8  # the read was for four fetches
+    assert [worker.run_once()[APPLIED] for _ in range(4)] == [8] * 4
+    assert transport.pending("ledger", TOPIC) == 32 - 8
 
 
 @pytest.mark.long

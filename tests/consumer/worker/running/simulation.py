@@ -25,11 +25,11 @@ from consumer.settings import ConsumerSettings
 from consumer.worker.batch_size import BatchSizer
 from consumer.worker.deliveries import Deliveries
 from consumer.worker.fetching.fetcher import Fetcher
-from consumer.worker.fetching.turns import source_of
 from consumer.worker.polling import POLL_SECONDS
 from consumer.worker.running.concurrent import ConcurrentDispatcher
 from consumer.worker.running.pool import HandlerPool
 from consumer.worker.running.serial import SerialDispatcher
+from consumer.worker.sources import source_of
 from consumer.worker.suspects import SuspectLock
 from outbox import clock
 from outbox.scheduler import Timer

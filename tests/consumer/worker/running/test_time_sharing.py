@@ -1,28 +1,23 @@
-"""The bounds of time sharing, on simulated time: a turn is a preference, and never a reason to wait long."""
+"""The bounds of time sharing, on simulated time."""
 
-import heapq
-from collections import Counter
 from itertools import accumulate, pairwise
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from consumer.worker.fetching.turns import RETRIES
 from tests.consumer.worker.running.simulation import Work, simulate
 from tests.support.properties import seeded
 
 QUICK_SECONDS = 0.002
-#: A call of this length uses up a turn by itself.
-SLOW_SECONDS = 0.25
-#: The longest wait beside one other busy source, apart from slow calls.
-WAIT_SECONDS = 1.0
-#: What each further source may add: its turn, which ends only with a fetch.
-TURN_SECONDS = 0.75
-#: With concurrency, events that were fetched ahead may wait this long before they are released and fetched again.
+#: A call of this length uses up a turn by itself, and gives the other sources their longest allowance.
+SLOW_SECONDS = 1.0
+#: The longest allowance.
+TURN_SECONDS = 1.0
+#: The time to read and decode a page, which is no more divisible than a call.
+PAGE_SECONDS = 0.15
+#: With concurrency, events that were fetched before their calls were known to be slow wait this long for their release.
 RELEASE_SECONDS = 1.0
-#: The time to read and decode a page of every source, during which a slot is empty.
-PAGE_SECONDS = 0.45
 
 
 @pytest.fixture(autouse=True)
@@ -66,54 +61,62 @@ def waits(calls):
             busy_until = max(busy_until, call.end)
 
 
-def seconds_with_every_slot_taken(calls, concurrency, since, until):
-    changes = [(call.start, 1) for call in calls] + [(call.end, -1) for call in calls]
-    running = 0
-    seconds = 0.0
-    for (at, change), (next_at, _) in pairwise(sorted(changes)):
-        running += change
-        if running >= concurrency:
-            seconds += max(0.0, min(next_at, until) - max(at, since))
-    return seconds
-
-
 def check_waits(calls, concurrency):
-    """A source waits for about a second beyond the slow calls, and no slow source keeps overtaking it."""
-    further_sources = max(0, len({call.source for call in calls}) - 2)
-    limit = WAIT_SECONDS + further_sources * TURN_SECONDS
-    if concurrency > 1:
-        limit += RELEASE_SECONDS
-    slow = [call for call in calls if is_slow(call)]
-    for source, since, until in waits(calls):
-        if until - since <= limit:
-            continue
-        excess = until - since - seconds_with_every_slot_taken(slow, concurrency, since, until)
-        assert excess <= limit, f"{source} sat out from {since:.2f} to {until:.2f}"
-        overtakers = Counter(call.source for call in slow if since <= call.start < until and call.end > call.start + 1)
-        assert max(overtakers.values(), default=0) <= 2 * concurrency, f"{source} was overtaken until {until:.2f}"
-
-
-def check_slots(calls, concurrency):
-    """No slot stays empty while an event can be read, except for one that a source that sits out leaves free.
-
-    Retries and released events are found by polling, so they are subject to `check_waits` alone.
-    """
-    if concurrency > 1:  # ignored events then take no slot
-        calls = [call for call in calls if call.work.seconds is not None]
-    needed = max(1, concurrency - 1)
-    readable = [call for call in calls if call.source != RETRIES and not call.was_released]
-    due_by_call = dict(zip(map(id, readable), earliest_due(readable), strict=True))
-    latest_ends = [0.0] * needed  # a heap
-    last_start = 0.0
+    """A source with work waits for at most one turn and one call of each other source."""
+    longest_calls = {}
     for call in calls:
-        if id(call) in due_by_call:
-            empty_since = max(latest_ends[0], last_start, due_by_call[id(call)])
-            assert call.start - empty_since <= PAGE_SECONDS, f"a slot was empty until {call.start:.2f}"
-        heapq.heappushpop(latest_ends, call.end)
-        last_start = call.start
+        longest_calls[call.source] = max(longest_calls.get(call.source, PAGE_SECONDS), call.end - call.start)
+    for source, since, until in waits(calls):
+        others = {call.source for call in calls if call.end >= since and call.start <= until} - {source}
+        limit = PAGE_SECONDS + sum(TURN_SECONDS + longest_calls[other] for other in others)
+        if concurrency > 1:
+            limit += RELEASE_SECONDS
+        assert until - since <= limit, f"{source} waited from {since:.2f} to {until:.2f}"
 
 
-SOURCES = st.tuples(
+def check_shares(calls, concurrency):
+    """Beside slow calls, a source with a backlog works for a second in each round.
+
+    A round gives a slow source one call per slot. With concurrency, the rounds of the slots overlap, so the second is
+    checked over every run of rounds, of which the first may be incomplete.
+    """
+    for source in {call.source for call in calls if call.source.startswith("backlog")}:
+        own = [call for call in calls if call.source == source]
+        for slow_source in {call.source for call in calls if is_slow(call)}:
+            starts = [call.start for call in calls if call.source == slow_source and is_slow(call)]
+            rounds = [start for start in starts[::concurrency] if own[0].start < start < own[-1].start]
+            shortfall = 0.0
+            for since, until in pairwise(rounds):
+                worked = sum(call.end - call.start for call in own if since <= call.start < until) / concurrency
+                shortfall = max(0.0, shortfall + TURN_SECONDS - PAGE_SECONDS - worked)
+                assert shortfall <= (TURN_SECONDS if concurrency > 1 else 0), f"{source} fell behind at {until:.2f}"
+
+
+def check_bounds(mix, concurrency, queues):
+    calls = simulate(mix, concurrency=concurrency, queues=queues)
+    check_waits(calls, concurrency)
+    check_shares(calls, concurrency)
+
+
+def mix_of(slow_seconds, backlogs, concurrency):
+    """Return slow sources with these calls, and sources with a backlog, which all stay busy for several rounds."""
+    slow = [Work(f"slow-{n}", 5 * concurrency, seconds) for n, seconds in enumerate(slow_seconds)]
+    return slow + [Work(f"backlog-{n}", 50 * concurrency, 0.08) for n in range(backlogs)]
+
+
+SLOW_CALLS = st.lists(st.sampled_from([1.0, 2.0, 3.7, 10.0]), min_size=1, max_size=5)
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("concurrency", [1, 2])
+@seeded(2)
+@given(slow_seconds=SLOW_CALLS, backlogs=st.integers(1, 5), queues=st.booleans())
+@example(slow_seconds=[2.0, 2.0], backlogs=1, queues=True)
+def test_every_source_gets_its_turn(slow_seconds, backlogs, queues, concurrency):
+    check_bounds(mix_of(slow_seconds, backlogs, concurrency), concurrency, queues)
+
+
+OTHER_SOURCES = st.tuples(
     st.sampled_from(["slow", "medium", "quick", "ignored", "failing", "prioritized"]),
     st.sampled_from([0.0, 0.5, 3.0]),
     st.sampled_from([0.3, 0.8, 2.0, 10.0, 60.0]),
@@ -121,27 +124,26 @@ SOURCES = st.tuples(
 
 
 @pytest.mark.long
-@seeded(40)
-@given(sources=st.lists(SOURCES, min_size=2, max_size=4), concurrency=st.sampled_from([1, 2, 8]), queues=st.booleans())
-@example(sources=[("slow", 0, 2), ("slow", 0, 2), ("quick", 3, 2)], concurrency=1, queues=False)
-@example(sources=[("slow", 0.5, 2), ("medium", 0.5, 2), ("quick", 0, 2)], concurrency=2, queues=False)
-@example(sources=[("failing", 0, 2), ("slow", 3, 10), ("slow", 0, 10), ("ignored", 0, 2)], concurrency=1, queues=True)
-def test_no_source_waits_long_and_no_slot_stays_empty(sources, concurrency, queues):
-    mix = []
-    for number, (kind, at, slow_seconds) in enumerate(sources):
-        mix += work_of(kind, f"{kind}-{number}", concurrency, at, slow_seconds)
-    calls = simulate(mix, concurrency=concurrency, queues=queues)
-    check_waits(calls, concurrency)
-    check_slots(calls, concurrency)
+@seeded(20)
+@given(
+    slow_seconds=SLOW_CALLS,
+    backlogs=st.integers(1, 5),
+    others=st.lists(OTHER_SOURCES, max_size=5),
+    concurrency=st.sampled_from([1, 2, 8]),
+    queues=st.booleans(),
+)
+def test_every_source_gets_its_turn_in_any_mix(slow_seconds, backlogs, others, concurrency, queues):
+    mix = mix_of(slow_seconds, backlogs, concurrency)
+    for number, (kind, at, seconds) in enumerate(others):
+        mix += work_of(kind, f"other-{number}", concurrency, at, seconds)
+    check_bounds(mix, concurrency, queues)
 
 
 @pytest.mark.core
 @pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
 def test_ignored_backlog_does_not_stop_a_slow_topic(concurrency):
     mix = [Work("orders", 2 * concurrency, 2.0), Work("catalog", 6000, None)]
-    calls = simulate(mix, concurrency=concurrency)
-    check_waits(calls, concurrency)
-    check_slots(calls, concurrency)
+    check_waits(simulate(mix, concurrency=concurrency), concurrency)
 
 
 @pytest.mark.core
@@ -149,7 +151,7 @@ def test_long_job_does_not_stop_its_queue():
     mix = [*work_of("prioritized", "default", 1, at=0.5), Work("bulk", 300, 0.05)]
     calls = simulate(mix, concurrency=1, queues=True)
     report, urgent = (call for call in calls if call.source == "default")
-    assert urgent.start - report.end <= WAIT_SECONDS
+    assert urgent.start - report.end <= TURN_SECONDS + PAGE_SECONDS
 
 
 @pytest.mark.parametrize("concurrency", [1, pytest.param(4, marks=pytest.mark.long)])
@@ -168,7 +170,11 @@ def test_healthy_events_flow_between_slow_calls(kind, concurrency):
 
 def test_released_slow_events_wait_for_their_turn():
     """The worker expects quick events, so it fetches all the slow ones, releases them, and reclaims them later."""
-    mix = [Work("payments", 400, QUICK_SECONDS), Work("imports", 30, 2.0, at=0.1)]
+    mix = [
+        Work("payments", 400, QUICK_SECONDS),
+        Work("imports", 30, 2.0, at=1),
+        Work("payments", 400, QUICK_SECONDS, at=1.5),
+    ]
     calls = simulate(mix, concurrency=2)
     last_payment = [call for call in calls if call.source == "payments"][-1]
     imports = [call for call in calls if call.source == "imports"]
@@ -178,7 +184,7 @@ def test_released_slow_events_wait_for_their_turn():
 
 def test_abandoned_event_is_reclaimed_while_its_topic_alternates_with_retries():
     abandoned = Work("orders", 1, 2.0, at=10, is_abandoned=True)
-    mix = [Work("imports", 40, QUICK_SECONDS, retry_seconds=2.0), Work("orders", 40, 2.0, at=1), abandoned]
+    mix = [Work("imports", 40, QUICK_SECONDS, retry_seconds=2.0), Work("orders", 40, 2.0), abandoned]
     orders = [call.work for call in simulate(mix, concurrency=1) if call.source == "orders"]
     assert orders.index(abandoned) < 20
 

@@ -1,5 +1,6 @@
 """Topics and retries share a worker's time, and postponed events do not stop its reading."""
 
+import math
 import time
 from contextlib import suppress
 from itertools import product
@@ -9,9 +10,10 @@ import pytest
 
 from consumer import Consumer, Order, Retry, RetryLater
 from consumer.ledger import LeasedRetry
-from consumer.processing.outcomes import Item
+from consumer.processing.outcomes import APPLIED, Item
+from consumer.worker.batch_size import BatchSizer
 from consumer.worker.deliveries import FETCHED, PREFETCHED
-from consumer.worker.fetching.turns import RETRIES, Turns
+from consumer.worker.fetching.turns import Turns
 from outbox import clock
 from outbox.envelope import uuid7
 from outbox.errors import DatabaseUnavailable
@@ -34,48 +36,67 @@ def _no_time_limits():
     """Replace the fixture that removes the limits, because they are the subject of these tests."""
 
 
-def run(turns, delivery, seconds):
-    turns.charge([Item(delivery, seconds=seconds)])
-
-
-@pytest.mark.parametrize(
-    ("concurrency", "durations"),
-    [(1, [0.5]), (1, [0.1] * 3), (1, [3600]), (20, [0.5]), (20, [0.1] * 60)],
-    ids=["one call", "several calls", "long job", "beside free handlers", "concurrent calls"],
-)
-def test_source_sits_out_for_a_fixed_time(concurrency, durations):
+@pytest.fixture
+def turns():
     loop_clock.stop()
-    turns = Turns(concurrency)
-    turns.charge([Item(RETRY, seconds=seconds) for seconds in durations])
-    loop_clock.advance(0.74)
-    run(turns, RETRY, 10)  # a call that was still running
-    turns.readmit_due()
-    assert turns.spent == {RETRIES}
-    loop_clock.advance(0.02)
-    turns.readmit_due()
-    assert turns.spent == set()
+    return Turns()
 
 
-def test_source_with_the_shortest_turn_returns_early_first():
-    loop_clock.stop()
-    turns = Turns(1)
-    run(turns, IMPORT, 10)
-    loop_clock.advance(0.6)
-    run(turns, PAYMENT, 0.3)
+def run(turns, delivery, seconds, slots=1):
+    turns.charge([Item(delivery, seconds=seconds)], slots)
+
+
+@pytest.mark.parametrize(("other_call", "allowance"), [(0.01, 0.25), (0.5, 0.5), (3600, 1.0)])
+def test_allowance_is_the_longest_call_of_another_source_within_limits(turns, other_call, allowance):
+    run(turns, RETRY, other_call)
     turns.start_round()
-    assert turns.spent == {"imports"}
+    assert turns.seconds_left({"payments"}) == allowance
     turns.start_round()
-    assert turns.spent == set()
+    assert turns.seconds_left({"payments", "imports"}) == 0.25
 
 
-def test_source_without_work_starts_afresh():
-    turns = Turns(1)
-    run(turns, PAYMENT, 0.2)
-    turns.start_round()
-    run(turns, PAYMENT, 0.2)
+def test_turn_includes_overhead_but_no_waiting(turns):
+    with turns.waiting():
+        loop_clock.advance(10)
+    run(turns, PAYMENT, 0)
     assert turns.spent == set()
-    run(turns, PAYMENT, 0.2)
+    loop_clock.advance(0.25)
+    run(turns, PAYMENT, 0)
     assert turns.spent == {"payments"}
+
+
+def test_turn_lasts_for_every_slot_unless_one_call_exceeds_it(turns):
+    run(turns, IMPORT, 1, slots=20)
+    for _ in range(159):
+        run(turns, PAYMENT, 0.125, slots=20)
+    assert turns.spent == {"imports"}
+
+
+def test_lone_source_is_neither_cut_short_nor_asked_separately(turns):
+    run(turns, PAYMENT, 0.5)
+    turns.start_round()
+    assert turns.seconds_left({"payments"}) == math.inf
+    assert turns.next_due(()) is None
+
+
+def test_fetched_work_waits_for_a_source_that_has_waited_longer(turns):
+    run(turns, PAYMENT, 2)
+    run(turns, IMPORT, 2)
+    turns.start_round()
+    assert turns.in_order({"imports"}) == []
+    turns.pass_over("payments")
+    assert turns.in_order({"imports"}) == ["imports"]
+
+
+def test_slow_calls_do_not_shrink_the_pages_of_another_source():
+    sizer = BatchSizer(100, lambda: 2, after_crash=False, jobs=True)
+    handler = SimpleNamespace(batch=False)
+    for _ in range(4):
+        for delivery, seconds in [(PAYMENT, 0.0001), (IMPORT, 2)]:
+            sizer.record_read([delivery])
+            sizer.end([Item(delivery, handler=handler, outcome=APPLIED, seconds=seconds)])
+    assert sizer.count("payments") == 100
+    assert sizer.count("imports") == 1
 
 
 def add(harness, topic, type, numbers, key=None):
@@ -115,12 +136,12 @@ def start_slow_source(harness, source, order, wait, **options):
 @pytest.mark.core
 @pytest.mark.long
 @each_slow_source
-def test_quick_topic_runs_while_a_slow_source_sits_out(harness, monkeypatch, source, order):
+def test_quick_topic_runs_between_two_slow_calls(harness, monkeypatch, source, order):
     calls = []
     skewed = SimpleNamespace(monotonic=lambda: clock.monotonic() + 1000 * len(calls))
     monkeypatch.setattr("consumer.processing.runner.clock", skewed)
     monkeypatch.setattr("consumer.worker.batch_size.clock", skewed)
-    monkeypatch.setattr("consumer.worker.fetching.turns._SIT_OUT_SECONDS", 1000)
+    monkeypatch.setattr("consumer.worker.fetching.turns._MAX_TURN_SECONDS", 500)
     gate = harness.gate()
 
     def take_1000_seconds():
