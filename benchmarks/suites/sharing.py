@@ -1,7 +1,8 @@
-"""Compare how long each source waits for one worker, in this checkout and in others, such as releases.
+"""Compare each source's longest wait and its rate on one worker, in this checkout and in others, such as releases.
 
 A wait is a period in which a topic, a queue or the retries have work, and none of it runs. It includes the calls of
-other sources. The checkouts run each mix at the same time, each with its own servers and relay. Nothing is saved.
+other sources. A rate is a source's calls per second, until the end of its last call. The checkouts run each mix at the
+same time, each with its own servers and relay. Nothing is saved.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, replace
@@ -74,11 +76,15 @@ _PAYMENTS = Load("payments", 250, 0.02)
 _BULK = Load("bulk", 250, 0.05, priority="low")
 _REPORTS = Load("default", 1, 5.0, priority="high", is_late=True)
 _RESETS = Load("default", 1, 0.0, priority="high", is_late=True)
+_SLOW_QUEUES = tuple(Load(name, 4, 2.0) for name in ("reports", "exports", "videos"))
+_MAIL = Load("mail", 150, 0.02)
 MIXES = (
     Mix("slow and ignored", (_ORDERS, _CATALOG)),
     Mix("long and urgent jobs", (_BULK, _REPORTS, _RESETS), has_queues=True),
     Mix("failing and quick", (_IMPORTS, _PAYMENTS)),
     Mix("slow, failing, quick and ignored", (_ORDERS, _IMPORTS, _PAYMENTS, _CATALOG)),
+    Mix("two slow queues", (*_SLOW_QUEUES[:2], _MAIL), has_queues=True),
+    Mix("three slow queues", (*_SLOW_QUEUES, _MAIL), has_queues=True),
 )
 
 
@@ -97,6 +103,20 @@ def longest_waits(calls: Sequence[Call]) -> dict[str, float]:
             busy_until = max(busy_until, call.end)
         waits[source] = longest
     return waits
+
+
+def rates(calls: Sequence[Call]) -> dict[str, float]:
+    """Return each source's calls per second, from the worker's first call to the end of the source's last."""
+    began = min(call.start for call in calls)
+    ends = defaultdict[str, list[float]](list)
+    for call in calls:
+        ends[call.source].append(call.end)
+    return {source: len(own) / (max(own) - began) for source, own in ends.items()}
+
+
+def _cells(calls: Sequence[Call]) -> dict[str, str]:
+    per_second = rates(calls)
+    return {source: f"{wait:.1f} s, {per_second[source]:.2f}/s" for source, wait in longest_waits(calls).items()}
 
 
 def run_mix(mix: Mix, concurrency: int, checkout: Path) -> list[Call]:
@@ -154,10 +174,10 @@ def main() -> None:
         for concurrency in _CONCURRENCIES:
             with ThreadPoolExecutor(len(checkouts)) as pool:
                 runs = pool.map(partial(run_mix, mix, concurrency), checkouts)
-                results = [longest_waits(calls) for calls in runs]
+                results = [_cells(calls) for calls in runs]
             for source in results[0]:
-                rows.append([mix.name, str(concurrency), source, *(f"{waits[source]:.1f} s" for waits in results)])
-                print(*rows[-1], sep=", ", file=sys.stderr, flush=True)  # progress
+                rows.append([mix.name, str(concurrency), source, *(cells[source] for cells in results)])
+                print(*rows[-1], sep=" | ", file=sys.stderr, flush=True)  # progress
     print(text(rows))
 
 

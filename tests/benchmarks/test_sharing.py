@@ -1,4 +1,4 @@
-"""The comparison of each source's longest wait."""
+"""The comparison of each source's longest wait and rate."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from benchmarks.suites.sharing import Call, Load, Mix, longest_waits, run_mix
+from benchmarks.suites.sharing import Call, Load, Mix, longest_waits, rates, run_mix
 from tests.support.paths import ROOT
 
 
@@ -21,6 +21,11 @@ def test_wait_excludes_the_time_without_work_and_with_a_running_call() -> None:
         Call("retries", None, 35, 36),
     ]
     assert longest_waits(calls) == {"orders": 2, "payments": 3, "retries": 4}
+
+
+def test_rate_includes_the_wait_for_the_first_call() -> None:
+    calls = [Call("orders", 0, 10, 12), Call("payments", 0, 12, 13), Call("payments", 0, 13, 15)]
+    assert rates(calls) == {"orders": 0.5, "payments": 0.4}
 
 
 @pytest.mark.extended
