@@ -22,6 +22,7 @@
 * `operator`: the queries and changes of the commands and the dashboard.
 * `roles`: privileges.
 * `statements`, `entries`: statement composition and the stored form of a delivery.
+* `encodings`: characters that the database cannot store.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from consumer.ledger.encodings import escape_for
 from consumer.ledger.entries import entry_id, flatten_fields, size
 from consumer.ledger.retries import LeasedRetry, ScheduledRetry
 from consumer.ledger.statements import (
@@ -140,7 +141,7 @@ class DeadLetters(ConsumerQueries):
                 "causes": letter.causes,
                 "traceback": letter.traceback,
             }
-            self._write_payloads(connection, statement, parameters)
+            self._write_payloads(connection, statement, escape_for(connection, parameters))
 
     def count_recent(self, connection: Connection, seconds: float, limit: int) -> Counter[str | None]:
         """Count the failures of the last `seconds` by type, up to `limit` in total. Scans dead_letters_time."""

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from consumer.ledger.encodings import escape_for
 from consumer.ledger.retries import LeasedRetry, leased_from_row
 from consumer.ledger.statements import Connection, ConsumerQueries, milliseconds, unsorted_uuid_array, with_lock_timeout
 
@@ -76,7 +77,7 @@ class KeyBacklog(ConsumerQueries):
             ON CONFLICT (event_id, consumer) DO UPDATE SET position = DEFAULT WHERE NOT %(is_retry)s
         """
         parameters = self._parameters(key) | {"ids": unsorted_uuid_array(ids), "is_retry": is_retry}
-        self._run(connection, statement, parameters)
+        self._run(connection, statement, escape_for(connection, parameters))
 
     def finish(self, connection: Connection, key: OrderingKey, event_id: uuid.UUID, leased: LeasedRetry | None) -> None:
         """Remove an event and make the key's next one due. Skips a locked row, which `sweep` then finds.

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from consumer.ledger.encodings import escape_for
 from consumer.ledger.entries import entry_id, flatten_fields, priority, size
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
@@ -284,6 +285,7 @@ class Retries(ConsumerQueries):
                 "dead_letter": retry.dead_letter,
                 "priority": priority(delivery),
             }
+            values = escape_for(connection, values)
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id, "expired": delivery.expired})
             else:
@@ -301,9 +303,11 @@ class Retries(ConsumerQueries):
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
         first = deliveries[0].event()
+        key = escape_for(connection, first.key)
         for page in _pages(deliveries):
-            rows = msgspec.json.encode([_parked_row(delivery) for delivery in page]).decode()
-            parameters = {"consumer": self.consumer, "topic": first.topic, "key": first.key, "rows": rows}
+            parked = escape_for(connection, [_parked_row(delivery) for delivery in page])
+            rows = msgspec.json.encode(parked).decode()
+            parameters = {"consumer": self.consumer, "topic": first.topic, "key": key, "rows": rows}
             self._write_payloads(connection, statement, parameters)
 
     def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:

@@ -70,7 +70,7 @@ def _connect(
     defaults = {name: value for name, value in defaults.items() if name not in given}
     direct = prepare_threshold == "direct"
     defaults |= {"application_name": application, "prepare_threshold": None if direct else prepare_threshold}
-    connection = psycopg.connect(address, **(defaults | _current_login(url) | options))
+    connection = _connect_with_text(address, defaults | _current_login(url) | options)
     if on_connect:
         on_connect(connection)
     if direct:
@@ -82,6 +82,18 @@ def _connect(
             connection.close()
             raise
     return connection
+
+
+def _connect_with_text(address: str, options: dict[str, Any]) -> psycopg.Connection[Any]:
+    """Connect with a client encoding in which psycopg decodes text. In ``SQL_ASCII``, it returns bytes.
+
+    Other encodings are kept, because a handler may copy bytes in them.
+    """
+    connection = psycopg.connect(address, **options)
+    if connection.info.parameter_status("client_encoding") != "SQL_ASCII":
+        return connection
+    connection.close()  # RESET ALL would undo a SET, but restores the options of the login
+    return psycopg.connect(address, **(options | {"client_encoding": "UTF8"}))
 
 
 def _current_login(url: str) -> dict[str, Any]:

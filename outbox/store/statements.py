@@ -12,6 +12,7 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 from psycopg.abc import Params
+from psycopg.pq import TransactionStatus
 
 from outbox.envelope import ROW
 from outbox.postgres.schema import COLUMNS
@@ -111,8 +112,30 @@ class Queries:
 
 
 def fetch_rows(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
-    with connection.cursor(binary=True) as cursor:
-        return cursor.execute(statement, parameters).fetchall()
+    """Return the rows of a query whose first columns are a `Row`. Invalid text does not hold up the other events."""
+    try:
+        with connection.cursor(binary=True) as cursor:
+            return cursor.execute(statement, parameters).fetchall()
+    except psycopg.errors.CharacterNotInRepertoire:
+        if connection.info.transaction_status != TransactionStatus.IDLE:
+            raise
+    return _fetch_escaped(connection, statement, parameters)
+
+
+def _fetch_escaped(connection: Connection, statement: sql.SQL, parameters: dict[str, Any]) -> list[Row]:
+    """Escape the bytes of a text that are not UTF-8. A ``SQL_ASCII`` database accepts them from any producer."""
+    query = statement.as_bytes(connection)
+    with connection.transaction():
+        connection.execute("SET LOCAL client_encoding = 'SQL_ASCII'")  # psycopg then returns text as bytes
+        with connection.cursor(binary=True) as cursor:
+            rows = cursor.execute(query, parameters).fetchall()
+    return [(row[DATA], *map(_decoded, row[DATA + 1 :])) for row in rows]
+
+
+def _decoded(value: object) -> object:
+    if isinstance(value, bytes):
+        return value.decode(errors="backslashreplace")
+    return value
 
 
 def stream_rows(connection: Connection, name: str, statement: sql.SQL, parameters: Params) -> Iterator[Row]:

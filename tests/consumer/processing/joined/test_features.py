@@ -137,7 +137,7 @@ def test_key_that_cannot_be_sent_affects_no_other_event(bank, driver):
     consumer = app.consumer()
     consumer.on("e", order=Order.LATEST)(lambda event: calls.append(event.key))
     outcomes = processor(bank, consumer).process([delivery("e", key=key, version=1) for key in "a😀é"])
-    assert (outcomes, calls) == (["applied", "held", "applied"], ["a", "é"])
+    assert (outcomes, calls) == (["applied", "retry", "applied"], ["a", "é"])
 
 
 def test_handler_gets_the_applications_lock_timeout(bank):
