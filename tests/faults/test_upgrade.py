@@ -34,6 +34,7 @@ RELEASES = {
     "e5d76dee": ("outbox_0014", "consumer_0017"),
     "f21d2eee": ("outbox_0015", "consumer_0019"),
     "99e12181": ("outbox_0016", "consumer_0019"),
+    "79d3a988": ("outbox_0018", "consumer_0020"),
 }
 #: Releases that CI omits, because the next one has the same revisions.
 EXTENDED = {"d14fcc0d"}
