@@ -987,19 +987,72 @@ BEGIN
 END
 $$;
 
+-- Returns whether a role can read all of a table's rows by itself.
+CREATE FUNCTION _outbox_reads_all_rows(p_role oid, p_table regclass)
+RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_role, p_table, 'SELECT') AND has_schema_privilege(p_role, relnamespace, 'USAGE') AND (
+        NOT relrowsecurity
+        OR NOT relforcerowsecurity AND pg_has_role(p_role, relowner, 'USAGE')
+        OR EXISTS (SELECT FROM pg_catalog.pg_roles WHERE oid = p_role AND (rolsuper OR rolbypassrls)))
+    FROM pg_catalog.pg_class WHERE oid = p_table
+$$;
+
+-- Returns whether a role may call a table's reader. A privilege on a whole table is never enough, because default
+-- privileges, a restore and GRANT ON ALL TABLES give those to roles that nobody chose. None of them makes a role an
+-- owner, as outbox_relay is, or grants a privilege on a column.
+CREATE FUNCTION _outbox_may_take_snapshot(p_role oid, p_table regclass)
+RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT has_table_privilege(p_role, '"public".outbox_snapshots', 'INSERT') AND (
+        "public"._outbox_reads_all_rows(p_role, p_table)
+        OR EXISTS (
+            SELECT FROM pg_catalog.pg_class
+            WHERE oid IN ('"public".outbox'::regclass, '"public".outbox_snapshots'::regclass)
+                AND pg_has_role(p_role, relowner, 'USAGE'))
+        OR EXISTS (
+            SELECT FROM pg_catalog.pg_attribute, aclexplode(attacl)
+            WHERE attrelid = '"public".outbox_snapshots'::regclass AND attname = 'data' AND privilege_type = 'INSERT'
+                AND pg_has_role(p_role, grantee, 'USAGE')))
+$$;
+
+-- Returns the roles whose privileges on a table nobody has chosen: default privileges name the role, or it has
+-- TRUNCATE, which is left from GRANT ALL. PUBLIC is 0.
+CREATE FUNCTION _outbox_implicit_grantees(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
+    SELECT DISTINCT grantee FROM pg_catalog.pg_class, aclexplode(relacl)
+    WHERE oid = p_table AND NOT pg_has_role(grantee, relowner, 'USAGE') AND (privilege_type = 'TRUNCATE' OR grantee IN (
+        SELECT given.grantee FROM pg_catalog.pg_default_acl, aclexplode(defaclacl) AS given
+        WHERE defaclnamespace IN (0, relnamespace) AND defaclobjtype = 'r'))
+$$;
+
+-- Returns why a role must not take a snapshot of a table, or NULL. The stored pages contain all of the table's rows.
+CREATE FUNCTION _outbox_snapshot_refusal(p_role name, p_table regclass)
+RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN "public"._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) THEN (
+        SELECT format(
+            'role %1$s could read a snapshot of table %2$s, but not all of that table; '
+            'run REVOKE ALL ON "public".outbox_snapshots FROM %1$s',
+            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, p_table)
+        FROM "public"._outbox_implicit_grantees('"public".outbox_snapshots') AS grantee
+        WHERE has_table_privilege(grantee, '"public".outbox_snapshots', 'SELECT')
+            AND NOT "public"._outbox_reads_all_rows(grantee, p_table)
+            AND NOT "public"._outbox_may_take_snapshot(grantee, p_table)
+        ORDER BY grantee LIMIT 1)
+    ELSE format('role %I cannot take snapshots of table %s; grant it the role outbox_relay', p_role, p_table) END
+$$;
+
 -- Returns a reader's query, if the session's role may take snapshots. Here, current_user is the reader's owner.
 CREATE FUNCTION _outbox_read_query(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
     recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
+    refusal text;
     sql record;
 BEGIN
-    IF NOT has_table_privilege(caller, '"public".outbox_snapshots', 'INSERT') THEN
-        RAISE insufficient_privilege USING MESSAGE = format(
-            'role %I cannot take snapshots; grant it the role outbox_relay', caller);
-    END IF;
     IF recording.relation IS NULL THEN
         RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
+    END IF;
+    refusal := "public"._outbox_snapshot_refusal(caller, recording.relation);
+    IF refusal IS NOT NULL THEN
+        RAISE insufficient_privilege USING MESSAGE = refusal;
     END IF;
     EXECUTE format('SELECT * FROM "public"._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
     INTO sql USING recording.relation, recording.definition;
@@ -1343,5 +1396,6 @@ GRANT EXECUTE ON FUNCTION
     _outbox_try_lock, _outbox_renew, _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version,
     _outbox_new_id, _outbox_write_reader, _outbox_read_query, _outbox_can_note, _outbox_shape, _outbox_part,
     _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe, _outbox_note_gap, _outbox_activity,
-    _outbox_note_stop, _outbox_note_start, _outbox_fault, _outbox_is_same_catalog
+    _outbox_note_stop, _outbox_note_start, _outbox_fault, _outbox_is_same_catalog, _outbox_reads_all_rows,
+    _outbox_may_take_snapshot, _outbox_implicit_grantees, _outbox_snapshot_refusal
 TO PUBLIC;

@@ -11,6 +11,7 @@ from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store
 from outbox.store.recorded_tables import recorded_tables
+from outbox.store.snapshots import Snapshots
 from outbox.text.counts import format_count
 from outbox.transport import Router, topic_of
 
@@ -40,5 +41,8 @@ def check_recorded_tables(connection: Connection, store: Store, router: Router) 
             f"this role lacks {', '.join(missing)}: as a relay, it cannot fill or resync kept copies",
             f"Grant these privileges in schema {store.schema}.",
         )
+    elif count:
+        for refusal in Snapshots(store.schema).refusals(connection):
+            yield warning("snapshot-rights", refusal, "Until then, this role cannot fill or resync kept copies of it.")
     if not problems:
         yield ok("table-unrecorded", f"{format_count(count, 'recorded table')} checked")

@@ -45,7 +45,7 @@ MAINTENANCE: Final[Privileges] = {
 }
 #: For the report of stale copies, which the relay's metrics include.
 _REPORTING: Final[Privileges] = {"outbox_recordings": "SELECT"}
-#: Additional privileges for kept copies. INSERT also lets the role read the listed columns of recorded tables.
+#: Additional privileges for kept copies. See also `_outbox_may_take_snapshot` in ``recorded_tables.sql``.
 SNAPSHOTS: Final[Privileges] = {**_REPORTING, "outbox_snapshots": "SELECT, INSERT, UPDATE, DELETE"}
 
 

@@ -40,6 +40,12 @@ _DESCRIBE: Final = """
     LEFT JOIN {schema}.outbox_recordings USING (topic)
 """
 
+_REFUSALS: Final = """
+    SELECT refusal
+    FROM {schema}._outbox_definitions(), {schema}._outbox_snapshot_refusal(current_user, relation) refusal
+    WHERE relation IS NOT NULL AND refusal IS NOT NULL ORDER BY 1
+"""
+
 #: See `SnapshotPage.data`.
 _TAKE: Final = """
     WITH events AS (
@@ -111,6 +117,10 @@ class Snapshots:
     def has_recordings(self, connection: Connection) -> bool:
         """Return whether any table is recorded. Unlike `describe`, it needs no privilege."""
         return any(table.is_recorded for table in recorded_tables(connection, self._schema))
+
+    def refusals(self, connection: Connection) -> list[str]:
+        """Return why privileges keep this role from taking snapshots, with one sentence for each such table."""
+        return [refusal for (refusal,) in self._execute(connection, _REFUSALS)]
 
     def source(self, connection: Connection, topic: str) -> RecordedTable:
         """Return a topic's table.

@@ -291,3 +291,17 @@ def test_no_write_fails_or_is_missed_during_the_upgrade(empty_database_url):
             assert recorded == list(range(commits[topic] + 1))
             assert not problem(db, topic)
             db.execute(f"ALTER TABLE {topic}.products ALTER cents TYPE int")
+
+
+def test_default_privileges_lose_the_trigger_function_of_an_unconverted_table(new_role, empty_database_url):
+    """That function records events as its owner, for whatever table it is attached to."""
+    anon = new_role()
+    install_release(empty_database_url)
+    with connect(empty_database_url, autocommit=True) as db:
+        db.execute(f"ALTER DEFAULT PRIVILEGES GRANT ALL ON FUNCTIONS TO {anon}")
+        create(db, "disabled", BROKEN["disabled"], db.info.user)
+        function = db.value(TRIGGER_FUNCTION, ("disabled.products",))
+        can_execute = "SELECT has_function_privilege(%s, %s::oid, 'EXECUTE')"
+        assert db.value(can_execute, (anon, function))
+        schema.upgrade(empty_database_url, "outbox")
+        assert db.value(can_execute, (anon, function)) is False
