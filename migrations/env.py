@@ -6,9 +6,13 @@ transaction that holds the migration lock. Without a connection, the statements 
 
 from __future__ import annotations
 
+from functools import partial
+
 from alembic import context
 from sqlalchemy import Connection
 
+from outbox.postgres.caller_migration import execute
+from outbox.postgres.conversions import convert_next
 from outbox.postgres.schema import (
     LIMIT_IDLE_TIME,
     LIMIT_LOCK_WAITS,
@@ -17,6 +21,7 @@ from outbox.postgres.schema import (
     has_tables_sql,
     is_compatible,
     missing_revision_error,
+    without_new_access,
 )
 
 attributes = context.config.attributes
@@ -48,6 +53,11 @@ else:
     revisions = context.get_context().get_current_heads()
     if not revisions and connection.exec_driver_sql(f"SELECT {has_tables_sql(branch, schema)}").scalar():
         raise missing_revision_error(branch, schema)
-    if not any(is_compatible(revision, branch) for revision in revisions):
+    has_converted = convert_next(partial(execute, connection), schema, max(revisions, default=None))
+    if not has_converted and not any(is_compatible(revision, branch) for revision in revisions):
+        before, after = without_new_access(branch, schema, [])
+        execute(connection, before)
         context.run_migrations(schema=quoted)
+        execute(connection, after)
+    attributes["is_finished"] = not has_converted
     (attributes["revision"],) = context.get_context().get_current_heads()

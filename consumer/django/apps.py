@@ -62,15 +62,15 @@ def _migrate_branch(using: str, branch: schemas.Branch, schema: str) -> None:
     """Do what `outbox migrate` or `consumer migrate` does, on Django's connection."""
     # These load SQLAlchemy, which web processes do not need.
     from outbox.migrate import migrate
-    from outbox.postgres.caller_migration import upgrade_in_transaction
+    from outbox.postgres.caller_migration import upgrade_step
 
-    def attempt() -> None:
+    def attempt() -> bool:
         with transaction.atomic(using):
             if connections[using].vendor == "postgresql":
                 connection = drivers.connection_of(connections[using], "migrate")
-                upgrade_in_transaction(connection, [branch], schema, timeouts=True)
-            else:
-                migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
+                return upgrade_step(connection, branch, schema)
+            migrate(connections[using], branch, schema=schema)  # skips SQLite, and refuses other databases
+            return True
 
     schemas.retry_while_locked(attempt, schema, "manage.py migrate", schemas.WAIT_SECONDS)
 

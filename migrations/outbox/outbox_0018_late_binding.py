@@ -3,7 +3,7 @@
 ``recorded_tables.sql`` explains the functions. `outbox_rules` changes so that a bulk insert needs constant memory.
 
 The existing recordings are converted. One that cannot be converted keeps the objects of outbox_0016, and works as
-before until `outbox_record_changes` is called for it again.
+before until `outbox_record_changes` is called for it again. `outbox.postgres.conversions` calls `conversion_step`.
 """
 
 from alembic import op
@@ -66,6 +66,67 @@ COPY_GRANTS = """
     $copy_grants$
 """
 
+#: The recordings of outbox_0016 whose triggers are whole.
+CONVERTIBLE = """
+    SELECT tgrelid::regclass AS relation, pg_get_userbyid(proowner) AS owner, topic, type, tgenabled,
+           nullif(obj_description(p.oid, 'pg_proc'), tgrelid::regclass::text) AS first_name
+    FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid AND tgname = 'outbox_changes' AND tgparentid = 0,
+         {s}._outbox_definition(tgrelid)
+    WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
+        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = p.oid AND tgenabled IN ('D', 'R'))
+        AND 1 = (SELECT count(*) FROM pg_trigger WHERE tgfoid = p.oid AND tgname = 'outbox_truncate')
+"""
+
+#: Locks all the tables before a transaction converts them. The application may lock them in any order.
+#:
+#: The first lock of an attempt waits as long as the caller allows, because no other is held yet. The others must be
+#: granted before a statement that queues behind the first looks for a deadlock. If one is not, the attempt releases
+#: them all, and the next attempt begins with that table.
+LOCK_ALL = """
+    DO $lock_all$
+    DECLARE
+        attempts constant integer := 20;
+        own_role text := current_setting('role');
+        own_path text := current_setting('search_path');
+        own_timeout text := current_setting('lock_timeout');
+        deadline timestamptz;
+        is_first boolean;
+        blocked regclass;
+        recording record;
+    BEGIN
+        PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+        FOR attempt IN 1..attempts LOOP
+            deadline := clock_timestamp() + current_setting('deadlock_timeout')::interval / 4;
+            is_first := true;
+            BEGIN
+                FOR recording IN {convertible} ORDER BY tgrelid = blocked DESC, tgrelid LOOP
+                    BEGIN
+                        PERFORM set_config('role', recording.owner, true);
+                        EXECUTE format('LOCK TABLE %s', recording.relation);
+                        PERFORM set_config('role', own_role, true);
+                        is_first := false;
+                        PERFORM set_config('lock_timeout',
+                            greatest(1, ceil(date_part('epoch', deadline - clock_timestamp()) * 1000))::text, true);
+                    EXCEPTION WHEN insufficient_privilege THEN
+                        NULL;  -- the conversion reports it
+                    END;
+                END LOOP;
+                PERFORM set_config('lock_timeout', own_timeout, true);
+                PERFORM set_config('search_path', own_path, true);
+                RETURN;
+            EXCEPTION WHEN lock_not_available THEN
+                blocked := recording.relation;
+                EXIT WHEN is_first;
+            END;
+            PERFORM pg_sleep(0.1);  -- lets the queued statements finish
+        END LOOP;
+        RAISE lock_not_available USING TABLE = blocked::text,
+            MESSAGE = format('cannot lock the recorded table %s, because other transactions are using it', blocked),
+            HINT = 'Migrate again, or run `outbox migrate`, which locks one recorded table at a time.';
+    END
+    $lock_all$
+"""
+
 #: Each table is locked while its triggers are exchanged, so no write is missed. The role that recorded it does that.
 #:
 #: The old key and payload functions hold their columns' numbers in order, and the payload of NULL has the fields. The
@@ -73,6 +134,7 @@ COPY_GRANTS = """
 CONVERT = r"""
     DO $convert$
     DECLARE
+        converts_one constant boolean := {converts_one};
         own_role text := current_setting('role');
         own_path text := current_setting('search_path');
         own_messages text := current_setting('client_min_messages');
@@ -83,16 +145,7 @@ CONVERT = r"""
     BEGIN
         PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
         PERFORM set_config('client_min_messages', 'warning', true);
-        FOR recording IN
-            SELECT tgrelid::regclass AS relation, pg_get_userbyid(proowner) AS owner, topic, type, tgenabled,
-                   nullif(obj_description(p.oid, 'pg_proc'), tgrelid::regclass::text) AS first_name
-            FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid AND tgname = 'outbox_changes' AND tgparentid = 0,
-                 {s}._outbox_definition(tgrelid)
-            WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
-                AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = p.oid AND tgenabled IN ('D', 'R'))
-                AND 1 = (SELECT count(*) FROM pg_trigger WHERE tgfoid = p.oid AND tgname = 'outbox_truncate')
-            ORDER BY tgrelid
-        LOOP
+        FOR recording IN {convertible} ORDER BY tgrelid LOOP
             BEGIN
                 PERFORM set_config('role', recording.owner, true);
                 EXECUTE format('LOCK TABLE %s', recording.relation);
@@ -122,23 +175,35 @@ CONVERT = r"""
                 END LOOP;
                 PERFORM set_config('role', own_role, true);
                 UPDATE {s}.outbox_recordings SET is_filled = true WHERE topic = recording.topic;
-            EXCEPTION WHEN insufficient_privilege OR dependent_objects_still_exist OR wrong_object_type THEN
-                RAISE WARNING 'table % keeps its earlier triggers: %', recording.relation, SQLERRM
-                USING HINT = 'Call outbox_record_changes for it again, as the role that recorded it.';
+                EXIT WHEN converts_one;
+            EXCEPTION
+                WHEN insufficient_privilege OR dependent_objects_still_exist OR wrong_object_type THEN
+                    RAISE WARNING 'table % keeps its earlier triggers: %', recording.relation, SQLERRM
+                    USING HINT = 'Call outbox_record_changes for it again, as the role that recorded it.';
+                WHEN lock_not_available THEN
+                    RAISE lock_not_available USING TABLE = recording.relation::text, MESSAGE = format(
+                        'cannot convert the recorded table %s: %s', recording.relation, SQLERRM);
             END;
         END LOOP;
+        PERFORM set_config('search_path', own_path, true);
+        PERFORM set_config('client_min_messages', own_messages, true);
+    END
+    $convert$
+"""
+
+DROP_EARLIER_FUNCTIONS = """
+    DO $drop_earlier$
+    BEGIN
         IF NOT EXISTS (
-            SELECT FROM pg_proc WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
+            SELECT FROM pg_catalog.pg_proc WHERE pronamespace = '{s}'::regnamespace AND proname ~ '^_outbox_changes_'
         ) THEN
             DROP FUNCTION {s}._outbox_dispatch, {s}._outbox_record_state, {s}._outbox_record_truncate,
                 {s}._outbox_definition;
         END IF;
         DROP FUNCTION {s}._outbox_create_payload, {s}._outbox_create_key_and_lookup, {s}._outbox_create_triggers,
             {s}._outbox_column_json;
-        PERFORM set_config('search_path', own_path, true);
-        PERFORM set_config('client_min_messages', own_messages, true);
     END
-    $convert$
+    $drop_earlier$
 """
 
 #: Without the shared functions, the writes to a recorded table would fail.
@@ -1372,11 +1437,35 @@ $$
 
 def upgrade(schema: str) -> None:
     """`schema` is already quoted. The objects may exist, if the outbox's tables were dropped to make a shard."""
-    functions = [f"CREATE OR REPLACE FUNCTION {{s}}.{name}{text}" for name, text in FUNCTIONS.items()]
+    convert_all = CONVERT.replace("{converts_one}", "false")
+    for statement in (*_install(FUNCTIONS), LOCK_ALL, convert_all, DROP_EARLIER_FUNCTIONS):
+        op.execute(_complete(statement, schema))
+
+
+def conversion_step(schema: str) -> list[str]:
+    """Return statements that convert one table and leave the revision unchanged. `upgrade` converts the others.
+
+    The readers do not work yet, because outbox_0019 must commit with them.
+    """
+    functions = {name: text for name, text in FUNCTIONS.items() if name != "_outbox_read_query"}
+    convert_one = CONVERT.replace("{converts_one}", "true")
+    return [_complete(statement, schema) for statement in (*_install(functions), convert_one)]
+
+
+def count_convertible(schema: str) -> str:
+    """Return a query for the number of tables that remain to be converted."""
+    return _complete("SELECT count(*) FROM ({convertible}) recordings", schema)
+
+
+def _install(functions: dict[str, str]) -> list[str]:
+    definitions = [f"CREATE OR REPLACE FUNCTION {{s}}.{name}{text}" for name, text in functions.items()]
     # Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
-    private = ", ".join(f"{{s}}.{name}" for name in FUNCTIONS if name.startswith("_"))
-    for statement in (TABLES, COPY_GRANTS, *functions, f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC", CONVERT):
-        op.execute(statement.replace("{s}", schema))
+    private = ", ".join(f"{{s}}.{name}" for name in functions if name.startswith("_"))
+    return [TABLES, COPY_GRANTS, *definitions, f"GRANT EXECUTE ON FUNCTION {private} TO PUBLIC"]
+
+
+def _complete(statement: str, schema: str) -> str:
+    return statement.replace("{convertible}", CONVERTIBLE).replace("{s}", schema)
 
 
 def downgrade(schema: str) -> None:

@@ -14,15 +14,8 @@ from typing import Any, Final
 import psycopg
 from psycopg import sql
 
+from outbox.postgres.objects import objects_clause
 from outbox.postgres.schema import Branch, do_block
-
-#: Partitions and their sequences are found through their tables.
-_SEQUENCES: Final = {"outbox": ["outbox_version"], "consumer": []}
-#: Patterns for the functions that the migrations create. The names of private ones begin with an underscore.
-_FUNCTIONS: Final = {
-    "outbox": ["^outbox_(record|json|rules|wake|record_changes|stop_recording)$", "^_outbox(_[a-z]+)+$"],
-    "consumer": ["^_consumer_key$"],
-}
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
 #: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges,
@@ -30,21 +23,7 @@ _FUNCTIONS: Final = {
 #: The triggers of a recorded table run as the role that owns their function, so that role counts as having a login.
 #: A kept role is marked by a column privilege on the version table, which default privileges cannot produce.
 _GRANTS: Final = """
-    WITH home AS (
-        SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = {schema}
-    ), tables AS (
-        SELECT c.oid FROM pg_catalog.pg_class c, home WHERE relnamespace = home.oid AND relname = ANY ({tables}::name[])
-    ), objects (kind, name, owner, acl) AS (
-        SELECT CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, oid::regclass::text, relowner, relacl
-        FROM pg_catalog.pg_class WHERE oid IN (TABLE tables)
-            OR oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent IN (TABLE tables))
-            OR relkind = 'S' AND oid IN (
-                SELECT objid FROM pg_catalog.pg_depend WHERE classid = 'pg_catalog.pg_class'::regclass
-                AND refclassid = classid AND refobjid IN (TABLE tables))
-        UNION ALL
-        SELECT 'FUNCTION', p.oid::regprocedure::text, proowner, proacl FROM pg_catalog.pg_proc p, home
-        WHERE pronamespace = home.oid AND proname ~ ANY ({functions}::text[])
-    ), grants AS (
+    {objects}, grants AS (
         SELECT kind, name, grantee, coalesce(rolname, 'PUBLIC') AS role,
                bool_or(privilege_type = 'TRUNCATE') AS has_all
         FROM objects, aclexplode(acl) LEFT JOIN pg_catalog.pg_roles r ON r.oid = grantee
@@ -156,5 +135,4 @@ def _grantee(role: str) -> sql.Identifier:
 
 
 def _grants(branch: Branch, schema: str, tables: Collection[str]) -> sql.Composed:
-    names = sorted({*tables, *_SEQUENCES[branch]})
-    return sql.SQL(_GRANTS).format(schema=schema, tables=names, functions=_FUNCTIONS[branch])
+    return sql.SQL(_GRANTS).format(objects=objects_clause(branch, schema, tables))

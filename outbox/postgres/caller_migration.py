@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -11,42 +12,61 @@ from sqlalchemy import Connection
 
 from outbox.postgres import schema as schemas
 from outbox.postgres.connections import check_server
+from outbox.postgres.conversions import convert_next
+from outbox.postgres.drivers import sqlstate
 
 #: In a test, the transaction is a savepoint, whose settings would outlive it.
 _RESET_TIMEOUTS = ("SET LOCAL lock_timeout TO DEFAULT", "SET LOCAL idle_in_transaction_session_timeout TO DEFAULT")
 
 
-def upgrade_in_transaction(
-    connection: Any, branches: Sequence[schemas.Branch], schema: str, *, timeouts: bool = False
-) -> None:
-    """Apply the missing revisions. The migration lock is held until the caller's transaction ends.
-
-    Args:
-        timeouts: Use those of `schemas.upgrade`, in a transaction that was begun for the migration.
-    """
-    check_server(int(_execute(connection, "SHOW server_version_num")[0][0]))
+def upgrade_in_transaction(connection: Any, branches: Sequence[schemas.Branch], schema: str) -> None:
+    """Apply the missing revisions. The migration lock is held until the caller's transaction ends."""
+    _check_server(connection)
     # Earlier releases lock each branch separately, by default in this order.
     for branch in sorted(branches, reverse=True):
-        _execute(connection, schemas.migration_lock(branch, schema))
-        if timeouts:
-            _execute(connection, schemas.LIMIT_LOCK_WAITS, rows=False)
-        statements = _prepare(connection, branch, schema)  # may be slow, because it imports Alembic
-        if timeouts:
-            statements = [schemas.LIMIT_IDLE_TIME, *statements, *_RESET_TIMEOUTS]
+        execute(connection, schemas.migration_lock(branch, schema))
+        since = _prepare(connection, branch, schema)
+        for statement in _statements(branch, schema, since):
+            execute(connection, statement)
+
+
+def upgrade_step(connection: Any, branch: schemas.Branch, schema: str) -> bool:
+    """Run one transaction of `schemas.upgrade`, which the caller has begun for it. Return whether it is the last."""
+    _check_server(connection)
+    execute(connection, schemas.migration_lock(branch, schema))
+    execute(connection, schemas.LIMIT_LOCK_WAITS)
+    since = _prepare(connection, branch, schema)
+    statements = _statements(branch, schema, since)  # may be slow, because it imports Alembic
+    execute(connection, schemas.LIMIT_IDLE_TIME)
+    has_converted = convert_next(partial(execute, connection), schema, since)
+    if not has_converted:
         for statement in statements:
-            _execute(connection, statement, rows=False)
+            execute(connection, statement)
+    for statement in _RESET_TIMEOUTS:
+        execute(connection, statement)
+    return not has_converted
 
 
-def _prepare(connection: Connection | psycopg.Connection[Any], branch: schemas.Branch, schema: str) -> list[str]:
-    """Create the schema if it is missing, and return the statements of the missing revisions."""
-    if _execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
-        _execute(connection, f'CREATE SCHEMA "{schema}"', rows=False)
+def _check_server(connection: Any) -> None:
+    [(version,)] = execute(connection, "SHOW server_version_num")
+    check_server(int(version))
+
+
+def _prepare(connection: Any, branch: schemas.Branch, schema: str) -> str | None:
+    """Create the schema if it is missing, and return the revision of the tables, or None if there are none."""
+    if execute(connection, f"SELECT {schemas.exists_sql(schema)}") == [(False,)]:
+        execute(connection, f'CREATE SCHEMA "{schema}"')
     since = _revision(connection, branch, schema)
-    if since is None and _execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
+    if since is None and execute(connection, f"SELECT {schemas.has_tables_sql(branch, schema)}") == [(True,)]:
         raise schemas.missing_revision_error(branch, schema)
+    return since
+
+
+def _statements(branch: schemas.Branch, schema: str, since: str | None) -> list[str]:
+    """Return the statements of the missing revisions."""
     if schemas.is_compatible(since, branch):
         return []
-    return schemas.upgrade_statements(branch, schema=schema, since=since)
+    return schemas.without_new_access(branch, schema, schemas.upgrade_statements(branch, schema=schema, since=since))
 
 
 #: Above READ COMMITTED, the snapshot hides a migration that committed while this one waited for the lock. A unique
@@ -65,25 +85,32 @@ _PROBE = """
 def _revision(connection: Connection | psycopg.Connection[Any], branch: schemas.Branch, schema: str) -> str | None:
     """Return the revision of the tables, or None if there is none."""
     name, head = f"{branch}_schema_version", schemas.head(branch)
-    if _execute(connection, f"SELECT {schemas.exists_sql(schema, name)}") == [(False,)]:
+    if execute(connection, f"SELECT {schemas.exists_sql(schema, name)}") == [(False,)]:
         return None
     table = f'"{schema}".{name}'
-    _execute(connection, schemas.do_block(_PROBE.format(table=table, head=head)), rows=False)
-    if _execute(connection, "SELECT current_setting('outbox.migrated', true)") == [(f"{table} {head}",)]:
+    execute(connection, schemas.do_block(_PROBE.format(table=table, head=head)))
+    if execute(connection, "SELECT current_setting('outbox.migrated', true)") == [(f"{table} {head}",)]:
         return head
-    revision: str | None = _execute(connection, f"SELECT max(version_num) FROM {table}")[0][0]  # noqa: S608 - checked
+    revision: str | None = execute(connection, f"SELECT max(version_num) FROM {table}")[0][0]  # noqa: S608 - checked
     return revision
 
 
-def _execute(connection: Any, statement: str, rows: bool = True) -> Any:
-    result: Any
-    if isinstance(connection, psycopg.Connection):
-        result = connection.cursor(row_factory=tuple_row).execute(statement.encode())
-    elif isinstance(connection, Connection):  # portable: one statement at a time, without placeholder parsing
+def execute(connection: Any, statement: str) -> list[tuple[Any, ...]]:
+    """Run a statement without parameters on any driver, and return its rows."""
+    if isinstance(connection, Connection):  # portable: one statement at a time, without placeholder parsing
         result = connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
-    else:
-        from psycopg2.extensions import cursor  # the connection's own cursor class may return dicts
+        return [tuple(row) for row in result] if result.returns_rows else []
+    cursor: Any
+    try:
+        if isinstance(connection, psycopg.Connection):
+            cursor = connection.cursor(row_factory=tuple_row).execute(statement.encode())
+        else:
+            from psycopg2.extensions import cursor as plain_cursor  # the connection's own class may return dicts
 
-        result = connection.cursor(cursor_factory=cursor)
-        result.execute(statement)
-    return [tuple(row) for row in result.fetchall()] if rows else None
+            cursor = connection.cursor(cursor_factory=plain_cursor)
+            cursor.execute(statement)
+    except Exception as error:
+        if sqlstate(error) == psycopg.errors.LockNotAvailable.sqlstate:
+            error.add_note(statement)  # the error does not name the table
+        raise
+    return list(cursor.fetchall()) if cursor.description else []

@@ -6,10 +6,11 @@ The writer imports this module, so slow imports are inside the functions that ne
 from __future__ import annotations
 
 import re
+import textwrap
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
@@ -19,7 +20,7 @@ from psycopg import sql
 
 from outbox.errors import SchemaError
 from outbox.loggers import Logger
-from outbox.postgres import isolation
+from outbox.postgres import isolation, new_objects
 from outbox.postgres.drivers import sqlstate
 from outbox.settings import check_schema
 from outbox.table_names import MANAGED_TABLES
@@ -80,8 +81,8 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
 
     Raises:
         SettingsError: The URL or schema name is malformed, PostgreSQL is too old, or a pooler is in statement mode.
-        SchemaError: The tables stayed locked, or have no revision. Nothing was changed.
-        psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. Nothing was changed.
+        SchemaError: The tables stayed locked, or have no revision. The revision is unchanged.
+        psycopg.Error, sqlalchemy.exc.SQLAlchemyError: PostgreSQL reported an error. The revision is unchanged.
     """
     import sqlalchemy
 
@@ -90,42 +91,71 @@ def upgrade(url: str, branch: Branch, *, schema: str = "public", wait_seconds: f
     config = _config(branch, schema)
     database = connections.engine(url, f"{branch} migrate", poolclass=sqlalchemy.NullPool)
 
-    def migrate() -> None:
+    def migrate() -> bool:
+        warnings: list[str] = []
         with poolers.refusing_statement_pooling(), database.begin() as connection:
             driver: Any = connection.connection.driver_connection
             connections.check_server(driver.info.server_version)
+            driver.add_notice_handler(partial(_collect_warning, warnings))
             connection.exec_driver_sql(isolation.READ_COMMITTED)
             connection.exec_driver_sql(migration_lock(branch, schema))
             config.attributes["connection"] = connection
             _upgrade(config, f"{branch}@head")
+        if not config.attributes["is_finished"]:
+            return False
+        for warning in warnings:  # now that they are committed
+            _log.warning("%s", warning, extra={"action": "migrate"})
+        return True
 
     retry_while_locked(migrate, schema, _migrate_command(branch, schema), wait_seconds)
     return str(config.attributes["revision"])
 
 
-def retry_while_locked(migrate: Callable[[], None], schema: str, command: str, wait_seconds: float) -> None:
-    """Repeat a migration's transaction while it ends with a lock timeout.
+def _collect_warning(warnings: list[str], notice: psycopg.errors.Diagnostic) -> None:
+    if notice.severity_nonlocalized == "WARNING" and notice.message_primary:
+        warnings.append(notice.message_primary)
+
+
+def retry_while_locked(migrate: Callable[[], bool], schema: str, command: str, wait_seconds: float) -> None:
+    """Repeat a migration's transaction until it returns True. Each may end with lock timeouts for `wait_seconds`.
 
     Raises:
-        SchemaError: The tables stayed locked for `wait_seconds`. The message says to run `command` again.
+        SchemaError: A table stayed locked for that long. The message says to run `command` again.
     """
     import tenacity
+
+    def log_retry(state: tenacity.RetryCallState) -> None:
+        blocked = _blocked_table(state.outcome.exception() if state.outcome else None)
+        _log.warning(
+            "another transaction holds a lock on %s; retrying the migration", blocked, extra={"action": "migrate"}
+        )
 
     retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(_is_lock_timeout),
         wait=tenacity.wait_random(0.5, 1.0),
         stop=tenacity.stop_after_delay(wait_seconds),
-        before_sleep=lambda _: _log.warning(
-            "another transaction holds a table lock; retrying the migration", extra={"action": "migrate"}
-        ),
+        before_sleep=log_retry,
     )
+    is_finished = False
     try:
-        retrying(migrate)
+        while not is_finished:
+            is_finished = retrying(migrate)
     except tenacity.RetryError as error:
+        cause = error.last_attempt.exception()
         raise SchemaError(
-            f"another transaction held a table lock in schema {schema!r} for {wait_seconds:g} s, blocking the "
-            f"migration; find it in pg_stat_activity (oldest xact_start), and run {command} again"
-        ) from error.last_attempt.exception()
+            f"another transaction held a table lock for {wait_seconds:g} s, blocking the migration of schema "
+            f"{schema!r} at {_blocked_table(cause)}; find it in pg_stat_activity (oldest xact_start), and run "
+            f"{command} again"
+        ) from cause
+
+
+def _blocked_table(error: BaseException | None) -> str:
+    """Describe what a lock timeout waited for. PostgreSQL does not name the table, but a conversion does."""
+    diagnostics = getattr(getattr(error, "orig", error), "diag", None)
+    if table := getattr(diagnostics, "table_name", None):
+        return f"table {table}"
+    statement = getattr(error, "statement", None) or "".join(getattr(error, "__notes__", ()))
+    return f"the table of `{textwrap.shorten(statement, 100)}`" if statement else "a table"
 
 
 def _is_lock_timeout(error: BaseException) -> bool:
@@ -143,6 +173,10 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
         else:  # PL/pgSQL rejects a result that has no destination
             body.append(re.sub(r" RETURNING [^\n]+\.version_num;", ";", statement))
     no_revision = sql.quote(str(missing_revision_error(branch, schema)))
+    upgrades = [
+        _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", "".join(body))
+        for revision, body in revisions.items()
+    ]
     steps = [
         f"{migration_lock(branch, schema)};",
         f"{LIMIT_LOCK_WAITS};",
@@ -152,12 +186,16 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
         ),
         _only_if(f"NOT {exists_sql(schema)}", f'CREATE SCHEMA "{schema}";'),
         _only_if(f"NOT {exists_sql(schema, f'{branch}_schema_version')}", create_version_table),
-        *(
-            _only_if(f"NOT EXISTS (SELECT FROM {table} WHERE version_num >= '{revision}')", "".join(body))
-            for revision, body in revisions.items()
-        ),
+        *without_new_access(branch, schema, upgrades),
     ]
     return re.sub(r"[ \t]+\n", "\n", "\n\n".join(["BEGIN;", f"{isolation.READ_COMMITTED};", *steps, "COMMIT;\n"]))
+
+
+def without_new_access(branch: Branch, schema: str, statements: Sequence[str]) -> list[str]:
+    """Surround a migration's statements with those that limit the default privileges on its new objects."""
+    before = do_block(new_objects.note_earlier(branch, schema))
+    after = do_block(new_objects.restrict_new(branch, schema))
+    return [before, *statements, after]
 
 
 def _only_if(condition: str, statements: str) -> str:

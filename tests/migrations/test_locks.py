@@ -114,7 +114,7 @@ def test_a_migration_waits_for_a_long_transaction_and_lets_producers_pass(empty_
             psycopg.connect(empty_database_url) as long,
         ):
             record(long, Event(topic="a", type="b", payload=1))
-            with pytest.raises(SchemaError, match=r"outbox migrate"):
+            with pytest.raises(SchemaError, match=r'ALTER TABLE "public".outbox .*outbox migrate'):
                 schema.upgrade(empty_database_url, "outbox", wait_seconds=0.1)
             migration = pool.submit(schema.upgrade, empty_database_url, "outbox", wait_seconds=300)
             eventually(lambda: watcher.execute(blocked).fetchall())
