@@ -1,6 +1,11 @@
 """The names of the tables and partitions that `outbox migrate` and `consumer migrate` manage."""
 
 import re
+from typing import Final
+
+#: Begins the comment of each table that a release after 0.7.0 adds. An earlier release, which does not know the table's
+#: name, recognizes it by this text, so it must never change. A new public function has it in its body.
+MANAGED_MARK: Final = "Managed by outbox-consumer"
 
 MANAGED_TABLES = re.compile(
     r"outbox(_batch|_stream|_epoch|_group|_pause|_lease|_delayed|_name|_default|_schema_version|_\d+_\d+)?"

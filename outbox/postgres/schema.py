@@ -23,7 +23,7 @@ from outbox.loggers import Logger
 from outbox.postgres import isolation, new_objects
 from outbox.postgres.drivers import sqlstate
 from outbox.settings import check_schema
-from outbox.table_names import MANAGED_TABLES
+from outbox.table_names import MANAGED_MARK, MANAGED_TABLES
 
 if TYPE_CHECKING:
     from alembic.config import Config
@@ -415,11 +415,19 @@ def include_object(item: Any, name: str | None, kind: str, _reflected: bool = Tr
     Pass this as ``context.configure(include_object=…)``. It excludes the outbox and consumer tables with their
     partitions and indexes. For extensions that compare them, such as alembic_utils, it also excludes the library's
     functions, views and triggers, and the grants on its tables and views that the application does not declare.
+    The tables and functions of later releases, which remain after a rollback, are recognized by a mark in the database.
     """
     if kind in ("function", "view", "trigger", "grant_table"):
         return not (_reflected and _is_managed_entity(item, kind))
+    if kind == "table" and (_has_mark(item) or _has_mark(_compared)):
+        return False
     table = name if kind == "table" else getattr(getattr(item, "table", None), "name", None)
     return table is None or not MANAGED_TABLES.fullmatch(table)
+
+
+def _has_mark(table: Any) -> bool:
+    comment = getattr(table, "comment", None) or ""
+    return comment.startswith(MANAGED_MARK)
 
 
 def _is_managed_entity(entity: Any, kind: str) -> bool:
@@ -428,7 +436,8 @@ def _is_managed_entity(entity: Any, kind: str) -> bool:
         call = re.search(r' EXECUTE FUNCTION (?:(?:"[^"]+"|[^.(]+)\.)?(\w+\()', getattr(entity, "definition", ""))
         return bool(call and _MANAGED_FUNCTIONS.match(call[1]))
     if kind == "function":
-        return bool(_MANAGED_FUNCTIONS.match(getattr(entity, "signature", "")))
+        has_mark = f"-- {MANAGED_MARK}" in getattr(entity, "definition", "")
+        return has_mark or bool(_MANAGED_FUNCTIONS.match(getattr(entity, "signature", "")))
     relation = getattr(entity, "signature" if kind == "view" else "table", "")
     return relation == "outbox_events" or bool(MANAGED_TABLES.fullmatch(relation))
 
