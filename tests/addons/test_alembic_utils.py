@@ -11,7 +11,7 @@ import pytest
 from outbox import schema
 from tests.support.paths import ROOT
 
-#: The recorded tables have each kind of trigger. The objects after them are the application's, despite their names.
+#: The recorded tables have each kind of trigger. The objects of the last group are the application's.
 APPLICATION = """
     CREATE TABLE products (id int PRIMARY KEY, cents int);
     CREATE TABLE seats (id int PRIMARY KEY DEFERRABLE, cents int);
@@ -22,6 +22,11 @@ APPLICATION = """
     INSERT INTO products VALUES (1, 250);
     GRANT SELECT ON ALL TABLES IN SCHEMA "{schema}" TO pg_read_all_stats;
     REVOKE SELECT ON products, seats, stock, stock_rest FROM pg_read_all_stats;
+
+    CREATE FUNCTION outbox_of_a_later_release() RETURNS int LANGUAGE sql AS $$
+        -- Managed by outbox-consumer
+        SELECT 1
+    $$;
 
     GRANT DELETE ON products TO pg_read_all_stats;
     CREATE VIEW outbox_summary AS SELECT 1;
