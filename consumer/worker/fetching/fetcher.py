@@ -122,7 +122,9 @@ class Fetcher:
             # A suspect runs at once. The lock may outlast its suspect, so check that nothing is overtaken.
             if found and self._suspect_lock.is_held and not waiting:
                 return found
-            if not found:
+            # A lone source that is spent can only have got a prefetched page, whose read has asked the others too.
+            is_spent_alone = self.turns.spent and not self.turns.is_shared(map(source_of, found))
+            if not found or is_spent_alone:
                 self._move_on(due)
             fetched = self.in_turn()
             if fetched or not skipped:

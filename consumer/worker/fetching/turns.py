@@ -58,9 +58,13 @@ class Turns:
                 break
         return sources
 
+    def is_shared(self, sources: Iterable[str]) -> bool:
+        """Return whether there are several sources, counting those that had work in this round or the last."""
+        return len({*sources, *self._longest_calls, *self._last_longest_calls}) > 1
+
     def seconds_left(self, sources: Collection[str]) -> float:
         """Return the time until the first of these turns ends. A source that has the worker to itself has no limit."""
-        if len({*sources, *self._longest_calls, *self._last_longest_calls}) <= 1:
+        if not self.is_shared(sources):
             return math.inf
         return min(self._allowance(source) - self._used_seconds.get(source, 0.0) for source in sources)
 
@@ -101,7 +105,9 @@ class Turns:
         if not calls:
             return
         now = clock.monotonic()
-        overhead = max(0.0, now - self._charged_until - sum(map(sum, calls.values())) / slots)
+        overhead = 0.0  # ending a lone source's turn sooner would only cost a read of the idle ones
+        if self.is_shared(calls):
+            overhead = max(0.0, now - self._charged_until - sum(map(sum, calls.values())) / slots)
         overhead_per_delivery = overhead / sum(map(len, calls.values()))
         self._charged_until = now
         for source, seconds in calls.items():

@@ -45,6 +45,7 @@ _STEP_SECONDS = 0.0005
 #: Far longer than the work of any test takes.
 _GIVE_UP_SECONDS = 3600.0
 _NEVER = float("inf")
+_FIELDS = {b"data": b"{}"}
 _HANDLER: Any = SimpleNamespace(batch=False, transactional=True, asynchronous=False)
 
 
@@ -138,7 +139,7 @@ class _Servers:
     def _publish(self) -> None:
         while self.upcoming and self.upcoming[0].at <= self.time.now:
             work = self.upcoming.popleft()
-            deliveries = [Delivery(work.source, self._register(work, work.at), {}) for _ in range(work.events)]
+            deliveries = [Delivery(work.source, self._register(work, work.at), _FIELDS) for _ in range(work.events)]
             if work.is_abandoned:
                 self.hand_back("", "", deliveries)
             elif work.is_urgent and self.is_queue:
@@ -175,7 +176,7 @@ class _Servers:
         return SimpleNamespace(deliveries=claimed, cursor=claimed[-1].receipt if len(ahead) > size else None)
 
     def add_retry(self, work: Work) -> None:
-        self.retries.append(LeasedRetry(work.source, self._register(work, self.time.now), {}))
+        self.retries.append(LeasedRetry(work.source, self._register(work, self.time.now), _FIELDS))
 
     def lease(self, seconds: float, size: int, suspects: bool, token: object) -> tuple[list[Delivery], float]:
         """Also return when to try again, in place of the worker's poll."""

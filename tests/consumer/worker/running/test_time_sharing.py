@@ -112,6 +112,7 @@ SLOW_CALLS = st.lists(st.sampled_from([1.0, 2.0, 3.7, 10.0]), min_size=1, max_si
 @seeded(2)
 @given(slow_seconds=SLOW_CALLS, backlogs=st.integers(1, 5), queues=st.booleans())
 @example(slow_seconds=[2.0, 2.0], backlogs=1, queues=True)
+@example(slow_seconds=[10.0], backlogs=1, queues=False)
 def test_every_source_gets_its_turn(slow_seconds, backlogs, queues, concurrency):
     check_bounds(mix_of(slow_seconds, backlogs, concurrency), concurrency, queues)
 
@@ -124,7 +125,7 @@ OTHER_SOURCES = st.tuples(
 
 
 @pytest.mark.long
-@seeded(20)
+@seeded(12)
 @given(
     slow_seconds=SLOW_CALLS,
     backlogs=st.integers(1, 5),

@@ -56,6 +56,7 @@ def test_allowance_is_the_longest_call_of_another_source_within_limits(turns, ot
 
 
 def test_turn_includes_overhead_but_no_waiting(turns):
+    run(turns, IMPORT, 0)
     with turns.waiting():
         loop_clock.advance(10)
     run(turns, PAYMENT, 0)
