@@ -34,6 +34,7 @@ from consumer.django.models import TaskAttempt, TaskCall
 from consumer.django.results import task_result
 from consumer.handlers import Registered
 from consumer.ledger import Connection
+from consumer.ledger.encodings import escape_for_server
 from consumer.ledger.processed import Insert
 from consumer.ledger.statements import execute, uuid_array
 from consumer.processing.aio.event_loop import with_own_loop
@@ -101,6 +102,7 @@ class Call:
         task: Task[Any, Any] | None,
         options: Registered,
         gateway: Gateway,
+        encoding: str,
     ) -> None:
         self.has_receivers = has_finished_receivers()
         self.task = task
@@ -108,6 +110,7 @@ class Call:
         self._attempts = attempts
         self._options = options
         self._gateway = gateway
+        self._encoding = encoding
         self._is_duplicate = row.finished_at is not None and not item.leased_retry  # unless it was requeued
         self._next: TaskAttempt | None = None  # recorded by `start`, until the task is called
         self._own: list[TaskAttempt] = []  # the attempts in which this object has called the task
@@ -202,8 +205,8 @@ class Call:
 
     def _fail(self, attempt: TaskAttempt, error: BaseException) -> None:
         self._error = error
-        attempt.error_class = f"{type(error).__module__}.{type(error).__qualname__}"
-        attempt.traceback = SafeError(error).traceback() + "\n"
+        attempt.error_class = escape_for_server(self._encoding, f"{type(error).__module__}.{type(error).__qualname__}")
+        attempt.traceback = escape_for_server(self._encoding, SafeError(error).traceback() + "\n")
 
     def _explain(self, item: Item) -> list[Insert]:
         """Give a dead call an error if it has none, because its process died or it never started."""

@@ -19,6 +19,7 @@ from consumer.django.options import parse_options
 from consumer.django.results import CONSUMER_PREFIX, task_of
 from consumer.handlers import Consumer
 from consumer.ledger import Ledger
+from consumer.ledger.encodings import server_encoding
 from consumer.processing.calls.wrapper import Contained
 from consumer.processing.django_support.journal import JournaledConsumer
 from consumer.processing.failures.errors import brief
@@ -73,6 +74,7 @@ class _QueueConsumer(JournaledConsumer):
 
     def load(self, items: Sequence[Item]) -> None:
         calls = self._gateway.query(read_calls, [item.event.id for item in items if item.event])
+        encoding = self._gateway.query(server_encoding)
         missing: set[tuple[str, str]] = set()  # importing them again would only fail again
         for item in items:
             if item.event is None or item.event.id not in calls:
@@ -83,7 +85,7 @@ class _QueueConsumer(JournaledConsumer):
                 missing.add((row.path, row.backend))
             options = self.handler(row.path)
             assert options is not None  # there is a catch-all
-            call = Call(item, row, list(attempts), task, options, self._gateway)
+            call = Call(item, row, list(attempts), task, options, self._gateway, encoding)
             item.entry = call
             item.event = msgspec.structs.replace(item.event, type=row.path)
             item.handler = replace(options, function=call.run) if task else None

@@ -6,7 +6,7 @@ An event's key or an exception's message can contain any character. The event it
 from __future__ import annotations
 
 import codecs
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from consumer.ledger.statements import Connection, execute
 
@@ -26,6 +26,18 @@ def escape_for(connection: Connection, value: _T) -> _T:
     for (name,) in execute(connection, _ENCODINGS):
         value = _escape(value, _codec(bytes(name).decode()))
     return value
+
+
+def server_encoding(connection: Connection) -> str:
+    """Return the database's encoding, without a round trip."""
+    return connection.info.parameter_status("server_encoding") or "UTF8"
+
+
+def escape_for_server(encoding: str, value: _T) -> _T:
+    """Like `escape_for`, for a statement that is built without its connection, whose client encoding is no narrower."""
+    if encoding == "SQL_ASCII":
+        return value
+    return cast(_T, _escape(value, _codec(encoding)))
 
 
 def _escape(value: Any, codec: str) -> Any:

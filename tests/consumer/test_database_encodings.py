@@ -9,7 +9,6 @@ from contextlib import closing
 import psycopg
 import pytest
 import sqlalchemy
-from psycopg import sql
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy.orm import sessionmaker
 
@@ -20,6 +19,7 @@ from outbox.postgres import connections, schema
 from outbox.relay import Relay
 from outbox.settings import RelaySettings
 from outbox.transport import MemoryTransport
+from tests.support.encodings import encoded_database
 from tests.support.relay_harness import drain
 from tests.support.wallet import APPLIED, DEAD, PARKED, RETRY, TOPIC, Database, again, deliveries, entry
 
@@ -37,17 +37,10 @@ def encoding(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="module")
 def url(postgres_url: str, encoding: str) -> Iterator[str]:
-    name = f"test_{secrets.token_hex(6)}"
-    create = sql.SQL("CREATE DATABASE {} ENCODING {} LOCALE 'C' TEMPLATE template0")
-    with psycopg.connect(postgres_url, autocommit=True) as server:
-        server.execute(create.format(sql.Identifier(name), encoding))
-        try:
-            created = make_conninfo(postgres_url, dbname=name)
-            schema.upgrade(created, "outbox")
-            schema.upgrade(created, "consumer")
-            yield created
-        finally:
-            server.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+    with encoded_database(postgres_url, encoding) as created:
+        schema.upgrade(created, "outbox")
+        schema.upgrade(created, "consumer")
+        yield created
 
 
 @pytest.fixture

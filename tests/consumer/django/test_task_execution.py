@@ -10,6 +10,7 @@ import redis
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.support.django_project import DjangoProject
+from tests.support.encodings import encoded_database
 from tests.support.proxy import Proxy
 from tests.support.waiting import eventually
 
@@ -72,6 +73,15 @@ def test_one_task_can_have_its_own_options(project, transaction):
         ["FAILED", 1, ["KeyError"]],
     ]
     assert project.effects() == (["special"] if transaction else ["usual"] * 3)
+
+
+@either_mode
+@pytest.mark.any_django
+def test_error_with_a_character_that_the_database_lacks(tmp_path, postgres_url, redis_url, prefix, transaction):
+    tasks = "@task\ndef fail(): raise ValueError(chr(0x65E5))"
+    with encoded_database(postgres_url, "LATIN1") as url, DjangoProject(tmp_path, url, redis_url, prefix) as project:
+        _start(project, tasks, TRANSACTION=transaction)
+        assert _outcomes(project, "fail.enqueue()") == [["FAILED", 3, ["ValueError"] * 3]]
 
 
 @pytest.mark.parametrize(
