@@ -93,7 +93,8 @@ def _connect_with_text(address: str, options: dict[str, Any]) -> psycopg.Connect
     if connection.info.parameter_status("client_encoding") != "SQL_ASCII":
         return connection
     connection.close()  # RESET ALL would undo a SET, but restores the options of the login
-    return psycopg.connect(address, **(options | {"client_encoding": "UTF8"}))
+    options = options | {"client_encoding": "UTF8"}
+    return psycopg.connect(address, **options)
 
 
 def _current_login(url: str) -> dict[str, Any]:
