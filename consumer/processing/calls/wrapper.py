@@ -107,10 +107,10 @@ def result_of(returned: object, *, is_job: bool) -> JobResult:
 
 def unrecorded_type(returned: object) -> str | None:
     """Return the type of the first returned event that nothing has recorded. Service functions often do both."""
-    values = returned if isinstance(returned, (list, tuple)) else [returned]
+    values: Iterable[Any] = returned if isinstance(returned, (list, tuple)) else [returned]
     for value in values:
         if issubclass(type(value), Event) and not is_recorded(value):  # `isinstance` would evaluate a lazy object
-            return value.type
+            return str(value.type)
     return None
 
 
