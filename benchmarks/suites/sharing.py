@@ -77,7 +77,7 @@ _BULK = Load("bulk", 250, 0.05, priority="low")
 _REPORTS = Load("default", 1, 5.0, priority="high", is_late=True)
 _RESETS = Load("default", 1, 0.0, priority="high", is_late=True)
 _SLOW_QUEUES = tuple(Load(name, 4, 2.0) for name in ("reports", "exports", "videos"))
-_MAIL = Load("mail", 150, 0.02)
+_MAIL = Load("mail", 100, 0.0)
 MIXES = (
     Mix("slow and ignored", (_ORDERS, _CATALOG)),
     Mix("long and urgent jobs", (_BULK, _REPORTS, _RESETS), has_queues=True),
@@ -144,8 +144,7 @@ def run_mix(mix: Mix, concurrency: int, checkout: Path) -> list[Call]:
         with running("outbox relay", environment, directory), redis.Redis.from_url(valkey.url) as client:
             wait(lambda: sum(client.xlen(stream) for stream in client.scan_iter(_type="STREAM")) >= entries)
             with running(f"consumer run mixes:app --concurrency {concurrency}", environment, directory):
-                wait(log.read_text)
-                if late:
+                if late:  # the producer starts beside the worker, and waits for its first call
                     call(json.dumps([asdict(load) for load in late]))
                 wait(lambda: log.read_text().count("\n") >= expected)
         return [Call(*json.loads(line)) for line in log.read_text().splitlines()]

@@ -25,6 +25,9 @@ _TOPICS = os.environ.get("TOPICS", "").split()
 _QUEUES = os.environ.get("QUEUES", "").split()
 #: A retry is due almost at once, so that its wait is the worker's doing.
 _RETRY = Retry(first_seconds=0.01)
+#: The longest wait for the worker's first call.
+_START_SECONDS = 300.0
+_POLL_SECONDS = 0.1
 
 
 def work(event: Envelope, session: Session) -> None:
@@ -68,6 +71,14 @@ def _record(connection: psycopg.Connection[Any], load: dict[str, Any]) -> None:
             record(connection, Event(topic=source, type="work", payload=payload))
 
 
+def _wait_for_first_call() -> None:
+    deadline = time.monotonic() + _START_SECONDS
+    while not Path(os.environ["CALLS"]).read_text():
+        if time.monotonic() > deadline:
+            raise TimeoutError("the worker has made no call")
+        time.sleep(_POLL_SECONDS)
+
+
 def main() -> None:
     url = os.environ["DATABASE_URL"]
     if sys.argv[1] == "setup":
@@ -76,6 +87,8 @@ def main() -> None:
         return
     with psycopg.connect(url) as connection:
         for load in json.loads(sys.argv[1]):
+            if load["is_late"]:
+                _wait_for_first_call()
             _record(connection, load)
 
 
