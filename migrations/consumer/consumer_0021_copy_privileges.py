@@ -27,7 +27,7 @@ RESTRICT = """
                 WHERE defaclnamespace IN (0, '{s}'::regnamespace) AND defaclobjtype = 'r')
         LOOP
             EXECUTE format('REVOKE ALL ON {s}.consumer_copies FROM %s CASCADE', role);
-            RAISE WARNING 'revoked the access of role % to table consumer_copies', role;
+            RAISE WARNING 'revoked the access of role % to consumer_copies, which only consumers need', role;
         END LOOP;
     END
     $restrict$

@@ -47,17 +47,20 @@ $$
     r"""
 CREATE OR REPLACE FUNCTION {s}._outbox_snapshot_refusal(p_role name, p_table regclass)
 RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN {s}._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) THEN (
-        SELECT format(
-            'role %1$s could read a snapshot of table %2$s, but not all of that table; '
-            'run REVOKE ALL ON {s}.outbox_snapshots FROM %1$s',
-            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, p_table)
+    SELECT CASE WHEN {s}._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) IS NOT TRUE THEN format(
+        'role %1$I cannot take snapshots of table %2$s; '
+        'run GRANT SELECT, INSERT, UPDATE, DELETE, INSERT (data) ON {s}.outbox_snapshots TO %1$I', p_role, p_table)
+    WHEN roles IS NOT NULL THEN format(
+        'a snapshot of table %s would show rows to roles that cannot read them in the table; '
+        'run REVOKE ALL ON {s}.outbox_snapshots FROM %s', p_table, roles)
+    END
+    FROM (
+        SELECT string_agg(CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, ', ' ORDER BY grantee)
         FROM {s}._outbox_implicit_grantees('{s}.outbox_snapshots') AS grantee
         WHERE has_table_privilege(grantee, '{s}.outbox_snapshots', 'SELECT')
             AND NOT {s}._outbox_reads_all_rows(grantee, p_table)
             AND NOT {s}._outbox_may_take_snapshot(grantee, p_table)
-        ORDER BY grantee LIMIT 1)
-    ELSE format('role %I cannot take snapshots of table %s; grant it the role outbox_relay', p_role, p_table) END
+    ) exposed (roles)
 $$
 """,
     r"""
@@ -131,7 +134,9 @@ RESTRICT_TABLES = """
             END IF;
             IF NOT is_justified THEN
                 EXECUTE format('REVOKE ALL ON {s}.%I FROM %s CASCADE', granted.relname, granted.role);
-                RAISE WARNING 'revoked the access of role % to table %', granted.role, granted.relname;
+                RAISE WARNING 'revoked the access of role % to %, which %', granted.role, granted.relname,
+                    CASE granted.relname WHEN 'outbox_recordings' THEN 'only the users of the outbox need'
+                    ELSE 'holds the rows of recorded tables; if it runs a relay, run `outbox doctor` as that role' END;
             END IF;
         END LOOP;
     END

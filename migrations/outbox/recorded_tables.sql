@@ -1026,17 +1026,20 @@ $$;
 -- Returns why a role must not take a snapshot of a table, or NULL. The stored pages contain all of the table's rows.
 CREATE FUNCTION _outbox_snapshot_refusal(p_role name, p_table regclass)
 RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN "public"._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) THEN (
-        SELECT format(
-            'role %1$s could read a snapshot of table %2$s, but not all of that table; '
-            'run REVOKE ALL ON "public".outbox_snapshots FROM %1$s',
-            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, p_table)
+    SELECT CASE WHEN "public"._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) IS NOT TRUE THEN format(
+        'role %1$I cannot take snapshots of table %2$s; '
+        'run GRANT SELECT, INSERT, UPDATE, DELETE, INSERT (data) ON "public".outbox_snapshots TO %1$I', p_role, p_table)
+    WHEN roles IS NOT NULL THEN format(
+        'a snapshot of table %s would show rows to roles that cannot read them in the table; '
+        'run REVOKE ALL ON "public".outbox_snapshots FROM %s', p_table, roles)
+    END
+    FROM (
+        SELECT string_agg(CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, ', ' ORDER BY grantee)
         FROM "public"._outbox_implicit_grantees('"public".outbox_snapshots') AS grantee
         WHERE has_table_privilege(grantee, '"public".outbox_snapshots', 'SELECT')
             AND NOT "public"._outbox_reads_all_rows(grantee, p_table)
             AND NOT "public"._outbox_may_take_snapshot(grantee, p_table)
-        ORDER BY grantee LIMIT 1)
-    ELSE format('role %I cannot take snapshots of table %s; grant it the role outbox_relay', p_role, p_table) END
+    ) exposed (roles)
 $$;
 
 -- Returns a reader's query, if the session's role may take snapshots. Here, current_user is the reader's owner.

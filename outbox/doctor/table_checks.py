@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from outbox.diagnostics.findings import Finding, ok, warning
@@ -10,7 +10,7 @@ from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
 from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store
-from outbox.store.recorded_tables import recorded_tables
+from outbox.store.recorded_tables import RecordedTable, recorded_tables
 from outbox.store.snapshots import Snapshots
 from outbox.text.counts import format_count
 from outbox.transport import Router, topic_of
@@ -34,15 +34,22 @@ def check_recorded_tables(connection: Connection, store: Store, router: Router) 
                 f"{table.new_partitions[0]}: a TRUNCATE that names only such a partition is not recorded",
                 "If you truncate single partitions, call outbox_record_changes for the table again.",
             )
-    count = sum(table.is_recorded for table in tables)
-    if count and (missing := missing_privileges(connection, store.schema, SNAPSHOTS)):
+    recorded = [table for table in tables if table.is_recorded]
+    if recorded:
+        yield from _check_snapshot_rights(connection, store.schema, recorded)
+    if not problems:
+        yield ok("table-unrecorded", f"{format_count(len(recorded), 'recorded table')} checked")
+
+
+def _check_snapshot_rights(connection: Connection, schema: str, tables: Sequence[RecordedTable]) -> Iterator[Finding]:
+    if missing := missing_privileges(connection, schema, SNAPSHOTS):
         yield warning(
             "snapshot-rights",
             f"this role lacks {', '.join(missing)}: as a relay, it cannot fill or resync kept copies",
-            f"Grant these privileges in schema {store.schema}.",
+            f"Grant it these privileges in schema {schema}, and INSERT (data) on outbox_snapshots, "
+            "which lets it read the listed columns of all recorded tables.",
         )
-    elif count:
-        for refusal in Snapshots(store.schema).refusals(connection):
-            yield warning("snapshot-rights", refusal, "Until then, this role cannot fill or resync kept copies of it.")
-    if not problems:
-        yield ok("table-unrecorded", f"{format_count(count, 'recorded table')} checked")
+        return
+    for table in tables:
+        if refusal := Snapshots(schema).refusal(connection, table):
+            yield warning("snapshot-rights", refusal, "Until then, the relay cannot fill or resync its kept copies.")

@@ -40,12 +40,6 @@ _DESCRIBE: Final = """
     LEFT JOIN {schema}.outbox_recordings USING (topic)
 """
 
-_REFUSALS: Final = """
-    SELECT refusal
-    FROM {schema}._outbox_definitions(), {schema}._outbox_snapshot_refusal(current_user, relation) refusal
-    WHERE relation IS NOT NULL AND refusal IS NOT NULL ORDER BY 1
-"""
-
 #: See `SnapshotPage.data`.
 _TAKE: Final = """
     WITH events AS (
@@ -118,9 +112,11 @@ class Snapshots:
         """Return whether any table is recorded. Unlike `describe`, it needs no privilege."""
         return any(table.is_recorded for table in recorded_tables(connection, self._schema))
 
-    def refusals(self, connection: Connection) -> list[str]:
-        """Return why privileges keep this role from taking snapshots, with one sentence for each such table."""
-        return [refusal for (refusal,) in self._execute(connection, _REFUSALS)]
+    def refusal(self, connection: Connection, table: RecordedTable) -> str | None:
+        """Return why privileges keep this role from taking a table's snapshot, with the remedy. Takes no lock."""
+        statement = "SELECT {schema}._outbox_snapshot_refusal(current_user, {table}::oid)"
+        [(refusal,)] = self._execute(connection, statement, table=table.oid)
+        return str(refusal) if refusal else None
 
     def source(self, connection: Connection, topic: str) -> RecordedTable:
         """Return a topic's table.
@@ -149,9 +145,11 @@ class Snapshots:
         Scans the table and the outbox.
 
         Raises:
-            Unreadable: See `source`.
+            Unreadable: See `source` and `refusal`.
             psycopg.errors.LockNotAvailable: A migration has locked the table.
         """
+        if refusal := self.refusal(connection, table):  # the reader's own error would be logged without its text
+            raise Unreadable(refusal)
         names = {"topic": table.topic, "floor": floor, "reader": sql.SQL(table.reader)}
         with isolation.transaction(connection):
             lock = "SELECT pg_try_advisory_xact_lock(hashtextextended({name}, 0))"

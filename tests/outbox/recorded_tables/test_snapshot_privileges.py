@@ -56,9 +56,9 @@ def test_privilege_on_a_whole_table_does_not_open_the_reader(db, roles, grants, 
     assert rows_from_reader(db, role) == rows
 
 
-@pytest.mark.parametrize("grantee", ["{role}", "PUBLIC"])
+@pytest.mark.parametrize("grantee", ["{1}", "PUBLIC", "{0}, {1}"])
 def test_snapshot_is_refused_while_default_privileges_would_expose_its_pages(db, roles, grantee):
-    grantee = grantee.format(role=roles[1])
+    grantee = grantee.format(*roles)
     db.execute(f"ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO {grantee}; {PATIENTS}; {RECORD_PATIENTS}")
     assert (rows_from_reader(db, db.info.user), doctor_warnings(db)) == (50, [])
 
@@ -71,6 +71,16 @@ def test_snapshot_is_refused_while_default_privileges_would_expose_its_pages(db,
     [warning] = doctor_warnings(db)
     db.execute(warning.partition("; run ")[2])
     assert (rows_from_reader(db, db.info.user), doctor_warnings(db)) == (50, [])
+
+
+def test_remedy_for_a_refused_relay_works(db, roles):
+    _, relay = roles
+    db.execute(f"{PATIENTS}; {RECORD_PATIENTS}")
+    refusal = db.value("SELECT _outbox_snapshot_refusal(%s, 'patients')", (relay,))
+    db.execute(refusal.partition("; run ")[2])
+    assert rows_from_reader(db, relay) == 50
+    db.execute(f"GRANT SELECT ON outbox_recordings, outbox_group TO {relay}; SET ROLE {relay}")
+    assert doctor_warnings(db) == []
 
 
 @pytest.mark.long

@@ -135,6 +135,18 @@ def test_failed_scan_is_reported_and_tried_again(services, ask):
     assert _page(services, ask, floor).total == 3
 
 
+def test_snapshot_that_would_expose_rows_is_refused_with_a_remedy_that_works(services, ask, caplog):
+    services.catalog.execute("GRANT ALL ON outbox_snapshots TO PUBLIC")
+    floor = ask().floor
+    reason = services.until(lambda: (reply := ask(floor)).is_refused and reply).delay
+    assert _floors(services) == []
+    remedy = reason.partition("; run ")[2]
+    assert remedy
+    assert remedy in caplog.text
+    services.catalog.execute(remedy)
+    assert _page(services, ask, floor).total == 3
+
+
 def test_reply_to_a_request_that_another_client_has_altered_is_ignored(services, transport, ask):
     own = SnapshotRequest(uuid.uuid4(), _page(services, ask).floor, 0)
     altered = SnapshotRequest(own.id, own.floor, 2)
