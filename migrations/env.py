@@ -21,7 +21,8 @@ from outbox.postgres.schema import (
     has_tables_sql,
     is_compatible,
     missing_revision_error,
-    without_new_access,
+    statement_after,
+    statement_before,
 )
 
 attributes = context.config.attributes
@@ -55,9 +56,8 @@ else:
         raise missing_revision_error(branch, schema)
     has_converted = convert_next(partial(execute, connection), schema, max(revisions, default=None))
     if not has_converted and not any(is_compatible(revision, branch) for revision in revisions):
-        before, after = without_new_access(branch, schema, [])
-        execute(connection, before)
+        execute(connection, statement_before(branch, schema))
         context.run_migrations(schema=quoted)
-        execute(connection, after)
+        execute(connection, statement_after(branch, schema))
     attributes["is_finished"] = not has_converted
     (attributes["revision"],) = context.get_context().get_current_heads()

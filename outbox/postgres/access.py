@@ -19,7 +19,7 @@ from outbox.postgres.schema import Branch, do_block
 
 #: Defines `grants`, with a row per object and grantee, and `implicit`, with a row per grantee. PUBLIC is OID 0.
 #: PostgreSQL gives PUBLIC the use of every function; that is harmless, because these run with the caller's privileges,
-#: except for one that only takes a version, and the readers of recorded tables, which check their caller's privileges.
+#: except for one that only takes a version, and the readers of recorded tables, which check their caller themselves.
 #: The triggers of a recorded table run as the role that owns their function, so that role counts as having a login.
 #: A kept role is marked by a column privilege on the version table, which default privileges cannot produce.
 _GRANTS: Final = """

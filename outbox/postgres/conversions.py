@@ -18,13 +18,14 @@ _REVISIONS: Final = ("outbox_0016", "outbox_0017")
 
 
 def convert_next(execute: Callable[[str], Any], schema: str, revision: str | None) -> bool:
-    """Convert a table, unless it is the last. Return whether the caller must commit, and then migrate again.
+    """Convert a table, unless it is the last. Return whether it did; the caller then commits, and migrates again.
 
     Args:
         execute: Runs a statement in the migration's transaction, and returns its rows.
     """
     if revision not in _REVISIONS:
         return False
+    # The migration owns these statements, and its directory is not a package.
     migration = runpy.run_path(str(schemas.migrations_path() / "outbox" / "outbox_0018_late_binding.py"))
     quoted = f'"{schema}"'
     count = migration["count_convertible"](quoted)

@@ -63,7 +63,7 @@ def warn_if_discarded(
 
 def log_discarded(type: str) -> None:
     _log.warning(
-        "the job or event %s was discarded, because its Session or Connection was closed without a commit; "
+        "the event or job %s was discarded, because its Session or Connection was closed without a commit; "
         "enqueue or record it before the commit",
         type,
         extra={"action": "job_not_committed"},

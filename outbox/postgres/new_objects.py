@@ -23,7 +23,7 @@ _TABLES: Final = {
 }
 
 #: The setting lasts until the end of the transaction.
-_NOTE_EARLIER: Final = """
+_LIST_EARLIER: Final = """
     PERFORM pg_catalog.set_config('outbox.earlier_objects', ARRAY({objects} SELECT name FROM objects)::text, true);"""
 
 #: A role that inserts rows also needs their sequences and functions.
@@ -48,11 +48,11 @@ _RESTRICT_NEW: Final = """
                 FROM pg_catalog.pg_default_acl, aclexplode(defaclacl) AS given
                 WHERE defaclrole = added.owner AND defaclnamespace IN (0, (TABLE home)))
             AND NOT EXISTS (
-                SELECT FROM grants held
-                WHERE held.is_earlier AND held.kind = 'TABLE' AND held.grantee = added.grantee
-                    AND held.privilege_type = CASE WHEN added.privilege_type IN ('USAGE', 'EXECUTE') THEN 'INSERT'
-                        ELSE added.privilege_type END
-                    AND (held.privilege_type <> 'SELECT' OR held.name = (TABLE main)))
+                SELECT FROM grants existing
+                WHERE existing.is_earlier AND existing.kind = 'TABLE' AND existing.grantee = added.grantee
+                    AND existing.privilege_type = CASE
+                        WHEN added.privilege_type IN ('USAGE', 'EXECUTE') THEN 'INSERT' ELSE added.privilege_type END
+                    AND (existing.privilege_type <> 'SELECT' OR existing.name = (TABLE main)))
         GROUP BY kind, name, grantee
         LOOP
             EXECUTE statement;
@@ -60,13 +60,13 @@ _RESTRICT_NEW: Final = """
     END;"""
 
 
-def note_earlier(branch: str, schema: str) -> str:
-    """Return the PL/pgSQL that precedes the revisions, in their transaction."""
-    return sql.SQL(_NOTE_EARLIER).format(objects=_objects(branch, schema)).as_string(None)
+def list_earlier(branch: str, schema: str) -> str:
+    """Return PL/pgSQL that lists the objects for `restrict_new`, before the revisions of the same transaction."""
+    return sql.SQL(_LIST_EARLIER).format(objects=_objects(branch, schema)).as_string(None)
 
 
 def restrict_new(branch: str, schema: str) -> str:
-    """Return the PL/pgSQL that follows them."""
+    """Return PL/pgSQL that revokes the excess default privileges on the objects that were added since."""
     main_table = sql.Identifier(schema, _MAIN_TABLES[branch]).as_string(None)
     return sql.SQL(_RESTRICT_NEW).format(objects=_objects(branch, schema), main_table=main_table).as_string(None)
 

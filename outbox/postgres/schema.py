@@ -193,9 +193,17 @@ def upgrade_sql(branch: Branch, *, schema: str = "public") -> str:
 
 def without_new_access(branch: Branch, schema: str, statements: Sequence[str]) -> list[str]:
     """Surround a migration's statements with those that limit the default privileges on its new objects."""
-    before = do_block(new_objects.note_earlier(branch, schema))
-    after = do_block(new_objects.restrict_new(branch, schema))
-    return [before, *statements, after]
+    return [statement_before(branch, schema), *statements, statement_after(branch, schema)]
+
+
+def statement_before(branch: Branch, schema: str) -> str:
+    """Return the statement that precedes a transaction's revisions; see `outbox.postgres.new_objects`."""
+    return do_block(new_objects.list_earlier(branch, schema))
+
+
+def statement_after(branch: Branch, schema: str) -> str:
+    """Return the statement that follows them."""
+    return do_block(new_objects.restrict_new(branch, schema))
 
 
 def _only_if(condition: str, statements: str) -> str:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+import psycopg
+
 from outbox import clock
 from outbox.loggers import Logger
 from outbox.postgres import drivers
@@ -24,7 +26,6 @@ _CHECK_SECONDS = 60.0
 _MAX_TYPES = 1000
 #: The first version with ``pg_current_xact_id_if_assigned``. The other database need not be a supported one.
 _OLDEST_SERVER = (13,)
-_IN_FAILED_TRANSACTION = "25P02"
 
 #: The earliest time of each event type's next check. It is infinite after a warning.
 _next_check: dict[str, float] = {}
@@ -73,6 +74,6 @@ def _has_written(other: Connection) -> bool:
     try:
         return drivers.has_written(other)
     except Exception as error:
-        if drivers.sqlstate(error) == _IN_FAILED_TRANSACTION:
+        if drivers.sqlstate(error) == psycopg.errors.InFailedSqlTransaction.sqlstate:
             return False
         raise  # the transaction has just failed, and its COMMIT could roll back without an error

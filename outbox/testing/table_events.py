@@ -34,7 +34,6 @@ from outbox.testing.server import Server
 from outbox.testing.trackers import SQLAlchemyTracker, Write, django_test_depth
 
 _T = TypeVar("_T")
-_IN_FAILED_TRANSACTION = "25P02"
 #: The start of a database that the test creates within the block.
 _BEGINNING = Moment(database="", microseconds=0)
 
@@ -205,7 +204,8 @@ def _read_sqlalchemy(start: Moment, connection: Connection) -> list[Row]:
             return []
         return _read_rows(start, driver)
     except connection.dialect.loaded_dbapi.Error as error:
-        if drivers.sqlstate(error) == _IN_FAILED_TRANSACTION or connection.dialect.is_disconnect(error, driver, None):
+        has_failed = drivers.sqlstate(error) == psycopg.errors.InFailedSqlTransaction.sqlstate
+        if has_failed or connection.dialect.is_disconnect(error, driver, None):
             return []
         raise
 

@@ -8,6 +8,7 @@ import pytest
 from consumer.testing import envelope
 from consumer.testing.events import stream_fields
 from outbox import Event, Job
+from outbox.diagnostics.judge.trace_report import Trace
 from outbox.transport import Delivery, JobState, Settled
 
 HIDDEN = "person@shop.example"
@@ -42,5 +43,6 @@ def test_encoded_payloads_and_results_are_not_shown():
     fields = stream_fields(job)
     unset = dict.fromkeys(field.name for field in dataclasses.fields(JobState))
     state = JobState(**unset | {"fields": fields, "result": job.data})
-    for carrier in (state, Delivery(job.topic, "1", fields), Settled("completed", job.data)):
+    trace = Trace(job.id, job.time, "public", payload=job.data)
+    for carrier in (state, trace, Delivery(job.topic, "1", fields), Settled("completed", job.data)):
         assert HIDDEN not in repr(carrier)

@@ -103,6 +103,17 @@ def test_lock_of_a_relay_is_awaited(url: str, other: psycopg.Connection) -> None
         assert reading.result() == ["row"]
 
 
+def test_lock_on_an_index_is_not_awaited_for_long(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fixture's own timeout must not be what ends the wait."""
+    monkeypatch.setenv("PGOPTIONS", "-c lock_timeout=0")
+    with ThreadPoolExecutor(1) as pool, capture(url) as events, psycopg.connect(url) as connection:
+        connection.execute("REINDEX INDEX outbox_default_pkey")
+        try:
+            assert pool.submit(keys, events).result(60) == []
+        finally:
+            connection.rollback()
+
+
 def test_ended_sessions_lose_no_event(url: str, other: psycopg.Connection) -> None:
     with capture(url) as events:
         with other.transaction():
