@@ -88,9 +88,11 @@ class Writer:
         if is_session:
             drivers.flush(owner)
             warn_if_split(owner, connection, events[0].type)
-        if is_sqlalchemy:
-            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=begins_transaction)
+        if is_sqlalchemy and not begins_transaction:
+            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=False)
         self._store(session, connection, events, rows)
+        if begins_transaction:  # a Connection's transaction exists only now
+            warn_if_discarded(owner, connection, events[0].type, despite_other_writes=True)
 
     def _store(self, session: SyncCaller, connection: Any, events: tuple[Event, ...], rows: list[InsertRow]) -> None:
         intercepted = interceptors and _intercept(session, connection, events, rows)

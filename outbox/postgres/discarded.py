@@ -52,7 +52,9 @@ def warn_if_discarded(
     close = vars(owner).setdefault("close", _Close(owner))
     if not isinstance(close, _Close):  # other code has wrapped it
         return
-    transaction = connection.get_transaction() or connection.begin()  # as the INSERT would
+    transaction = connection.get_transaction()
+    if transaction is None:  # a listener of its beginning is the caller, or a test has intercepted the event
+        return
     if note_event := getattr(connection.connection, "note_event", None):  # a handler's view
         note_event(despite_other_writes=despite_other_writes)
     if despite_other_writes or close.transaction() is not transaction:

@@ -71,6 +71,8 @@ def _has_written(other: Connection) -> bool:
         return False
     if hasattr(other.connection, "note_event"):  # a view of a handler's transaction, in which the ledger has written
         return False
+    if getattr(other.connection.dbapi_connection, "autocommit", False) is True:  # it has no transaction to ask about
+        return False
     try:
         return drivers.has_written(other)
     except Exception as error:

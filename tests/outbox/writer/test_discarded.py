@@ -92,6 +92,13 @@ def test_block_that_raises_is_quiet(engine, caplog):
     assert not records(caplog, "job_not_committed")
 
 
+def test_listener_can_record_while_the_transaction_begins(engine, caplog):
+    sa.event.listen(engine, "begin", STEPS["record"])
+    with engine.begin() as connection:
+        assert connection.exec_driver_sql("SELECT count(*) FROM outbox").scalar() == 1
+    assert not records(caplog, "job_not_committed")
+
+
 def test_connection_of_a_session_is_quiet_after_its_commit(engine, caplog):
     with Session(engine) as session, session.begin():
         STEPS["record"](session.connection())

@@ -187,6 +187,15 @@ def test_lost_connection_is_not_asked(session, warnings):
     assert warnings() == []
 
 
+def test_connection_in_autocommit_mode_is_not_asked(main, shop, warnings, statements):
+    """If it has dropped, the question would fail a Session that can still commit."""
+    with Session(main, binds={Order: shop.execution_options(isolation_level="AUTOCOMMIT")}) as session:
+        read(session)
+        statements.clear()
+        record(session, placed())
+    assert (warnings(), statements) == ([], [])
+
+
 def test_server_without_the_function_is_not_asked(session, shop, warnings, statements, monkeypatch):
     add_and_flush(session)
     statements.clear()
