@@ -4,6 +4,7 @@
 - `deliveries`: owns every delivery, and alone acknowledges, releases or renews it. `renewal` runs the tasks that
   must continue during a handler call. `acknowledgement_delay` lets lone events share an acknowledgement.
 - `fetching` adds deliveries, in amounts chosen by `batch_size`, and `running` passes them to the handlers.
+- `sources`: the topic, queue or retries that a delivery counts towards.
 - `polling`: the one statement that tells whether to check for a pause, retries, dead letters or gaps.
 - `subscription`, `maintenance`: streams and consumer groups; ledger partitions and retention.
 - `outboxes`: finds the outboxes whose streams the subscription reads. `relay_watch` warns if no relay runs.
