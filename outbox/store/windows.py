@@ -74,6 +74,13 @@ class Page(NamedTuple):
     done: bool
 
 
+class Tail(NamedTuple):
+    """A topic's events from a cursor onwards: how many are sealed, and the lowest version among all of them."""
+
+    sealed: int
+    lowest_version: int | None
+
+
 @dataclass(frozen=True, slots=True)
 class Poll:
     """The first page of the next window; `done` if no rows follow it.
@@ -219,6 +226,45 @@ class WindowQueries(Queries):
             """),
             {"after": batch.after, "last": batch.last, "prev": batch.prev, "snap": batch.snap, "topic": topic},
         )
+
+    def tail(self, connection: Connection, topic: str, start: Window, unsealed: Window, limit: int) -> Tail | None:
+        """Summarize a topic's committed events from `start` onwards. Those before `unsealed` count as sealed.
+
+        Scans outbox_xid as `advance` does. Returns None if that finds more than `limit` events of any topic.
+        """
+        statement = self._sql("""
+            WITH scanned AS (
+                SELECT xid, position, topic, version FROM {outbox}
+                WHERE xid >= pg_snapshot_xmax(%(prev)s::pg_snapshot) AND xid < pg_snapshot_xmax(pg_current_snapshot())
+                UNION ALL
+                SELECT xid, position, topic, version FROM {outbox} WHERE {committed_late}
+                LIMIT %(limit)s + 1
+            )
+            SELECT count(*), count(*) FILTER (WHERE is_wanted AND is_sealed), min(version) FILTER (WHERE is_wanted)
+            FROM (
+                SELECT version,
+                    topic = %(topic)s
+                        AND (position > %(after)s OR NOT pg_visible_in_snapshot(xid, %(snap)s::pg_snapshot)),
+                    pg_visible_in_snapshot(xid, %(end_prev)s::pg_snapshot)
+                        OR position <= %(end_after)s AND pg_visible_in_snapshot(xid, %(end_snap)s::pg_snapshot)
+                FROM scanned
+            ) AS events (version, is_wanted, is_sealed)
+            WHERE {fence}
+        """)
+        parameters = {
+            "topic": topic,
+            "limit": limit,
+            "prev": start.prev,
+            "snap": start.snap,
+            "after": start.after,
+            "end_prev": unsealed.prev,
+            "end_snap": unsealed.snap,
+            "end_after": unsealed.after,
+        }
+        [(scanned, sealed, lowest_version)] = connection.execute(statement, parameters)
+        if scanned > limit:
+            return None
+        return Tail(sealed, lowest_version)
 
 
 def _have_payloads(rows: list[Row]) -> bool:

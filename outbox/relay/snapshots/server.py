@@ -10,9 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import psycopg
+from msgspec.structs import replace
 
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
+from outbox.relay.snapshots.pending import PendingEvents
 from outbox.relay.snapshots.scanner import Scanner
 from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
@@ -21,7 +23,7 @@ from outbox.store.snapshots import Snapshots, Unreadable
 from outbox.text.exceptions import SafeError
 from outbox.transport import streams_of
 from outbox.transport.capabilities import capabilities_of
-from outbox.transport.redis.snapshots import SnapshotReply, SnapshotRequest
+from outbox.transport.redis.snapshots import SnapshotPage, SnapshotReply, SnapshotRequest
 
 
 @dataclass(slots=True)
@@ -45,6 +47,7 @@ class SnapshotServer:
         self._context = context
         self._epochs = epochs
         self._snapshots = Snapshots(context.store.schema)
+        self._pending = PendingEvents(context, epochs)
         self.scanner = Scanner(context)
         self._plans: dict[str, _Plan] = {}  # by topic
 
@@ -59,7 +62,7 @@ class SnapshotServer:
         if channel is None:
             return
         try:
-            reply = self._reply(self._context.connect(), topic, request)
+            reply = self._reply(self._context.connect(), consumer, topic, request)
         except Unreadable as error:
             self._plans.pop(topic, None)
             reply = SnapshotReply(request, delay=str(error), is_refused=True)
@@ -67,10 +70,10 @@ class SnapshotServer:
             reply = SnapshotReply(request, delay=SafeError(error).summary(), is_refused=True)
         channel.reply(consumer, topic, reply)
 
-    def _reply(self, connection: Connection, topic: str, request: SnapshotRequest) -> SnapshotReply:
+    def _reply(self, connection: Connection, consumer: str, topic: str, request: SnapshotRequest) -> SnapshotReply:
         was_scanning = self.scanner.is_scanning  # read first, so that a scan cannot end between the two checks
         if request.floor and (page := self._snapshots.read(connection, topic, request.floor, request.position)):
-            return SnapshotReply(request, page)
+            return SnapshotReply(request, self._completed(connection, consumer, topic, page))
         plan = self._plans.get(topic)
         if plan is None or not 0 < request.floor <= plan.floor:
             plan = self._plan(connection, topic, request)
@@ -80,6 +83,13 @@ class SnapshotServer:
             plan = self._plan(connection, topic, request)
         self._plans[topic] = plan
         return SnapshotReply(request, floor=plan.floor, delay=self._advance(connection, plan))
+
+    def _completed(self, connection: Connection, consumer: str, topic: str, page: SnapshotPage) -> SnapshotPage:
+        """Add the fields that are not stored with a page."""
+        pending_from = 0
+        if page.position == 0:
+            pending_from = self._pending.lowest_version(connection, consumer, topic)
+        return replace(page, identity=self._epochs.identity, pending_from=pending_from)
 
     def _plan(self, connection: Connection, topic: str, request: SnapshotRequest) -> _Plan:
         floor = self._snapshots.next_version(connection)

@@ -46,12 +46,18 @@ class SnapshotPage(msgspec.Struct, frozen=True):
         total: The number of entries in the snapshot.
         data: Each entry's key, version and payload in UTF-8, each followed by a zero byte. The version is that of the
             key's latest event, and is empty if the outbox has none. The payload is empty if that event is a deletion.
+        identity: The serving outbox's `EpochQueries.identity`. A relay of 0.7.0 leaves it empty.
+        pending_from: If positive, the consumer's group has acknowledged every event with a lower version that the
+            snapshot saw, and the outbox had lost no event that the group has yet to acknowledge. It is 0 if the relay
+            cannot prove that, and on every page but the first. It says nothing about retries, replays and backfills.
     """
 
     floor: _Number
     position: _Number
     total: _Number
     data: bytes
+    identity: str = ""
+    pending_from: _Number = 0
 
 
 class SnapshotReply(msgspec.Struct, frozen=True):

@@ -68,6 +68,17 @@ def test_snapshot_has_only_the_listed_columns_and_the_latest_deletions(services,
     ]
 
 
+def test_every_page_names_its_outbox_and_the_first_has_the_pending_version(services, transport, ask, monkeypatch):
+    monkeypatch.setattr("outbox.store.snapshots._PAGE_BYTES", 1)
+    transport.open("store", ["products"])
+    services.catalog.execute("DELETE FROM products WHERE id = 2")
+    first = _page(services, ask)
+    second = ask(first.floor, position=1).page
+    assert first.identity == second.identity == Store().epochs.identity(services.catalog)
+    assert first.pending_from == services.catalog.value("SELECT version FROM outbox")
+    assert second.pending_from == 0
+
+
 def test_new_request_gets_no_earlier_snapshot(services, ask):
     first = _page(services, ask)
     services.write_unrecorded("DELETE FROM products")
