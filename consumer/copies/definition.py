@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -51,8 +51,8 @@ class KeptCopy:
     def types(self) -> tuple[str, str]:
         return self.saved_type, f"{self.type}.deleted"
 
-    def check_beside(self, topics: Sequence[str], copies: Sequence[KeptCopy], types: Collection[str]) -> None:
-        """Raise SettingsError unless this copy fits a consumer's topics, its other copies and its handlers' types."""
+    def check_beside(self, topics: Sequence[str], copies: Sequence[KeptCopy]) -> None:
+        """Raise SettingsError unless this copy fits a consumer's topics and its other copies."""
         if self.topic not in topics:
             raise SettingsError(f"the consumer does not read topic {self.topic!r}; add it to topics")
         for other in copies:
@@ -60,11 +60,6 @@ class KeptCopy:
                 raise SettingsError(f"table {self.table} is already a copy of topic {other.topic}")
             if other.topic == self.topic:
                 raise SettingsError(f"topic {self.topic} already has the copy {other.table}; use a second consumer")
-        for type in self.types:
-            if type in types:
-                raise SettingsError(
-                    f"{type!r} already has a handler or is ignored; remove it, or use a second consumer"
-                )
 
 
 def _name_of(table: Any) -> str:

@@ -96,7 +96,8 @@ def _reader(consumer: ConsumerStatus, topic: str) -> Reader:
             f"{name} also reads {', '.join(other_topics)}. Handlers belong to a consumer and not to a topic, so some "
             "of its types may not occur on this topic."
         )
-    return Reader(name, doubt, notes, frozenset(consumer.handled_types), frozenset(consumer.ignored_types))
+    ignored = consumer.ignored_in(topic)
+    return Reader(name, doubt, notes, frozenset(consumer.handled_types) - ignored, ignored)
 
 
 def type_rows(consumers: Sequence[Reader]) -> list[TypeRow]:

@@ -31,6 +31,11 @@ class _LenientSchema(GenerateJsonSchema):
         pass
 
 
+def digest_key(topic: str | None, type: str) -> str:
+    """Return the name under which workers list a handler's digest. `topic` is None for an unbound handler."""
+    return type if topic is None else f"{type} in {topic}"
+
+
 def payload_digests(payloads: Iterable[tuple[str, Payload | None]]) -> dict[str, str]:
     """Return a digest for each registered type. Different types have different digests, even for one payload type."""
     descriptions: dict[int, bytes] = {}  # by the ID of an annotation, which many handlers may share

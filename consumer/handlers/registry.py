@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from datetime import timedelta, tzinfo
 from typing import Any, Literal, TypeVar, overload
 
@@ -99,7 +99,7 @@ class Consumer:
         self.session_config = SessionConfig.from_factory(session_factory)
         self.wrapper: Wrapper | None = None
         self.lifespan_function: Lifespan | None = None
-        self.handler_table = HandlerTable(name)  # internal
+        self.handler_table = HandlerTable(name, self.topics)  # internal
         self.dead_callback: DeadCallback | None = None
         self.schedules: list[Schedule] = []
         self.copies: list[KeptCopy] = []  # internal
@@ -179,24 +179,30 @@ class Consumer:
 
         Args:
             table: A name as in SQL, a SQLAlchemy table or mapped class, or a Django model.
-            topic, type: As in the producer's call of ``outbox_record_changes``.
+            topic, type: As in the producer's call of ``outbox_record_changes``. Other topics can use the same type.
             columns: The columns to copy, each as ``"name"`` or ``"field AS column"``. The others keep their own values.
                 By default, every column is copied from the field of the same name.
 
         Raises:
-            SettingsError: An argument is invalid, the consumer does not read the topic, or it already has a handler for
-                the table's events. A worker checks the table when it starts.
+            SettingsError: An argument is invalid, the consumer does not read the topic, or it has a handler that could
+                only receive this table's events. A worker checks the table when it starts.
         """
-        try:
+        with self._explaining_copy():
             copy = KeptCopy.of(table, topic, type, columns)
-            copy.check_beside(self.topics, self.copies, self.types)
-        except SettingsError as error:
-            raise SettingsError(f"consumer {self.name}: keep_copy: {error}") from None
+            copy.check_beside(self.topics, self.copies)
         for each in copy.types:
             check_type(self.name, each)
+        handler = Registered(self.keep_copy, batch=True, retry=self.retry, copy=copy)
+        with self._explaining_copy():
+            self.handler_table.bind(topic, copy.types, handler)
         self.copies.append(copy)
-        for each in copy.types:
-            self.handler_table.handlers[each] = Registered(self.keep_copy, batch=True, retry=self.retry, copy=copy)
+
+    @contextmanager
+    def _explaining_copy(self) -> Iterator[None]:
+        try:
+            yield
+        except SettingsError as error:
+            raise SettingsError(f"consumer {self.name}: keep_copy: {error}") from None
 
     @explaining_options
     def job(
@@ -502,7 +508,7 @@ class Consumer:
 
     @property
     def _functions(self) -> list[Registered | DeadCallback]:
-        return [*self.handler_table.handlers.values(), *([self.dead_callback] if self.dead_callback else [])]
+        return [*self.handler_table.entries.values(), *([self.dead_callback] if self.dead_callback else [])]
 
     @property
     def transactional_functions(self) -> list[Registered | DeadCallback]:
@@ -522,7 +528,7 @@ class Consumer:
     @property
     def types(self) -> list[str]:
         """The types that have a handler or are ignored."""
-        return [*self.handler_table.handlers, *self.handler_table.ignored]
+        return list(dict.fromkeys([*self.handler_table.handlers, *self.handler_table.ignored]))
 
     @property
     def asynchronous(self) -> bool:
@@ -532,17 +538,21 @@ class Consumer:
     @property
     def is_transactional(self) -> bool:
         """Whether every handler runs in a transaction."""
-        return all(handler.transactional for handler in self.handler_table.handlers.values())
+        return all(handler.transactional for handler in self.handler_table.entries.values())
 
     @property
     def has_key_order(self) -> bool:
         """Whether any handler has `Order.KEY`."""
-        return any(handler.order is Order.KEY for handler in self.handler_table.handlers.values())
+        return any(handler.order is Order.KEY for handler in self.handler_table.entries.values())
 
     def handler(self, type: str) -> Registered | None:
-        """The handler of a type, which may be the catch-all handler, or None."""
-        return self.handler_table.find(type)
+        """The handler of a type, which may be the catch-all handler, or None. Topics may differ in their handlers."""
+        table = self.handler_table
+        topics = table.handlers.get(type, [None])
+        if None in topics:
+            return table.find(None, type)
+        return table.find(next(iter(topics)), type)
 
     def ignores(self, type: str) -> bool:
-        """Whether events of the type are to be acknowledged without doing anything."""
+        """Whether events of the type are acknowledged without doing anything, unless a kept copy receives them."""
         return type in self.handler_table.ignored

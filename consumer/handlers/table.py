@@ -1,8 +1,8 @@
-"""A consumer's handlers by event type."""
+"""A consumer's handlers by topic and event type."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -11,7 +11,7 @@ from typing import Any
 from consumer.copies.definition import KeptCopy
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.parameter_order import check_parameter_order
-from consumer.handlers.payload_digests import payload_digests
+from consumer.handlers.payload_digests import digest_key, payload_digests
 from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
@@ -77,16 +77,23 @@ class Registered:
 
 
 class HandlerTable:
-    """The handled and ignored types of one consumer. No type is in both.
+    """The handled and ignored types of one consumer.
+
+    A handler is bound to one topic, or is unbound. An event goes to the handler that is bound to its topic and type.
+    Without one, its type is either ignored or has an unbound handler, or else the catch-all handler receives it.
 
     Attributes:
+        handlers: By type, and then by topic. The topic of an unbound handler is None.
+        entries: The same handlers by topic and type, for iteration. `find` is faster without a tuple.
         steps: The ignored types that take a version of an `Order.NEXT` sequence.
         sharing_types: The types whose handlers have ``across_types``.
     """
 
-    def __init__(self, consumer_name: str) -> None:
+    def __init__(self, consumer_name: str, topics: Sequence[str]) -> None:
         self._name = consumer_name
-        self.handlers: dict[str, Registered] = {}
+        self._topics = frozenset(topics)
+        self.handlers: dict[str, dict[str | None, Registered]] = {}
+        self.entries: dict[tuple[str | None, str], Registered] = {}
         self.ignored: set[str] = set()
         self.steps: set[str] = set()
         self.sharing_types: list[str] = []
@@ -101,7 +108,7 @@ class HandlerTable:
         *,
         transaction: bool | None,
     ) -> None:
-        """Store `handler`, completed with the options that its function's signature determines.
+        """Store an unbound handler, completed with the options that its function's signature determines.
 
         Args:
             transaction: Whether it runs in a transaction. If None, it does if it takes a session.
@@ -109,7 +116,7 @@ class HandlerTable:
         Raises:
             SettingsError: The type is already handled or ignored, or the signature is invalid.
         """
-        if type in self.handlers or type in self.ignored:
+        if self._is_handled_everywhere(type) or type in self.ignored:
             raise SettingsError(f"consumer {self._name}: {type!r} already has a handler or is ignored")
         function = handler.function
         subject = f"the handler of {type!r}, {getattr(function, '__qualname__', function)},"
@@ -126,7 +133,7 @@ class HandlerTable:
         except SettingsError as error:
             raise SettingsError(f"consumer {self._name}: {subject} {error}") from error.__cause__
         session = config.with_class(session_annotation(function))
-        self.handlers[type] = replace(
+        completed = replace(
             handler,
             asynchronous=asynchronous,
             payload=payload,
@@ -136,12 +143,38 @@ class HandlerTable:
             around=session.wrap(wrapper),
             order_advice=order_problem and f"{subject} {order_problem}",
         )
+        self._store(None, type, completed)
         if handler.across_types:
             self.sharing_types.append(type)
 
+    def bind(self, topic: str, types: Sequence[str], handler: Registered) -> None:
+        """Store the handler of some types in one topic.
+
+        Raises:
+            SettingsError: A type is ignored or has an unbound handler, and no other topic would remain for that.
+        """
+        for type in types:
+            if type in self.unbound_types() and self._unbound_topics(type) == {topic}:
+                raise SettingsError(
+                    f"{type!r} already has a handler or is ignored; remove it, or use a second consumer"
+                )
+        for type in types:
+            self._store(topic, type, handler)
+
+    def _store(self, topic: str | None, type: str, handler: Registered) -> None:
+        self.handlers.setdefault(type, {})[topic] = handler
+        self.entries[topic, type] = handler
+        self._digests = {}
+
+    def _unbound_topics(self, type: str) -> frozenset[str]:
+        return self._topics.difference(self.handlers.get(type, ()))
+
+    def _is_handled_everywhere(self, type: str) -> bool:
+        return None in self.handlers.get(type, ()) or not self._unbound_topics(type)
+
     def ignore(self, type: str, *, is_step: bool) -> None:
-        """Mark a type as ignored. Raises SettingsError if it has a handler."""
-        if type in self.handlers:
+        """Mark a type as ignored. Raises SettingsError if it has a handler in every topic."""
+        if self._is_handled_everywhere(type):
             raise SettingsError(f"consumer {self._name}: {type!r} already has a handler")
         self.ignored.add(type)
         if is_step:
@@ -149,40 +182,68 @@ class HandlerTable:
 
     def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
         """Apply a session configuration and a wrapper to every handler."""
-        for type, handler in self.handlers.items():
+        for (topic, type), handler in self.entries.items():
             session = config.with_class(session_annotation(handler.function))
-            self.handlers[type] = replace(handler, session=session, around=config.wrap(wrapper))
+            self._store(topic, type, replace(handler, session=session, around=config.wrap(wrapper)))
 
-    def find(self, type: str) -> Registered | None:
-        return self.handlers.get(type) or (None if type in self.ignored else self.handlers.get(CATCH_ALL))
+    def unbound_types(self) -> list[str]:
+        """Return the types that are ignored or have an unbound handler."""
+        handled = [type for type, by_topic in self.handlers.items() if None in by_topic]
+        return [*handled, *self.ignored]
+
+    def bound_types(self) -> list[tuple[str, str]]:
+        """Return the topic and type of each bound handler."""
+        return [(topic, type) for topic, type in self.entries if topic is not None]
+
+    def find(self, topic: str | None, type: str) -> Registered | None:
+        """Return the handler of an event. Without a topic, only unbound handlers match."""
+        by_topic = self.handlers.get(type)
+        if by_topic is not None:
+            if topic in by_topic:
+                return by_topic[topic]
+            if None in by_topic:
+                return by_topic[None]
+        if type in self.ignored or CATCH_ALL not in self.handlers:
+            return None
+        return self.handlers[CATCH_ALL][None]
+
+    def ignores(self, topic: str, type: str) -> bool:
+        return type in self.ignored and topic not in self.handlers.get(type, ())
+
+    def leaves_ledger_row(self, topic: str, type: str) -> bool:
+        """An ignored event has no ledger row, unless it is a step. An event that awaits a handler has one."""
+        return type in self.steps or not self.ignores(topic, type)
 
     def payload_digests(self) -> dict[str, str]:
-        """Return the digest of each handler's payload type. Annotations may be unresolved before a worker starts."""
-        if len(self._digests) != len(self.handlers):
-            self._digests = payload_digests((type, handler.payload) for type, handler in self.handlers.items())
+        """Return each payload type's digest by `digest_key`. Annotations may be unresolved before a worker starts."""
+        if not self._digests:
+            payloads = [(digest_key(topic, type), handler.payload) for (topic, type), handler in self.entries.items()]
+            self._digests = payload_digests(payloads)
         return self._digests
 
     def spelling_advice(self, type: str) -> str | None:
         """Return a clause that names a registered type which resembles an unknown one, or None if there is none."""
+        if type in self.handlers:  # it is spelled correctly, but bound to another topic
+            return None
         similar = _similar_type(type, frozenset([*self.handlers, *self.ignored]))
         return similar and f"check the spelling, because the consumer has the similar type {similar!r}"
 
-    def order(self, type: str) -> Order:
+    def order(self, topic: str | None, type: str) -> Order:
         """Return the order to which events of a type are subject."""
-        if handler := self.find(type):
+        if handler := self.find(topic, type):
             return handler.order
         return Order.NEXT if type in self.steps else Order.ANY
 
-    def unordered_types(self, types: Iterable[str]) -> list[str]:
+    def unordered_types(self, topic: str, types: Iterable[str]) -> list[str]:
         """Return those of a recorded table's types whose handlers state no order, or one that its versions lack."""
-        handlers = {type: handler for type in types if (handler := self.find(type))}
+        handlers = {type: handler for type in types if (handler := self.find(topic, type))}
         return [
             type for type, handler in handlers.items() if handler.order is Order.NEXT or not handler.is_order_stated
         ]
 
     def types_with_unstated_scope(self) -> list[str]:
         """Return the `Order.LATEST` types that omit ``across_types``, if there are several types that could share."""
-        latest = [type for type, handler in self.handlers.items() if handler.order is Order.LATEST]
+        latest = {type: handler for (_, type), handler in self.entries.items() if handler.order is Order.LATEST}
         if len(latest) == 1 and CATCH_ALL not in latest:
             return []
-        return [type for type in latest if self.handlers[type].across_types is None]
+        return [type for type, handler in latest.items() if handler.across_types is None]

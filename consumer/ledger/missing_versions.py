@@ -71,13 +71,15 @@ class MissingVersions(ConsumerQueries):
         parameters = self._parameters(entity, version) | {"awaited": awaited}
         return bool(self._run(connection, statement, parameters).fetchall())
 
-    def types(self, connection: Connection) -> list[str]:
-        """Return the types of the unfinished events whose keys lack a version. Reads the consumer's dead letters."""
-        statement = f"SELECT DISTINCT type FROM ({_OF_STALLED_KEYS}) AS stalled"
-        return [type for (type,) in self._run(connection, statement, {"consumer": self.consumer}) if type]
+    def types(self, connection: Connection) -> dict[str, list[str]]:
+        """Return the types of the unfinished events whose keys lack a version, by topic. Reads the dead letters."""
+        statement = f"""
+            SELECT topic, array_agg(DISTINCT type) FROM ({_OF_STALLED_KEYS}) AS stalled WHERE type <> '' GROUP BY topic
+        """
+        return dict(self._run(connection, statement, {"consumer": self.consumer}).fetchall())
 
-    def release(self, connection: Connection, types: Sequence[str], keyed_types: Sequence[str]) -> None:
-        """Make the parked events due whose `types` no longer use `Order.NEXT`. Skips locked rows.
+    def release(self, connection: Connection, topic: str, types: Sequence[str], keyed_types: Sequence[str]) -> None:
+        """Make a topic's parked events due whose `types` no longer use `Order.NEXT`. Skips locked rows.
 
         Args:
             connection: In autocommit mode.
@@ -88,17 +90,18 @@ class MissingVersions(ConsumerQueries):
             WITH appended AS (
                 INSERT INTO {{consumer_key_backlog}} (consumer, topic, key, event_id)
                 SELECT %(consumer)s, topic, key, event_id FROM ({_OF_STALLED_KEYS}) AS stalled
-                WHERE type = ANY (%(keyed_types)s::text[]) AND event_id IS NOT NULL
+                WHERE topic = %(topic)s AND type = ANY (%(keyed_types)s::text[]) AND event_id IS NOT NULL
                 ORDER BY version, event_id
                 ON CONFLICT (event_id, consumer) DO NOTHING
             )
             UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
                 SELECT id FROM {{message_failures}}
-                WHERE consumer = %(consumer)s AND reason = 'gap' AND type = ANY (%(types)s::text[])
+                WHERE consumer = %(consumer)s AND reason = 'gap' AND topic = %(topic)s
+                    AND type = ANY (%(types)s::text[])
                     AND lease IS NULL AND next_attempt_at > now()
                 FOR UPDATE SKIP LOCKED))
         """
-        self._transact(connection, statement, types=list(types), keyed_types=list(keyed_types))
+        self._transact(connection, statement, topic=topic, types=list(types), keyed_types=list(keyed_types))
 
     def _parameters(self, entity: Entity, version: int) -> dict[str, str | int]:
         return {"consumer": self.consumer, "topic": entity.topic, "key": entity.key, "version": version}

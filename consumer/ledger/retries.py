@@ -369,15 +369,26 @@ class Retries(ConsumerQueries):
         return [cause for (cause,) in self._run(connection, statement, (leased.id, UNREADABLE))]
 
     def wake_types(
-        self, connection: Connection, types: Sequence[str] | None, limit: int, digests: Iterable[str] = ()
+        self,
+        connection: Connection,
+        types: Sequence[str] | None,
+        limit: int,
+        digests: Iterable[str] = (),
+        bound: Sequence[tuple[str, str]] = (),
     ) -> int:
         """Make up to `limit` events due that were parked for a handler. Scans message_failures_type.
 
         Args:
             types: Only these types. None means all.
             digests: The worker's payload types. An event that one of them has rejected waits for `_RECHECK_SECONDS`.
+            bound: Pairs of a topic and a type, in addition to `types`.
         """
-        of_types = "" if types is None else "AND type = ANY (%(types)s::text[])"
+        of_types = ""
+        if types is not None:
+            of_types = """
+                AND type = ANY (%(types)s::text[] || %(bound_types)s::text[])
+                AND (type = ANY (%(types)s::text[])
+                    OR (topic, type) IN (SELECT * FROM unnest(%(bound_topics)s::text[], %(bound_types)s::text[])))"""
         statement = f"""
             UPDATE {{message_failures}} SET next_attempt_at = clock_timestamp() WHERE id = ANY (ARRAY(
                 SELECT id FROM {{message_failures}}
@@ -390,6 +401,8 @@ class Retries(ConsumerQueries):
         parameters = {
             "consumer": self.consumer,
             "types": list(types or ()),
+            "bound_topics": [topic for topic, _ in bound],
+            "bound_types": [type for _, type in bound],
             "rejections": [rejection(digest) for digest in digests],
             "recheck": _RECHECK_SECONDS,
             "limit": limit,

@@ -77,7 +77,7 @@ def find_lost_versions(
         outcomes = actions.outcomes(ledger, [row[0] for row in page], lock=False)
         reused = queries.reused(ledger, [event_id for event_id, outcome in outcomes.items() if outcome == "dead"])
         for event_id, position, topic, event_type, key, version in page:
-            for scope in _scopes(consumer, event_type):
+            for scope in _scopes(consumer, topic, event_type):
                 each = found.get(Entity(topic, scope, key))
                 if each is None or each.applied is not None:
                     continue
@@ -91,11 +91,11 @@ def find_lost_versions(
             yield each
 
 
-def _scopes(consumer: Consumer, event_type: str) -> list[str]:
+def _scopes(consumer: Consumer, topic: str, event_type: str) -> list[str]:
     """Return the `Entity.type` of each version that an event type advances."""
-    if consumer.handler_table.order(event_type) is Order.NEXT:
+    if consumer.handler_table.order(topic, event_type) is Order.NEXT:
         return [SEQUENCE]
-    handler = consumer.handler(event_type)
+    handler = consumer.handler_table.find(topic, event_type)
     if handler and handler.across_types:
         return [SHARED, event_type]
     return [event_type]

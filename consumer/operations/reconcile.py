@@ -195,7 +195,8 @@ def reconcile(
 
     starts = _start_seconds(consumer, queries, ledger, clock_offsets or {})
     recorded = store.events.recorded(outbox, topics, since)
-    expected = (each for each in recorded if consumer.handler(each.type) or each.type in consumer.handler_table.steps)
+    table = consumer.handler_table
+    expected = (each for each in recorded if table.find(each.topic, each.type) or each.type in table.steps)
     unmatched = Found()
     unapplied = _unapplied(expected, queries.processed.since(ledger, ledger_since), report, unmatched)
     verdicts = defaultdict[Verdict, Found](Found)
@@ -284,10 +285,7 @@ def reused_ids(consumer: Consumer, repeated: Iterable[RepeatedEvent], recorded_a
     """
     reused = Found()
     compared = Found()
-    # An ignored event has no ledger row, unless it is a step. An event that awaits a handler has one.
-    in_ledger = (
-        each for each in repeated if not consumer.ignores(each.type) or each.type in consumer.handler_table.steps
-    )
+    in_ledger = (each for each in repeated if consumer.handler_table.leaves_ledger_row(each.topic, each.type))
     for event_id, events in groupby(in_ledger, key=lambda event: event.id):
         contents = set[tuple[object, ...]]()
         in_period = False

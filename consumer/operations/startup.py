@@ -21,7 +21,7 @@ def log_handlers(consumers: Sequence[Consumer]) -> None:
     for consumer in consumers:
         kind = "queue" if consumer.has_queues else "topic"
         sources = ", ".join(f"{kind} {queue_of(topic)}" for topic in consumer.topics)
-        types = [type for type in sorted(consumer.types) if type != CATCH_ALL and not consumer.ignores(type)]
+        types = sorted(consumer.handler_table.handlers.keys() - {CATCH_ALL})
         if consumer.has_catch_all:
             types.append("every other type" if consumer.types != [CATCH_ALL] else "every type")
         if types:

@@ -86,7 +86,7 @@ def _may_have_set_version(event: VersionedEvent, entity: Entity, current: Stored
 
 def _scopes(consumer: Consumer, event: VersionedEvent) -> tuple[Entity, ...]:
     """Return the entities whose versions can keep an event from its handler."""
-    handler = consumer.handler(event.type)
+    handler = consumer.handler_table.find(event.topic, event.type)
     if handler is None or handler.order not in (Order.LATEST, Order.NEXT):
         return ()
     if handler.order is Order.NEXT:

@@ -32,8 +32,8 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
     if item.leased_retry:
         event = msgspec.structs.replace(event, attempt=item.leased_retry.attempts + 1)
     item.event = event
-    item.handler = consumer.handler(event.type)
-    order = item.handler.order if item.handler else consumer.handler_table.order(event.type)
+    item.handler = consumer.handler_table.find(event.topic, event.type)
+    order = item.handler.order if item.handler else consumer.handler_table.order(event.topic, event.type)
     if event.key is not None:
         _set_scope(item, event, event.key, order, consumer)
 

@@ -109,9 +109,10 @@ class MemoryRetries:
 
     def wake_types(self, consumer: Consumer) -> list[int]:
         """Return the row IDs of parked events whose type now has a handler."""
+        find = consumer.handler_table.find
         return [
             row_id for row_id, retry in self.scheduled.items()
-            if retry.reason == "no_handler" and retry.event and consumer.handler(retry.event.type)
+            if retry.reason == "no_handler" and retry.event and find(retry.event.topic, retry.event.type)
         ]  # fmt: skip
 
 

@@ -180,7 +180,7 @@ class Rehearsal:
             self._ledger.retries.woken.clear()
             for row in self._ledger.retries.rows.values():
                 event = self._ledger.retries.scheduled[row.id].event
-                handler = event and self._consumer.handler(event.type)
+                handler = event and self._consumer.handler_table.find(event.topic, event.type)
                 if row.dead_letter or (row.reason == "failed" and handler and tried[row.id] < handler.retry.attempts):
                     due.add(row.id)
             rows = [replace(row, starts=row.starts + 1) for row in self._ledger.retries.rows.values() if row.id in due]

@@ -79,9 +79,10 @@ class Maintenance:
         query = self._context.gateway.query
         missing_versions = self._ledger.missing_versions
         order = self._consumer.handler_table.order
-        if types := [type for type in query(missing_versions.types) if order(type) is not Order.NEXT]:
-            keyed_types = [type for type in types if order(type) is Order.KEY]
-            query(missing_versions.release, types, keyed_types)
+        for topic, stalled in query(missing_versions.types).items():
+            if types := [type for type in stalled if order(topic, type) is not Order.NEXT]:
+                keyed_types = [type for type in types if order(topic, type) is Order.KEY]
+                query(missing_versions.release, topic, types, keyed_types)
 
     @contextlib.contextmanager
     def _new_connection(self) -> Iterator[Connection]:

@@ -25,7 +25,7 @@ class OrderGuard:
                     self._warn(topic, recording.type)
 
     def _warn(self, topic: str, type: str) -> None:
-        if types := self._consumer.handler_table.unordered_types([f"{type}.saved", f"{type}.deleted"]):
+        if types := self._consumer.handler_table.unordered_types(topic, [f"{type}.saved", f"{type}.deleted"]):
             _log.warning(
                 "consumer %s has no suitable order for %s, which a recorded table publishes to topic %s. A retry can "
                 "bring an old state after a newer one, and the versions are not consecutive. Use keep_copy for a copy, "

@@ -236,6 +236,12 @@ class ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
         return replace(self, paused_at=pause.since, paused_by=pause.by, pause_reason=pause.reason) if pause else self
 
+    def ignored_in(self, topic: str) -> frozenset[str]:
+        """Return the types that it ignores in a topic. A kept copy receives its types even if they are ignored."""
+        copied = [copy.type for copy in self.copies if copy.topic == topic]
+        received = {f"{type}.{change}" for type in copied for change in ("saved", "deleted")}
+        return frozenset(self.ignored_types or ()) - received
+
     def has_left(self, topic: str) -> bool:
         """Return whether its last report omits a topic. Its tables cannot tell, because they keep earlier topics."""
         return self.reported_seconds is not None and topic not in self.topics

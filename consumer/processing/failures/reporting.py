@@ -100,7 +100,7 @@ class Reporter:
 
         Such a function need not fail: a batch handler that iterates over its Session finds no events.
         """
-        for function in (*self._consumer.handler_table.handlers.values(), self._consumer.dead_callback):
+        for function in (*self._consumer.handler_table.entries.values(), self._consumer.dead_callback):
             if function and function.order_advice:
                 extra = {"action": "handler_advice"}
                 _log.warning("consumer %s: %s", self._consumer.name, function.order_advice, extra=extra)

@@ -16,10 +16,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from consumer.handlers import Consumer
+from consumer.handlers.payload_digests import digest_key
 from consumer.handlers.table import CATCH_ALL
 from consumer.ledger.retries import UNREADABLE, rejection
 from consumer.processing.failures.policy import park
 from consumer.processing.outcomes import DEAD, PARKED, Item, Outcome, Readers
+from outbox.envelope import Envelope
 from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.transport.workers import WorkerRegistry
 
@@ -37,10 +39,10 @@ def find_readers(items: Sequence[Item], consumer: Consumer, registry: WorkerRegi
         return
     for item in unreadable:
         assert item.event is not None
-        own = _digest(consumer.handler_table.payload_digests(), item.event.type)
+        own = _digest(consumer.handler_table.payload_digests(), item.event)
         if listed is None:
             item.readers = Readers(own, others=None)
-        elif others := frozenset(_digest(each, item.event.type) for each in listed) - {own, ""}:
+        elif others := frozenset(_digest(each, item.event) for each in listed) - {own, ""}:
             item.readers = Readers(own, others)
 
 
@@ -68,6 +70,7 @@ def _is_unreadable(item: Item) -> bool:
     return item.dead_letter is not None and item.dead_letter.reason == "payload" and not item.pending_dead_letter
 
 
-def _digest(digests: Mapping[str, str], event_type: str) -> str:
-    """Return the digest of the handler that receives a type, or an empty string if there is none."""
-    return digests.get(event_type) or digests.get(CATCH_ALL, "")
+def _digest(digests: Mapping[str, str], event: Envelope) -> str:
+    """Return the digest of the handler that receives an event, or an empty string if there is none."""
+    bound = digests.get(digest_key(event.topic, event.type))
+    return bound or digests.get(event.type) or digests.get(CATCH_ALL, "")

@@ -107,7 +107,7 @@ class VersionRules:
         for topic in {entity.topic for entity in stored}:
             keys = [entity.key for entity in stored if entity.is_shared and entity.topic == topic]
             for entity, of_type in self._ledger.versions.of_each_type(raw, topic, keys).items():
-                handler = self._consumer.handler(entity.type)
+                handler = self._consumer.handler_table.find(topic, entity.type)
                 if not (of_type and handler and handler.across_types):
                     continue
                 shared = Entity(topic, SHARED, entity.key)

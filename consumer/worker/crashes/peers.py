@@ -49,12 +49,12 @@ class PeerWatch:
     _presence: Presence  # set by `start`
 
     def __init__(self, context: WorkerContext) -> None:
-        handlers = context.consumer.handler_table.handlers
+        handlers = context.consumer.handler_table.entries
         self.own = Announcement(
             token=context.token,
             name=context.name,
             supervisor=context.state.supervisor,
-            direct_types=frozenset(type for type, handler in handlers.items() if not handler.transactional),
+            direct_types=frozenset(type for (_, type), handler in handlers.items() if not handler.transactional),
         )
         self.has_departures = threading.Event()
         self._context = context

@@ -131,9 +131,10 @@ class RetryPoller:
         if not (self._poller.found.has_waiting and self._wake_timer.is_due()):
             return
         self._wake_timer.reset(_WAKE_SECONDS)
-        types = None if self._consumer.has_catch_all else self._consumer.types
-        digests = self._consumer.handler_table.payload_digests().values()
-        if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests):
+        table = self._consumer.handler_table
+        types = None if self._consumer.has_catch_all else table.unbound_types()
+        digests = table.payload_digests().values()
+        if self._gateway.query(self._ledger.retries.wake_types, types, _WAKE_LIMIT, digests, table.bound_types()):
             self._timer.trigger()  # before a worker that cannot handle them parks them again
 
     def _sweep(self) -> bool:

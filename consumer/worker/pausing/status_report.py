@@ -56,7 +56,7 @@ class StatusReporter:
         if snapshot.may_have_gaps:
             gaps = [summary for gap in self._gateway.query(ledger.gaps.all) if (summary := summarize_gap(gap))]
         reused_versions = []
-        if any(consumer.handler_table.order(type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
+        if any(consumer.handler_table.order(None, type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
             reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
         self._state = paused, failing, paused_at
         self._timer.reset(_REPORT_SECONDS)

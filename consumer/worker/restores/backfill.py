@@ -21,7 +21,7 @@ from consumer.worker.context import WorkerContext
 from outbox.errors import UndecodableEntry
 from outbox.loggers import Logger
 from outbox.postgres import isolation
-from outbox.transport import Delivery, Marker, is_queue
+from outbox.transport import Delivery, Marker, is_queue, topic_of
 from outbox.transport.naming import replay_stream_of
 from outbox.transport.redis.backfill import BackfillReply, BackfillRequest
 
@@ -141,15 +141,15 @@ class Backfiller:
                 extra={"action": "relay_outdated", "stream": gap.stream},
             )
 
-    def _expected(self, reply: BackfillReply) -> list[uuid.UUID]:
+    def _expected(self, gap: Gap, reply: BackfillReply) -> list[uuid.UUID]:
         """Return the listed events that leave a ledger row."""
         table = self._consumer.handler_table
-        unrecorded = table.ignored - table.steps
-        return [event_id for event_id, event_type in reply.listed if event_type not in unrecorded]
+        topic = topic_of(gap.stream)
+        return [event_id for event_id, event_type in reply.listed if table.leaves_ledger_row(topic, event_type)]
 
     def _store_count(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
-        sample = self._expected(reply)
-        handlers = self._consumer.handler_table.handlers.values()
+        sample = self._expected(gap, reply)
+        handlers = self._consumer.handler_table.entries.values()
         has_only_copies = bool(handlers) and all(handler.copy for handler in handlers)  # snapshots fill those instead
         if not reply.events or has_only_copies:
             has_skipped = False
@@ -164,7 +164,7 @@ class Backfiller:
             self._ledger.gaps.close(connection, gap)
 
     def _compare(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
-        missing = self._ledger.gaps.unprocessed(connection, self._expected(reply))
+        missing = self._ledger.gaps.unprocessed(connection, self._expected(gap, reply))
         if missing and reply.entries:
             stored = self._dead_letter(connection, gap.stream, reply.entries, set(missing))
             missing = [event_id for event_id in missing if event_id not in stored]

@@ -92,9 +92,6 @@ def test_partitioned_copy_with_identity_and_generated_columns(services):
         ({"topic": "stock"}, "already has the copy stock"),
         ({"type": ""}, "type must be"),
         ({"type": "product.saved"}, "omit the suffix"),
-        ({"type": "handled"}, "'handled.deleted' already has a handler"),
-        ({"type": "ignored"}, "'ignored.saved' already has a handler or is ignored"),
-        ({"type": "level"}, "'level.saved' already has"),
         ({"columns": "name"}, "columns must be a list"),
         ({"columns": {"cents": "price"}}, "columns must be a list"),
         ({"columns": [Price.id]}, "each column must be"),
@@ -106,8 +103,6 @@ def test_partitioned_copy_with_identity_and_generated_columns(services):
 def test_definition_is_refused_with_its_cause(arguments, cause):
     consumer = Consumer("store", topics=["products", "stock"])
     consumer.keep_copy("stock", topic="stock", type="level")
-    consumer.on("handled.deleted")(lambda event: None)
-    consumer.ignore("ignored.saved")
     with pytest.raises(SettingsError, match=f"consumer store: keep_copy: .*{cause}"):
         consumer.keep_copy(**{"table": "prices", "topic": "products", "type": "product"} | arguments)
     assert len(consumer.copies) == 1

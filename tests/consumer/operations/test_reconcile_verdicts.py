@@ -42,7 +42,7 @@ AFTER = DEADLINE + timedelta(seconds=1)
     ],
 )
 def test_unapplied_event(created_at, run_at, facts, expected):
-    event = Recorded(ID, 1, "placed", created_at, run_at)
+    event = Recorded(ID, 1, "placed", created_at, run_at, "orders")
     absent = Unapplied(event, is_stale=False, was_processed_earlier=False, is_before_start=False)
     assert classify_unapplied(absent._replace(**facts), DEADLINE) == expected
 

@@ -262,7 +262,7 @@ def test_strict_mode_starts_no_workers_if_preflight_fails(site: ConsumerHarness)
 @pytest.mark.long
 def test_process_without_progress_restarts_with_backoff(site: ConsumerHarness) -> None:
     (site.folder / "shop.py").write_text(
-        HANDLERS + "\nwallet.handler = lambda kind: os._exit(9)\n"  # as soon as anything is delivered
+        HANDLERS + "\nwallet.handler_table.find = lambda *_: os._exit(9)\n"  # as soon as anything is delivered
     )
     send(site, "credited")
     parent = start_consumer(site, "--processes", "2")
