@@ -195,6 +195,13 @@ class Gaps(ConsumerQueries):
         statement += " SELECT 1 FROM changed"
         return bool(self._transact(connection, statement, stream=gap.stream, request=gap.request, **values))
 
+    def refill_copy(self, connection: Connection, topic: str) -> None:
+        """Make a worker fill a topic's kept copy again, after any resync that is in progress."""
+        statement = """
+            UPDATE {consumer_copies} SET complete = ARRAY[]::text[] WHERE consumer = %(consumer)s AND topic = %(topic)s
+        """
+        self._transact(connection, statement, topic=topic)
+
     def save_acknowledged(self, connection: Connection, stream: str, position: str) -> None:
         """Store the position that a dismissal moves to, as reported by the relay. Redis may have lost it."""
         statement = """

@@ -5,6 +5,7 @@
 * An ``unverified`` gap is only compared with the ledger, and becomes ``restored`` if an event is missing.
 * A queue's gap is compared too. Missing jobs may have had outside effects, so they are dead-lettered instead of run.
 * A ``skipped`` gap is counted once. With ``start="latest"``, its events after the start are republished instead.
+* A snapshot replaces the skipped or expired events of a kept copy, so its topic keeps such a gap only for a handler.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from consumer.ledger import Connection, DeadLetter
 from consumer.ledger.dead_letters import RESTORED, pending_retry
 from consumer.ledger.gaps import ExpiredRange, Gap
 from consumer.worker.context import WorkerContext
+from consumer.worker.subscription import Subscription
 from outbox.errors import UndecodableEntry
 from outbox.loggers import Logger
 from outbox.postgres import isolation
@@ -51,11 +53,16 @@ def mode_of(gap: Gap) -> Literal["publish", "list", "count"]:
 class Backfiller:
     """Builds the request for a page, checks that the page has been processed, and stores the result."""
 
-    def __init__(self, context: WorkerContext, start_time_of: Callable[[str], int | None]) -> None:
+    def __init__(
+        self, context: WorkerContext, subscription: Subscription, start_time_of: Callable[[str], int | None]
+    ) -> None:
         self._consumer = context.consumer
         self._transport = context.transport
         self._ledger = context.gateway.ledger
         self._start_time_of = start_time_of
+        self._subscription = subscription
+        self._copied_topics = {copy.topic for copy in context.consumer.copies}
+        self._has_handlers = any(not each.copy for each in context.consumer.handler_table.entries.values())
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
         """Return the request for a gap's next page."""
@@ -147,12 +154,27 @@ class Backfiller:
         topic = topic_of(gap.stream)
         return [event_id for event_id, event_type in reply.listed if table.leaves_ledger_row(topic, event_type)]
 
+    def _handled(self, gap: Gap, reply: BackfillReply) -> list[uuid.UUID]:
+        """Return the listed events that a handler of the application would receive."""
+        find = self._consumer.handler_table.find
+        topic = topic_of(gap.stream)
+        return [event_id for event_id, type in reply.listed if (handler := find(topic, type)) and not handler.copy]
+
+    def _is_read_for_copy(self, gap: Gap) -> bool:
+        """Whether the topic has a kept copy, and the consumer has no handlers or has another topic for them."""
+        if topic_of(gap.stream) not in self._copied_topics:
+            return False
+        return not (self._has_handlers and self._copied_topics.issuperset(self._consumer.topics))
+
     def _store_count(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         sample = self._expected(gap, reply)
-        handlers = self._consumer.handler_table.entries.values()
-        has_only_copies = bool(handlers) and all(handler.copy for handler in handlers)  # snapshots fill those instead
+        has_only_copies = bool(self._copied_topics) and not self._has_handlers
+        will_be_backfilled = gap.stream in self._subscription.joined  # see `GapTracker._load`
         if not reply.events or has_only_copies:
             has_skipped = False
+        elif self._is_read_for_copy(gap) and not will_be_backfilled:
+            sample = self._handled(gap, reply)
+            has_skipped = bool(self._ledger.gaps.unprocessed(connection, sample))
         elif gap.through is None:  # without a known boundary the count is an estimate, which the sample must confirm
             has_skipped = bool(self._ledger.gaps.unprocessed(connection, sample))
         else:
@@ -216,13 +238,28 @@ class Backfiller:
             )
         return set(letters)
 
+    def _refill_copy(self, connection: Connection, gap: Gap) -> None:
+        topic = topic_of(gap.stream)
+        if topic not in self._copied_topics:
+            return
+        self._ledger.gaps.refill_copy(connection, topic)
+        _log.warning(
+            "consumer %s may lack events of %s that the outbox no longer retains, so it fills the topic's copy again. "
+            "That does not replace events of other types",
+            gap.consumer,
+            gap.stream,
+            extra={"action": "gap_expired", "stream": gap.stream},
+        )
+
     def _advance(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         gaps = self._ledger.gaps
         expired = None
         # Report expired events after a restore, and for an unverified gap only if their expiry is certain. A consumer
         # that began to read after trimming (the cause "late") asks only for the events that are still retained.
         if reply.expired and (gap.cause == "restored" or (gap.cause, reply.expired) == ("unverified", "certain")):
-            expired = ExpiredRange(gap.after, reply.retained_since)
+            self._refill_copy(connection, gap)  # before the gap advances, so that a crash cannot lose the refill
+            if not self._is_read_for_copy(gap):
+                expired = ExpiredRange(gap.after, reply.retained_since)
         if reply.acknowledged:
             gaps.save_acknowledged(connection, gap.stream, reply.acknowledged)
         if reply.done:

@@ -105,7 +105,7 @@ class GapTracker:
         self._poller = poller
         self._gateway = context.gateway
         self._ledger = context.gateway.ledger
-        self._backfiller = Backfiller(context, start_time_of)
+        self._backfiller = Backfiller(context, subscription, start_time_of)
         self._pending_gaps = PendingGapReporter(context)
         self._timer = Timer()
         self._denial_log = Throttle()
