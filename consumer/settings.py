@@ -78,10 +78,11 @@ class ConsumerSettings(Settings):
     #: ledger retention. Default 3600.
     gap_seconds: float = Field(default=3600.0, ge=0)
     #: Reading pauses while this many events are retrying, as new ones would likely fail too.
-    #: Postponed events do not count. A consumer of several job types only warns. Default 10000.
+    #: Postponed events do not count. A consumer of several job types only warns, and a copied topic pauses alone.
+    #: Default 10000.
     max_waiting: int = Field(default=10_000, ge=1, le=10_000_000)
     #: The consumer pauses at this many dead letters within the window, in seconds. A consumer of several job
-    #: types only warns. See docs/operations/dead-letters.md#when-the-consumer-pauses.
+    #: types only warns, and a copied topic pauses alone. See docs/operations/dead-letters.md#when-the-consumer-pauses.
     #: A limit of 0 disables this. Defaults 1000 and 600.
     dead_letter_limit: int = Field(default=1000, ge=0, le=1_000_000)
     dead_letter_window_seconds: float = Field(default=600.0, gt=0, le=86_400)

@@ -19,7 +19,7 @@ from consumer.operations.doctor import examine
 from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import default_settings
 from consumer.settings import ConsumerSettings
-from consumer.worker.pausing.limits import limit_effect
+from consumer.worker.pausing.limits import limit_effect, topics_at_limit
 from outbox.cli.commands import AsJson, Everything, Json, Strict, TransactionSeconds, report
 from outbox.cli.status_text import copy_lines, problem_lines, schedule_lines, state_line
 from outbox.diagnostics.judge.consumer_problems import consumer_problems
@@ -59,12 +59,17 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         without_redis: dict[str, Any] = {"redis_url": "redis://unused"}
         settings = ConsumerSettings(**without_redis)
         limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
-        recent = Ledger(name, operations.schema).dead_letters.count_recent(connection, seconds, limit)
+        dead_letters = Ledger(name, operations.schema).dead_letters
+        copied = [copy.topic for copy in consumer.copies]
+        recent = dead_letters.count_recent(connection, seconds, limit, copied)
+        paused_topics = topics_at_limit(dead_letters.count_by_topic(connection, seconds, copied), limit)
     reported, states = _states({name: consumer}, operations.schema) if name in stored else ([], {})
     # Only the workers of a queue know whether it has several job types, and their report shows it.
     have_workers_paused = any(each.paused == "dead_letters" and each.is_running for each in reported)
     is_exempt = any(map(is_queue, consumer.topics)) and not have_workers_paused
     paused = limit_effect(recent.total(), limit, is_exempt=is_exempt) == "pause"
+    if paused_topics and set(consumer.topics).issubset(paused_topics):
+        paused = True
     if as_json:
         kinds = ("count", "oldest_seconds", "due_seconds")
         totals: dict[str, Any] = {"waiting": {}, "dead": {}, "paused": None}
@@ -81,9 +86,10 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
             }
         typer.echo(json.dumps(totals, indent=2))
         return
-    if paused:
+    subjects = ["paused"] if paused else [f"topic {topic} is paused" for topic in paused_topics]
+    for subject in subjects:
         typer.echo(
-            f"paused: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
+            f"{subject}: {limit:,} dead letters within {seconds:g} s (CONSUMER_DEAD_LETTER_LIMIT); processing resumes "
             "when they are requeued, discarded or older than that"
         )
     _print_problems([consumer])

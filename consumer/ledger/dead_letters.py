@@ -143,14 +143,28 @@ class DeadLetters(ConsumerQueries):
             }
             self._write_payloads(connection, statement, escape_for(connection, parameters))
 
-    def count_recent(self, connection: Connection, seconds: float, limit: int) -> Counter[str | None]:
+    def count_recent(
+        self, connection: Connection, seconds: float, limit: int, except_topics: Sequence[str] = ()
+    ) -> Counter[str | None]:
         """Count the failures of the last `seconds` by type, up to `limit` in total. Scans dead_letters_time."""
         statement = """
             SELECT type, count(*) FROM (
                 SELECT type FROM {dead_letters}
                 WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> ALL (%s)
+                    AND (topic = ANY (%s::text[])) IS NOT TRUE
                 LIMIT %s
             ) AS recent GROUP BY type
         """
-        rows = self._run(connection, statement, (self.consumer, seconds, _NOT_FAILURES, limit)).fetchall()
-        return Counter(dict(rows))
+        parameters = self.consumer, seconds, _NOT_FAILURES, list(except_topics), limit
+        return Counter(dict(self._run(connection, statement, parameters).fetchall()))
+
+    def count_by_topic(self, connection: Connection, seconds: float, topics: Sequence[str]) -> Counter[str]:
+        """Like `count_recent`, for each of `topics`. A limit on the scan would let one topic hide another."""
+        statement = """
+            SELECT topic, count(*) FROM {dead_letters}
+            WHERE consumer = %s AND created_at > now() - make_interval(secs => %s) AND reason <> ALL (%s)
+                AND topic = ANY (%s::text[])
+            GROUP BY topic
+        """
+        parameters = self.consumer, seconds, _NOT_FAILURES, list(topics)
+        return Counter(dict(self._run(connection, statement, parameters).fetchall()))

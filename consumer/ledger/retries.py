@@ -130,7 +130,13 @@ class Retries(ConsumerQueries):
         self._rotation = deque(_ROTATION)
 
     def lease(
-        self, connection: Connection, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
+        self,
+        connection: Connection,
+        seconds: float,
+        limit: int,
+        suspects: bool = True,
+        token: uuid.UUID | None = None,
+        except_topics: Sequence[str] = (),
     ) -> tuple[list[LeasedRetry], float | None]:
         """Lease up to `limit` due events for `seconds`, or fewer if they are large.
 
@@ -141,16 +147,18 @@ class Retries(ConsumerQueries):
             connection: In autocommit mode.
             suspects: Include events that were started without a recorded outcome. They come first, one per lease.
             token: Add the events to this lease instead of a new one.
+            except_topics: Paused topics. The scans pass over their rows.
 
         Returns:
             The events in the order to run them, and the seconds until the next one is due (None if there is none).
         """
-        statement = """
+        of_topics = "AND topic <> ALL (%(except_topics)s::text[])" if except_topics else ""
+        statement = f"""
             WITH RECURSIVE due AS MATERIALIZED (
                 SELECT rank, ARRAY(
-                    SELECT id FROM {message_failures}
+                    SELECT id FROM {{message_failures}}
                     WHERE consumer COLLATE "C" = %(consumer)s AND (starts > 0)::integer = %(suspect)s
-                        AND priority = name AND next_attempt_at <= now()
+                        AND priority = name AND next_attempt_at <= now() {of_topics}
                     -- Hiding the limit makes the planner prefer the index order, even if it expects few rows.
                     ORDER BY next_attempt_at, id LIMIT (SELECT %(limit)s) FOR UPDATE SKIP LOCKED) AS ids
                 FROM (VALUES (1, 'high'), (2, 'normal'), (3, 'low')) AS priorities (rank, name)
@@ -160,14 +168,14 @@ class Retries(ConsumerQueries):
                 SELECT 0, NULL::bigint, ARRAY[0, 0, 0], 0::bigint
                 UNION ALL
                 SELECT n + 1, head.id, taken[:rank - 1] || (taken[rank] + 1) || taken[rank + 1:], bytes + (
-                    SELECT coalesce(sum(octet_length(part)), 0) FROM {message_failures}, unnest(fields) AS part
+                    SELECT coalesce(sum(octet_length(part)), 0) FROM {{message_failures}}, unnest(fields) AS part
                     WHERE id = head.id)
                 FROM chosen, LATERAL (
                     SELECT rank, ids[taken[rank] + 1] AS id FROM due WHERE taken[rank] < cardinality(ids)
                     ORDER BY abs(rank - (%(rotation)s::integer[])[n %% %(period)s + 1]), rank LIMIT 1) AS head
                 WHERE n < %(limit)s AND bytes < %(bytes)s
             ), leased AS (
-                UPDATE {message_failures}
+                UPDATE {{message_failures}}
                 SET lease = %(token)s, starts = starts + 1,
                     next_attempt_at = clock_timestamp() + make_interval(secs => %(seconds)s)
                 WHERE id = ANY (ARRAY(SELECT id FROM chosen)) RETURNING *
@@ -175,13 +183,14 @@ class Retries(ConsumerQueries):
             SELECT stream, stream_id, fields, id, reason, attempts, tries, starts,
                    coalesce(give_up_at <= clock_timestamp(), false), past_gap, first_failed_at, dead_letter
             FROM leased JOIN chosen USING (id) ORDER BY n
-        """
+        """  # noqa: S608 - only a constant fragment is interpolated
         token = token or uuid.uuid4()
         values = {
             "consumer": self.consumer,
             "rotation": list(self._rotation),
             "period": len(self._rotation),
             "bytes": LEASED_BYTES,
+            "except_topics": list(except_topics),
             "token": token,
             "seconds": seconds,
         }
@@ -193,10 +202,11 @@ class Retries(ConsumerQueries):
             if rows:
                 self._rotation.rotate(-len(rows))
                 return [leased_from_row(row, token, seconds) for row in rows], 0.0
-        next_due = """
-            SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {message_failures} WHERE consumer = %s
-        """
-        [(due_seconds,)] = self._run(connection, next_due, (self.consumer,))
+        next_due = f"""
+            SELECT extract(epoch FROM min(next_attempt_at) - now())::float8 FROM {{message_failures}}
+            WHERE consumer = %(consumer)s {of_topics}
+        """  # noqa: S608 - only a constant fragment is interpolated
+        [(due_seconds,)] = self._run(connection, next_due, values)
         return [], due_seconds
 
     def leased_by(self, connection: Connection, token: uuid.UUID) -> list[LeasedRetry]:
@@ -409,7 +419,7 @@ class Retries(ConsumerQueries):
         }
         return self._run(connection, statement, parameters).rowcount
 
-    def count(self, connection: Connection, limit: int) -> Counter[str | None]:
+    def count(self, connection: Connection, limit: int, except_topics: Sequence[str] = ()) -> Counter[str | None]:
         """Count this consumer's scheduled retries by type, up to `limit` in total. Can use message_failures_failed.
 
         Postponed events and replaced unique calls do not count: they may wait for an event that a paused consumer would
@@ -419,15 +429,31 @@ class Retries(ConsumerQueries):
             SELECT type, count(*) FROM (
                 SELECT type FROM (
                     SELECT consumer, event_id, type, error_class FROM {message_failures}
-                    WHERE consumer = %(consumer)s AND reason = 'failed' LIMIT %(rows)s) AS f
+                    WHERE consumer = %(consumer)s AND reason = 'failed' AND topic <> ALL (%(except_topics)s::text[])
+                    LIMIT %(rows)s) AS f
                 WHERE error_class IS DISTINCT FROM %(postponed)s AND (
                     SELECT bool_or(state = 'superseded') FROM {consumer_unique_calls} c
                     WHERE c.consumer = f.consumer AND job_id = f.event_id) IS NOT TRUE
                 LIMIT %(limit)s
             ) AS scheduled GROUP BY type
         """
-        values = {"consumer": self.consumer, "rows": limit + _UNCOUNTED_ROWS, "postponed": POSTPONED, "limit": limit}
+        values = {
+            "consumer": self.consumer,
+            "rows": limit + _UNCOUNTED_ROWS,
+            "postponed": POSTPONED,
+            "limit": limit,
+            "except_topics": list(except_topics),
+        }
         return Counter(dict(self._run(connection, statement, values).fetchall()))
+
+    def count_by_topic(self, connection: Connection, topics: Sequence[str]) -> Counter[str]:
+        """Like `count`, for each of `topics`. A limit on the scan would let one topic hide another."""
+        statement = """
+            SELECT topic, count(*) FROM {message_failures}
+            WHERE consumer = %s AND reason = 'failed' AND topic = ANY (%s::text[]) AND error_class IS DISTINCT FROM %s
+            GROUP BY topic
+        """
+        return Counter(dict(self._run(connection, statement, (self.consumer, list(topics), POSTPONED)).fetchall()))
 
 
 def rejection(digest: str) -> str:

@@ -21,7 +21,7 @@ from consumer.operations.views import printed_reason
 from consumer.processing.joined.startup import open_database
 from consumer.settings import ConsumerSettings
 from consumer.worker.maintenance import MARGIN_SECONDS
-from consumer.worker.pausing.limits import has_several_job_types, limit_effect
+from consumer.worker.pausing.limits import has_several_job_types, limit_effect, topics_at_limit
 from consumer.worker.subscription import published_lanes, retention_days_needed
 from outbox.diagnostics.judge.consumer_problems import consumer_problems, gap_problem, operator_pause
 from outbox.diagnostics.judge.problems import unknown_topic
@@ -193,9 +193,11 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
         present = ledger.partitions.table.present(connection)
         pause = (pauses(connection, ledger.schema) or {}).get(ledger.consumer)
         gaps = [gap_problem(found) for gap in ledger.gaps.all(connection) if (found := summarize_gap(gap))]
-        recent = ledger.dead_letters.count_recent(
-            connection, settings.dead_letter_window_seconds, settings.dead_letter_limit
-        )
+        copied = [copy.topic for copy in consumer.copies]
+        window = settings.dead_letter_window_seconds
+        recent = ledger.dead_letters.count_recent(connection, window, settings.dead_letter_limit, copied)
+        recent_by_topic = ledger.dead_letters.count_by_topic(connection, window, copied)
+    paused_topics = topics_at_limit(recent_by_topic, settings.dead_letter_limit)
     yield from partitions(present, ledger.schema, "processed_messages")
     if ahead < settings.ledger_partition_days * 86_400:
         yield warning(
@@ -213,9 +215,9 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
     status = ConsumerStatus(ledger.consumer, [], failures).with_pause(pause)
     yield _failing(ledger, status)
-    yield from _failures(ledger, totals, is_paused=pause is not None)
+    yield from _failures(ledger, totals, is_paused=bool(pause or paused_topics))
     yield operator_pause(status) if pause else ok("operator-pause", "not paused by an operator")
-    yield _paused(ledger, consumer, settings, recent.total())
+    yield _paused(ledger, consumer, settings, recent.total(), paused_topics)
 
 
 def _arguments(consumer: str, schema: str) -> str:
@@ -276,7 +278,9 @@ def _failures(
         yield ok("dead-letters", "no dead letters")
 
 
-def _paused(ledger: Ledger, consumer: Consumer, settings: ConsumerSettings, recent: int) -> Finding:
+def _paused(
+    ledger: Ledger, consumer: Consumer, settings: ConsumerSettings, recent: int, topics: Sequence[str]
+) -> Finding:
     limit, seconds = settings.dead_letter_limit, settings.dead_letter_window_seconds
     if limit_effect(recent, limit, is_exempt=has_several_job_types(consumer)) == "pause":
         return warning(
@@ -285,6 +289,14 @@ def _paused(ledger: Ledger, consumer: Consumer, settings: ConsumerSettings, rece
             "(CONSUMER_DEAD_LETTER_LIMIT), so no events are processed",
             f"Find their common cause: consumer dead list {_arguments(ledger.consumer, ledger.schema)}. "
             "Fix it, then requeue or discard them. Otherwise the consumer resumes when they are older than the window.",
+        )
+    if topics:
+        return warning(
+            "paused",
+            f"these copied topics are paused, each after {limit:,} dead letters within {seconds:g} s "
+            f"(CONSUMER_DEAD_LETTER_LIMIT): {', '.join(topics)}",
+            f"Find the cause: consumer dead list {_arguments(ledger.consumer, ledger.schema)}. "
+            "Fix it, then requeue them.",
         )
     return ok("paused", "the dead letter limit has not paused the consumer")
 

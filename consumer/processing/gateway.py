@@ -69,11 +69,16 @@ class Gateway:
         return msgspec.json.decode(result.get_value(0, 0) or b"", type=list[str | None])
 
     def lease(
-        self, seconds: float, limit: int, suspects: bool = True, token: uuid.UUID | None = None
+        self,
+        seconds: float,
+        limit: int,
+        suspects: bool = True,
+        token: uuid.UUID | None = None,
+        except_topics: Sequence[str] = (),
     ) -> tuple[list[LeasedRetry], float | None]:
         """See `Retries.lease`, which is not idempotent."""
         with self.autocommit() as raw:
-            return self.ledger.retries.lease(raw, seconds, limit, suspects, token)
+            return self.ledger.retries.lease(raw, seconds, limit, suspects, token, except_topics)
 
     def release(self, leased: Sequence[LeasedRetry]) -> None:
         """Release leased events that were not started."""

@@ -168,7 +168,8 @@ METRICS: Final = (
         "0 or 1",
         "consumer",
         "1 while paused. reason is dead_letters (too many recent dead letters; processing stops), waiting (too many"
-        " events await a retry; reading stops) or copy (another database consumes the same streams).",
+        " events await a retry; reading stops) or copy (another database consumes the same streams)."
+        " The first two may apply to only one copied topic.",
     ),
     Metric(
         "outbox_loop_progress_seconds",

@@ -159,6 +159,8 @@ class Applied:
 class Paused:
     """A consumer's pause state, reported repeatedly for observers that start late.
 
+    `dead_letters` and `waiting` are also set if only a copied topic is paused.
+
     Attributes:
         dead_letters: Processing is paused because of too many dead letters.
         waiting: Reading is paused because too many events await a retry.

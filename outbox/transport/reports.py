@@ -210,6 +210,7 @@ class ConsumerStatus:
         handled_types, ignored_types: The types that its last report lists. ``*`` handles every type that is not
             listed. None if there is no report, or the worker's version is 0.5.0 or earlier.
         copies: Its kept copies, from its tables if they are readable.
+        paused_topics: The copied topics that a limit has paused separately, each with a value as for `paused`.
     """
 
     name: str
@@ -231,6 +232,7 @@ class ConsumerStatus:
     handled_types: list[str] | None = None
     ignored_types: list[str] | None = None
     copies: list[CopySummary] = field(default_factory=list)
+    paused_topics: dict[str, str] = field(default_factory=dict)
 
     def with_pause(self, pause: Pause | None) -> ConsumerStatus:
         """Return a copy that has an operator's pause, if one is given."""
@@ -294,6 +296,7 @@ class ConsumerReports:
         ignored_types: Iterable[str] = (),
         outcomes: Outcomes | None = None,
         copies: Sequence[CopySummary] = (),
+        paused_topics: dict[str, str] | None = None,
     ) -> None:
         """Replace a consumer's report. `transactional` is False if any of its handlers takes no session."""
         text = json.dumps(
@@ -312,6 +315,7 @@ class ConsumerReports:
                 "ignored_types": sorted(ignored_types),
                 "outcomes": msgspec.to_builtins(outcomes),
                 "copies": [asdict(each) for each in copies],
+                "paused_topics": paused_topics or {},
             }
         )
         run_command(self._servers, self._key, (b"EVAL", WRITE_SCRIPT, 1, self._key, name, text))
@@ -458,6 +462,7 @@ def _parse(name: str, value: bytes, now: int) -> ConsumerStatus:
         handled_types=_optional_names(report.get("handled_types")),
         ignored_types=_optional_names(report.get("ignored_types")),
         copies=_parse_copies(report.get("copies", [])),
+        paused_topics={str(topic): str(limit) for topic, limit in dict(report.get("paused_topics", ())).items()},
     )
 
 

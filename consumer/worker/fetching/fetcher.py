@@ -70,9 +70,17 @@ class Fetcher:
         self._reader = DeliveryReader(context, subscription, sizer, deliveries)
         self._retries = RetryPoller(context, poller, sizer, suspects)
         self._ticker = Ticker(context)
-        self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, gaps.available_streams)
+        self._reclaimer = Reclaimer(context, subscription, sizer, deliveries, self._available)
         self._sequencer = lanes and Sequencer(
-            context, subscription, sizer, deliveries, gaps, lanes, self._locked, self._reader.wait_for_prefetch
+            context,
+            subscription,
+            sizer,
+            deliveries,
+            gaps,
+            lanes,
+            self._locked,
+            self._reader.wait_for_prefetch,
+            self._available,
         )
         self._scanner = self._sequencer or self._reclaimer
         self.turns = Turns()
@@ -134,7 +142,7 @@ class Fetcher:
         """Return the sources that the next page must not come from. A `due` source is asked alone."""
         if due is None:
             return self.turns.spent | supplied
-        return {RETRIES, *map(topic_of, self._gaps.available_streams())} - {due}
+        return {RETRIES, *map(topic_of, self._available())} - {due}
 
     def _move_on(self, due: str | None) -> None:
         """Continue after an empty page, which was asked of the `due` source or of all that still have their turn."""
@@ -253,12 +261,20 @@ class Fetcher:
             self._retries.poll_soon(idle=True)
         if RETRIES in skipped:
             return []
-        found = self._retries.lease(self._idle)
+        found = self._retries.lease(self._idle, self._limits.topics_with_too_many_dead)
         self._deliveries.add(found)
         return found
 
+    def _available(self) -> list[str]:
+        """Return the streams that neither await a backfill nor belong to a paused topic."""
+        streams = self._gaps.available_streams()
+        paused = self._limits.paused_topics
+        if paused:
+            return [stream for stream in streams if topic_of(stream) not in paused]
+        return streams
+
     def _readable(self) -> list[str]:
-        available = self._gaps.available_streams()
+        available = self._available()
         if self._sequencer:
             return self._sequencer.select(available)
         return available

@@ -7,6 +7,7 @@ Otherwise the worker's `Poller` watches for one.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from consumer.ledger import KEY_BLOCKED, LeasedRetry
 from consumer.ledger.polls import Findings
@@ -86,7 +87,7 @@ class RetryPoller:
         self._takeover_end.reset(_SUSPECTS_SECONDS)
         self._timer.trigger()
 
-    def lease(self, idle: bool) -> list[Delivery]:
+    def lease(self, idle: bool, except_topics: Sequence[str]) -> list[Delivery]:
         """Lease due events."""
         self._wake_handled()
         has_swept = self._sweep()
@@ -95,7 +96,7 @@ class RetryPoller:
         is_suspects_turn = idle or self._suspects_timer.is_due() or not self._takeover_end.is_due()
         suspects = self._lease_suspects and is_suspects_turn and self._suspect_lock.acquire()
         count = self._sizer.count(RETRIES)
-        found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token)
+        found, seconds = self._gateway.lease(self._lease_seconds, count, suspects, self._token, except_topics)
         has_suspect = bool(found) and found[0].starts > 1
         if suspects and not has_suspect:
             self._suspect_lock.release()

@@ -36,6 +36,9 @@ _SUSPECT_POLL_SECONDS = 0.02
 class Sequencer:
     """Replaces `Reclaimer`: it takes over the pending entries of its own lanes, however recently they were delivered.
 
+    Args:
+        available: Returns the streams to scan.
+
     Attributes:
         awaits_isolation: A suspected poison message is next. Fetch nothing else until it has been returned.
 
@@ -53,6 +56,7 @@ class Sequencer:
         lanes: LaneOwnership,
         locked: LockedKeys,
         wait_for_prefetch: Callable[[], None],
+        available: Callable[[], list[str]],
     ) -> None:
         self._context = context
         self._group = context.consumer.name
@@ -64,6 +68,7 @@ class Sequencer:
         self._lanes = lanes
         self._locked = locked
         self._wait_for_prefetch = wait_for_prefetch
+        self._available = available
         if context.capabilities.pending_entries is None:
             raise SettingsError(f"consumer {self._group}: Order.KEY needs a transport with a pending_entries method")
         self._pending_entries = context.capabilities.pending_entries
@@ -140,7 +145,7 @@ class Sequencer:
         if self._deliveries.has(PREFETCHED):  # they would look abandoned, so they are admitted first
             return []
         self._subscription.retry_unreadable()
-        streams = self._lanes.streams.intersection(self._gaps.available_streams()) - self._locked.full_streams
+        streams = self._lanes.streams.intersection(self._available()) - self._locked.full_streams
         owned = self._receipts()
         found = list[Delivery]()
         self._next_scan.reset(self._context.settings.check_seconds)

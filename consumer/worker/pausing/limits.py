@@ -1,4 +1,8 @@
-"""Pause a consumer that has too many dead letters or scheduled retries, or that an operator has paused."""
+"""Pause a consumer that has too many dead letters or scheduled retries, or that an operator has paused.
+
+Each copied topic has the limits to itself, and pauses alone. Its events then wait in the stream and the outbox, while
+its resyncs continue. The failures of all other topics count together, and pause the whole consumer.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,7 @@ from consumer.worker.context import WorkerContext
 from consumer.worker.pausing.operator import PausePoller
 from consumer.worker.pausing.status_report import StatusReporter
 from consumer.worker.polling import Poller
+from outbox.diagnostics.judge.failures import limit_setting
 from outbox.loggers import Logger
 from outbox.scheduler import Timer
 from outbox.telemetry import OperatorPause, Paused
@@ -39,6 +44,11 @@ def limit_effect(failures: int, limit: int, *, is_exempt: bool) -> Literal["none
     return "warning" if is_exempt else "pause"
 
 
+def topics_at_limit(failures: Counter[str], limit: int) -> list[str]:
+    """Return the copied topics that a failure limit pauses."""
+    return sorted(topic for topic, count in failures.items() if limit_effect(count, limit, is_exempt=False) == "pause")
+
+
 class FailureLimits:
     """Checks CONSUMER_DEAD_LETTER_LIMIT, CONSUMER_MAX_WAITING and the operator's pause."""
 
@@ -55,6 +65,10 @@ class FailureLimits:
         self._limit_log = Throttle(_REMIND_SECONDS)
         self.too_many_dead = False  # pauses all processing
         self.too_many_retries = False  # pauses reading, while retries continue
+        self._copied_topics = [copy.topic for copy in context.consumer.copies]
+        self._topic_log = Throttle(_REMIND_SECONDS)
+        self.paused_topics: dict[str, str] = {}  # the copied topics that are not read, with the reasons
+        self.topics_with_too_many_dead: list[str] = []  # their retries pause too
 
     @property
     def due_at(self) -> float:
@@ -83,47 +97,81 @@ class FailureLimits:
         Call it before each fetch. It also runs the worker's poll, checks the retry limit, which pauses reading, and
         writes the status report, if those are due.
         """
-        settings = self._settings
         self._poller.run_before_read()
         by_operator = self.is_paused_by_operator()
         if self._timer.is_due():
             self._timer.reset(LIMITS_SECONDS)
-            limit = settings.dead_letter_limit
-            dead = self._count_dead_letters()
-            waiting = self._count_retries()
-            before = self.too_many_dead, self.too_many_retries
-            self.too_many_dead = self._must_pause(dead, limit, "dead_letters", "CONSUMER_DEAD_LETTER_LIMIT")
-            self.too_many_retries = self._must_pause(waiting, settings.max_waiting, "waiting", "CONSUMER_MAX_WAITING")
-            self._log_status(before)
-            self._observe(Paused(self._consumer.name, self.too_many_dead, self.too_many_retries))
-            reason = None
-            if self.too_many_dead:
-                reason = "dead_letters"
-            elif self.too_many_retries:
-                reason = "waiting"
-            pause = self._operator.pause
-            self._observe(OperatorPause(self._consumer.name, pause.seconds if pause else None))
-            self._reporter.report(reason, bool(dead or waiting), pause)
+            self._check_limits()
         return self.too_many_dead or by_operator
+
+    def _check_limits(self) -> None:
+        settings = self._settings
+        name = self._consumer.name
+        dead = self._count_dead_letters()
+        waiting = self._count_retries()
+        before = self.too_many_dead, self.too_many_retries
+        self.too_many_dead = self._must_pause(dead, settings.dead_letter_limit, "dead_letters")
+        self.too_many_retries = self._must_pause(waiting, settings.max_waiting, "waiting")
+        self._log_status(before)
+        is_copy_failing = self._check_copied_topics()
+        reasons = self.paused_topics.values()
+        by_dead_letters = self.too_many_dead or "dead_letters" in reasons
+        by_retries = self.too_many_retries or "waiting" in reasons
+        self._observe(Paused(name, by_dead_letters, by_retries))
+        pause = self._operator.pause
+        self._observe(OperatorPause(name, pause.seconds if pause else None))
+        self._reporter.report(self._reason(), self.paused_topics, bool(dead or waiting or is_copy_failing), pause)
+
+    def _reason(self) -> str | None:
+        """Return why no topic is read, if none is."""
+        topics = set(self._consumer.topics)
+        if self.too_many_dead or topics.issubset(self.topics_with_too_many_dead):
+            return "dead_letters"
+        if self.too_many_retries or topics.issubset(self.paused_topics):
+            return "waiting"
+        return None
+
+    def _check_copied_topics(self) -> bool:
+        """Pause or resume each copied topic, and return whether any has a failure that counts."""
+        topics = self._copied_topics
+        if not topics:
+            return False
+        settings = self._settings
+        ledger = self._gateway.ledger
+        dead = Counter[str]()
+        if self._poller.found.has_recent_dead_letters and settings.dead_letter_limit:
+            dead = self._gateway.query(ledger.dead_letters.count_by_topic, settings.dead_letter_window_seconds, topics)
+        waiting = Counter[str]()
+        if self._poller.found.has_waiting:
+            waiting = self._gateway.query(ledger.retries.count_by_topic, topics)
+        self.topics_with_too_many_dead = topics_at_limit(dead, settings.dead_letter_limit)
+        paused = dict.fromkeys(topics_at_limit(waiting, settings.max_waiting), "waiting")
+        paused |= dict.fromkeys(self.topics_with_too_many_dead, "dead_letters")
+        self._log_topics(paused)
+        self.paused_topics = paused
+        return bool(dead or waiting)
 
     def _count_dead_letters(self) -> Counter[str | None]:
         if not self._poller.found.has_recent_dead_letters:
             return Counter()
         count_recent = self._gateway.ledger.dead_letters.count_recent
         settings = self._settings
-        return self._gateway.query(count_recent, settings.dead_letter_window_seconds, settings.dead_letter_limit)
+        return self._gateway.query(
+            count_recent, settings.dead_letter_window_seconds, settings.dead_letter_limit, self._copied_topics
+        )
 
     def _count_retries(self) -> Counter[str | None]:
         if not self._poller.found.has_waiting:
             return Counter()
-        return self._gateway.query(self._gateway.ledger.retries.count, self._settings.max_waiting)
+        return self._gateway.query(self._gateway.ledger.retries.count, self._settings.max_waiting, self._copied_topics)
 
-    def _must_pause(self, failures: Counter[str | None], limit: int, reason: str, setting: str) -> bool:
+    def _must_pause(self, failures: Counter[str | None], limit: int, reason: str) -> bool:
         """Return whether a limit pauses the consumer. Warn if it was reached but does not."""
         effect = limit_effect(failures.total(), limit, is_exempt=has_several_job_types(self._consumer))
         if effect == "warning" and self._limit_log.allows(reason):
             [(type, count)] = failures.most_common(1)
             name = self._consumer.name
+            setting = limit_setting(reason)
             state = "retrying" if reason == "waiting" else "dead-lettered"
             _log.warning(
                 "consumer %(name)s has reached %(setting)s, but keeps running for its other job types: %(count)d of "
@@ -132,6 +180,21 @@ class FailureLimits:
                 extra={"action": "limit_reached", "reason": reason, "type": type},
             )
         return effect == "pause"
+
+    def _log_topics(self, paused: dict[str, str]) -> None:
+        name = self._consumer.name
+        self._topic_log.retain(paused.items())
+        for topic, reason in paused.items():
+            if self._topic_log.allows((topic, reason)):
+                _log.error(
+                    "consumer %(name)s has paused the copied topic %(topic)s, which has reached %(setting)s. Inspect "
+                    "its failures with: consumer status %(name)s",
+                    {"name": name, "topic": topic, "setting": limit_setting(reason)},
+                    extra={"action": "paused", "reason": reason, "topic": topic},
+                )
+        for topic in self.paused_topics.keys() - paused.keys():
+            extra = {"action": "paused", "reason": None, "topic": topic}
+            _log.warning("consumer %s resumed topic %s", name, topic, extra=extra)
 
     def _log_status(self, before: tuple[bool, bool]) -> None:
         settings = self._settings

@@ -33,16 +33,17 @@ class StatusReporter:
         self._gateway = context.gateway
         self._timer = context.pace.timer(5)
         self._denial_log = Throttle()
-        self._state: tuple[str | None, bool, str | None] = (None, False, None)
+        self._state: tuple[str | None, dict[str, str], bool, str | None] = (None, {}, False, None)
 
-    def report(self, paused: str | None, failing: bool, pause: Pause | None) -> None:
+    def report(self, paused: str | None, paused_topics: dict[str, str], failing: bool, pause: Pause | None) -> None:
         """Write a report if one is due, or if the consumer has paused, resumed, started failing or recovered.
 
         Raises:
             DatabaseUnavailable: PostgreSQL failed.
         """
         paused_at = pause.since if pause else None
-        if self._reports is None or not (self._timer.is_due() or (paused, failing, paused_at) != self._state):
+        state = paused, paused_topics, failing, paused_at
+        if self._reports is None or not (self._timer.is_due() or state != self._state):
             return
         consumer = self._consumer
         ledger = self._gateway.ledger
@@ -58,7 +59,7 @@ class StatusReporter:
         reused_versions = []
         if any(consumer.handler_table.order(None, type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
             reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
-        self._state = paused, failing, paused_at
+        self._state = state
         self._timer.reset(_REPORT_SECONDS)
         try:
             self._reports.write(
@@ -77,6 +78,7 @@ class StatusReporter:
                 ignored_types=consumer.handler_table.ignored,
                 outcomes=snapshot.outcomes,
                 copies=self._copies.summaries,
+                paused_topics=paused_topics,
             )
         except TransportError as error:
             self._timer.reset(_RETRY_SECONDS)

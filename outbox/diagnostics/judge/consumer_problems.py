@@ -75,8 +75,10 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             what = f"consumer {name} also has {describe(dead, dead_noun)}"
         yield report("dead-letters", what, _reason_advice(dead) + show_dead).about(name, _topics(dead))
     if limit := failures.describe_limit(consumer):
-        do = "Fix the cause of the failures" + ("." if consumer.paused == "waiting" else ", then requeue the events.")
-        yield error("consumer-paused", f"consumer {name} is {limit}", do).about(name)
+        yield error("consumer-paused", f"consumer {name} is {limit}", _limit_advice(consumer.paused)).about(name)
+    for topic, pause in failures.describe_paused_topics(consumer).items():
+        do = _limit_advice(consumer.paused_topics[topic])
+        yield error("consumer-paused", f"in consumer {name}, {pause}", do).about(name, [topic])
     if failures.oldest(parked) > thresholds.max_age_seconds:
         yield warning(
             "events-parked",
@@ -92,6 +94,10 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
     if consumer.is_current:
         for absent in consumer.absent_outboxes or ():
             yield warning("outbox-absent", absent.problem(name), absent.remedy).about(name, [absent.topic])
+
+
+def _limit_advice(reason: str | None) -> str:
+    return "Fix the cause of the failures" + ("." if reason == "waiting" else ", then requeue the events.")
 
 
 def _topics(summaries: Iterable[FailureSummary]) -> list[str]:

@@ -34,6 +34,7 @@ def merge_consumers(outbox: OutboxFacts, ledger: LedgerFacts, reports: ReportFac
                 merged[name],
                 topics=report.topics,
                 paused=report.paused,
+                paused_topics=report.paused_topics,
                 reported_seconds=report.reported_seconds,
                 refused_seconds=report.refused_seconds,
                 absent_outboxes=report.absent_outboxes,
@@ -132,6 +133,7 @@ def _without_topics(report: ConsumerStatus, topics: Collection[str]) -> Consumer
         gaps=[each for each in report.gaps if topic_of(each.stream) not in topics],
         reused_versions=[each for each in report.reused_versions if each.topic not in topics],
         copies=[each for each in report.copies if each.topic not in topics],
+        paused_topics={topic: limit for topic, limit in report.paused_topics.items() if topic not in topics},
         absent_outboxes=absent and [each for each in absent if each.topic not in topics],
     )
 

@@ -67,8 +67,22 @@ def describe_limit(consumer: ConsumerStatus) -> str | None:
     """Name the limit that has paused the running workers, if one has."""
     if not (consumer.paused and consumer.is_running):
         return None
-    limit = "CONSUMER_MAX_WAITING" if consumer.paused == "waiting" else "CONSUMER_DEAD_LETTER_LIMIT"
-    return f"paused: it has reached {limit}"
+    return f"paused: it has reached {limit_setting(consumer.paused)}"
+
+
+def describe_paused_topics(consumer: ConsumerStatus) -> dict[str, str]:
+    """Name the limit that has paused each copied topic, if the running workers still read others."""
+    if consumer.paused or not consumer.is_running:
+        return {}
+    return {
+        topic: f"the copied topic {topic} is paused, because it has reached {limit_setting(reason)}"
+        for topic, reason in consumer.paused_topics.items()
+    }
+
+
+def limit_setting(reason: str) -> str:
+    """Return the setting behind a value of `ConsumerStatus.paused`."""
+    return "CONSUMER_MAX_WAITING" if reason == "waiting" else "CONSUMER_DEAD_LETTER_LIMIT"
 
 
 def describe_failing(consumer: ConsumerStatus, thresholds: Thresholds) -> str | None:

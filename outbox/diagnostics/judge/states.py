@@ -11,6 +11,7 @@ from outbox.diagnostics.judge.failures import (
     dead_noun,
     describe_failing,
     describe_pause,
+    describe_paused_topics,
     failure_noun,
     report_age,
     total,
@@ -219,6 +220,8 @@ class _Observation:
             return "failing", "its version does not support named outboxes"
         if not self._is_alive:
             return "absent", f"no worker is running; {backlog}"
+        if pauses := describe_paused_topics(consumer):
+            return "failing", "; ".join(pauses.values())
         if failure := describe_failing(consumer, self.thresholds) or gaps.get("stalled") or gaps.get("expired"):
             return "failing", failure
         if lag > RESTART_SECONDS and self._has_gone_silent:
@@ -241,7 +244,10 @@ class _Observation:
         # A pause that only a stopped worker has reported may have ended since.
         if describe_pause(consumer) and (consumer.is_running or consumer.is_local):
             return
+        paused_topics = describe_paused_topics(consumer)
         for backlog in self.backlogs:
+            if topic_of(backlog.stream) in paused_topics:
+                continue
             has_shut_down = backlog.idle_seconds is None and not self._is_alive
             grace = min(max_age, RESTART_SECONDS) if has_shut_down else max_age
             if not backlog.is_published or backlog.seconds <= grace:

@@ -273,6 +273,11 @@ CASES = {
         "reported 60 s ago": (producer(age=61, consumer={"reported_seconds": 60}), None, {"group-behind": "warning"}),
     },
     "consumer-paused": {
+        "a topic, which explains its backlog": (
+            producer(age=300, consumer={"paused_topics": {TOPIC: "waiting"}}),
+            "error",
+        ),
+        "a topic, stopped since": (producer(workers=0, consumer={"paused_topics": {TOPIC: "waiting"}}), None),
         "dead letters": (reporting(paused="dead_letters"), "error"),
         "waiting events, which explains its backlog": (producer(age=300, consumer={"paused": "waiting"}), "error"),
         "stopped since": (producer(workers=0, consumer={"paused": "waiting"}), None),

@@ -178,7 +178,9 @@ class _Servers:
     def add_retry(self, work: Work) -> None:
         self.retries.append(LeasedRetry(work.source, self._register(work, self.time.now), _FIELDS))
 
-    def lease(self, seconds: float, size: int, suspects: bool, token: object) -> tuple[list[Delivery], float]:
+    def lease(
+        self, seconds: float, size: int, suspects: bool, token: object, except_topics: object
+    ) -> tuple[list[Delivery], float]:
         """Also return when to try again, in place of the worker's poll."""
         self.time.sleep(ROUND_TRIP_SECONDS)
         return _take(self.retries, size), POLL_SECONDS
@@ -352,7 +354,7 @@ def _dispatcher(servers: _Servers, concurrency: int, calls: list[Call]) -> Seria
     barrier: Any = _Inert(confirm_delayed=lambda items: True)
     deliveries = Deliveries(context, checkpointer, barrier)
     subscription: Any = _Inert(is_open=True, claim=servers.claim, unclaimable=servers.unclaimable)
-    limits: Any = _Inert(too_many_retries=False, due_at=_NEVER)
+    limits: Any = _Inert(too_many_retries=False, paused_topics={}, topics_with_too_many_dead=[], due_at=_NEVER)
     gaps: Any = _Inert(available_streams=lambda: sources, due_at=_NEVER)
     screens: Any = _Inert(check=lambda *arguments, **options: set(), mark=lambda found: set())
     poller: Any = _Inert(found=Findings(), due_at=_NEVER)
