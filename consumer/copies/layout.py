@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from consumer.copies.statements import identifier, json_literal, literal
+from consumer.copies.statements import bound_json, identifier
+from consumer.ledger.bound_values import bound
 from consumer.ledger.statements import text_array
 
 #: A type's output function identifies its base type, through any domains. These have no length to which a cast would
@@ -123,7 +124,7 @@ class Layout:
             ValueError: A key has another number of columns.
         """
         if len(self.key) == 1 and self.key[0].output in _WITHOUT_TYPMOD:  # a third of the cost of parsing records
-            return f"unnest({literal(text_array(keys))}::{self.key[0].type}[])"
+            return f"unnest({bound(text_array(keys))}::{self.key[0].type}[])"
         names = self.key_names()
         records: list[dict[str, object]]
         if len(self.key) > 1:
@@ -133,7 +134,7 @@ class Layout:
         else:
             records = [{"k0": key} for key in keys]
         definitions = ", ".join(f"{name} {column.type}" for name, column in zip(names, self.key, strict=True))
-        return f"json_to_recordset({json_literal(records)}) AS ({definitions})"
+        return f"json_to_recordset({bound_json(records)}) AS ({definitions})"
 
     def key_rows(self, keys: Sequence[str]) -> str:
         """Return a query for `key_records`, with the columns k0, k1 and so on."""

@@ -13,7 +13,8 @@ from typing import NamedTuple
 import msgspec
 
 from consumer.copies.layout import Layout
-from consumer.copies.statements import identifier, literal, query
+from consumer.copies.statements import identifier, query
+from consumer.ledger.bound_values import bound
 from consumer.ledger.statements import Connection
 
 
@@ -76,9 +77,9 @@ def _save_statement(layout: Layout, changes: Sequence[Change], fields: Collectio
     selected = list(keys)
     updated = "SELECT WHERE false"
     if columns:
-        payloads = literal("[" + ",".join([change.payload for change in changes]) + "]")
+        payloads = bound("[" + ",".join([change.payload for change in changes]) + "]")
         definitions = ", ".join(f"{identifier(field)} {column.field_type}" for field, column in columns.items())
-        sources.append(f"json_to_recordset({payloads}) AS ({definitions})")
+        sources.append(f"json_to_recordset({payloads}::json) AS ({definitions})")
         pairs = list(zip(columns.values(), values, strict=True))
         selected += [f"{column.value(value)} AS {value}" for column, value in pairs]
         assignments = ", ".join(f"{column.quoted} = g.{value}" for column, value in pairs)

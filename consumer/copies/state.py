@@ -17,7 +17,7 @@ import msgspec
 from consumer.copies.catalog import describing, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
-from consumer.copies.statements import identifier, json_literal, literal, query
+from consumer.copies.statements import bound_json, identifier, literal, query
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
 from outbox.transport.copies import Cause, Comparison, CopySummary, Differences, Progress
 from outbox.transport.redis.outboxes import Recording
@@ -260,7 +260,7 @@ class Copies(ConsumerQueries):
     def keep_complete(self, connection: Connection, topic: str, outbox: str, marks: Marks, written: set[str]) -> None:
         """Note that only the `written` columns are still complete. A worker fills the others once it can."""
         if not written.issuperset(marks.complete):
-            kept = f"ARRAY(SELECT unnest(complete) INTERSECT SELECT json_array_elements_text({json_literal(written)}))"
+            kept = f"ARRAY(SELECT unnest(complete) INTERSECT SELECT json_array_elements_text({bound_json(written)}))"
             query(connection, f"UPDATE {self._table} SET complete = {kept} WHERE {self._where(topic, outbox)}")
 
     def advance(self, connection: Connection, topic: str, outbox: str, earlier: Resync, later: Resync) -> bool:
@@ -269,7 +269,8 @@ class Copies(ConsumerQueries):
         Once every entry is applied, the snapshot supersedes the events below its floor.
         """
         assignments = f"""
-            resync = {json_literal(later)}, claimed_until = clock_timestamp() + make_interval(secs => {CLAIM_SECONDS}),
+            resync = {bound_json(later)},
+            claimed_until = clock_timestamp() + make_interval(secs => {CLAIM_SECONDS}),
             floor = greatest(floor, {later.floor if later.position == later.total else 0})"""
         return self._replace(connection, topic, outbox, earlier, assignments)
 
@@ -277,14 +278,15 @@ class Copies(ConsumerQueries):
         """Like `advance`, for the last step."""
         failing_since = "coalesce(failing_since, clock_timestamp())" if outcome.differences.rejected else "NULL"
         assignments = f"""
-            resync = NULL, claimed_until = NULL, outcome = {json_literal(outcome)}, compared_at = clock_timestamp(),
+            resync = NULL, claimed_until = NULL, outcome = {bound_json(outcome)}, compared_at = clock_timestamp(),
             failing_since = {failing_since}"""
         return self._replace(connection, topic, outbox, earlier, assignments)
 
     def _replace(self, connection: Connection, topic: str, outbox: str, earlier: Resync, assignments: str) -> bool:
         statement = f"""
             UPDATE {self._table} SET {assignments}
-            WHERE {self._where(topic, outbox)} AND resync = {json_literal(earlier)} AND {_IS_RECENT} RETURNING true
+            WHERE {self._where(topic, outbox)} AND resync = {bound_json(earlier)}::jsonb AND {_IS_RECENT}
+            RETURNING true
         """
         return bool(query(connection, statement))
 

@@ -1,7 +1,7 @@
 """Compose and execute the statements that name a copy's table.
 
-Values are literals, as on any `ApplicationConnection`. Each statement is therefore planned for the table's present
-size, which a fill changes faster than ANALYZE notices.
+Keys and payloads are `bound`, so that one rejected row does not put the others in the server's log. No statement is
+prepared, so each is planned for the table's present size, which a fill changes faster than ANALYZE notices.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import psycopg
 from psycopg import sql
 from psycopg.rows import tuple_row
 
+from consumer.ledger.bound_values import as_parameters, bound
 from consumer.ledger.statements import ApplicationConnection, Connection, uncached
 
 #: See `Processor.transaction`.
@@ -22,11 +23,11 @@ Transaction = Callable[[], AbstractContextManager[Connection]]
 
 
 def query(connection: Connection | ApplicationConnection, statement: str) -> list[tuple[Any, ...]]:
-    """Execute a statement without parameters, and return its rows."""
+    """Execute a statement, which may have `bound` values, and return its rows."""
     if isinstance(connection, ApplicationConnection):
         return list(connection.execute(statement))
     with uncached(connection):
-        cursor = psycopg.Cursor(connection, row_factory=tuple_row).execute(statement)
+        cursor = psycopg.RawCursor(connection, row_factory=tuple_row).execute(*as_parameters(statement))
     return cursor.fetchall() if cursor.description else []
 
 
@@ -38,6 +39,6 @@ def literal(value: object) -> str:
     return sql.quote(value)
 
 
-def json_literal(value: object) -> str:
-    """Return an untyped literal with the value as JSON."""
-    return sql.quote(msgspec.json.encode(value).decode())
+def bound_json(value: object) -> str:
+    """Return a `bound` expression of type json."""
+    return f"{bound(msgspec.json.encode(value).decode())}::json"

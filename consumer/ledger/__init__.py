@@ -10,6 +10,7 @@
 * `retention`: retention requirements (``consumer_retention``), partitions and cleanup.
 * `gaps`: events that the consumer group will not deliver (``consumer_gaps``).
 * `lost_events`: published events that the outbox's database lost.
+* `bound_values`: keeps payloads out of the text of a statement, on any driver.
 * `checkpoints`: detection of restores and copies (``consumer_checkpoints``, ``consumer_positions``).
 * `outboxes`: the outboxes that a consumer has found (``consumer_outboxes``).
 * `pauses`: consumers that an operator has paused (``consumer_pauses``).

@@ -66,7 +66,8 @@ TABLES = (
 class ApplicationConnection:
     """Takes the place of a `Connection` in the statements of a handler's transaction, on any driver.
 
-    Values are sent as literals, because the drivers disagree on placeholders and types. Results are lists of rows.
+    Values are sent as literals, because the drivers disagree on placeholders and types. The exceptions are those that
+    a statement for `execute` marks as `bound`. Results are lists of rows.
 
     Attributes:
         send: Executes a statement without returning rows, and bypasses the driver's statement cache.

@@ -11,6 +11,7 @@ from consumer.copies.changes import newest_by_key, write_events
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.ledger import Connection
+from consumer.ledger.bound_values import as_settings, has_bound_values
 from consumer.ledger.statements import ApplicationConnection
 from consumer.processing.transactions import CopyInvocation
 from consumer.testing.ledger import MemoryVersions
@@ -31,9 +32,16 @@ def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query, *, i
             f"keep_copy: a Rehearsal needs PostgreSQL for table {copy.table}; pass it a sessionmaker that is bound to "
             "a PostgreSQL database, such as sessionmaker(outbox_engine)"
         )
-    connection = cast(Connection, ApplicationConnection(query, query))
+    connection = cast(Connection, ApplicationConnection(partial(_query_bound, query), query))
     layout = check_table(connection, copy)
     return CopyInvocation(partial(_apply, copy, versions, connection, layout))
+
+
+def _query_bound(query: Query, statement: str) -> list[tuple[Any, ...]]:
+    if has_bound_values(statement):
+        storing, statement = as_settings(statement)
+        query(storing)
+    return query(statement)
 
 
 def _apply(

@@ -16,6 +16,7 @@ from psycopg import generators
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
+from consumer.ledger.bound_values import as_parameters, as_settings
 from consumer.ledger.statements import uncached
 from consumer.processing.containment import timeouts
 from consumer.processing.joined.greenlets import TaskLock, in_greenlet
@@ -95,6 +96,12 @@ class Driver:
             cursor.execute(text)
             return list(map(tuple, cursor.fetchall())) if cursor.description else []
 
+    def query_bound(self, marked: str) -> list[Row]:
+        """Execute one statement that has `bound` values, in an open transaction. It is not cached."""
+        storing, statement = as_settings(marked)
+        self.send(storing)
+        return self.query(statement)
+
     def commit(self, *closing: str) -> None:
         """Execute the `closing` statements, and commit unless one of them fails."""
         if closing:
@@ -167,6 +174,11 @@ class Psycopg(Driver):
             cursor = psycopg.Cursor(self.native, row_factory=tuple_row).execute(text)
         return cursor.fetchall() if cursor.rownumber is not None else []
 
+    def query_bound(self, marked: str) -> list[Row]:
+        with uncached(self.native):
+            cursor = psycopg.RawCursor(self.native, row_factory=tuple_row).execute(*as_parameters(marked))
+        return cursor.fetchall() if cursor.rownumber is not None else []
+
     def _cancel(self) -> None:
         timeouts.cancel_statement(self.native)
 
@@ -185,9 +197,12 @@ class AsyncPsycopg(Driver):
             return super().query(text)
         return sqlalchemy.util.await_only(self._query_uncached(text))
 
-    async def _query_uncached(self, text: str) -> list[Row]:
+    def query_bound(self, marked: str) -> list[Row]:
+        return sqlalchemy.util.await_only(self._query_uncached(*as_parameters(marked)))
+
+    async def _query_uncached(self, text: str, values: list[str] | None = None) -> list[Row]:
         with uncached(self.native):
-            cursor = await psycopg.AsyncCursor(self.native, row_factory=tuple_row).execute(text)
+            cursor = await psycopg.AsyncRawCursor(self.native, row_factory=tuple_row).execute(text, values)
         return await cursor.fetchall() if cursor.description else []
 
     async def _send(self, script: str) -> int:
@@ -219,9 +234,15 @@ class Asyncpg(Driver):
     def query(self, text: str) -> list[Row]:
         if len(text) <= _MAX_CACHED_CHARACTERS or not self.is_in_transaction:
             return super().query(text)
+        return self._query_uncached(text, [])
+
+    def query_bound(self, marked: str) -> list[Row]:
+        return self._query_uncached(*as_parameters(marked))
+
+    def _query_uncached(self, text: str, values: list[str]) -> list[Row]:
         try:
             statement = sqlalchemy.util.await_only(self.native.prepare(text, name=""))
-            rows = sqlalchemy.util.await_only(statement.fetch())
+            rows = sqlalchemy.util.await_only(statement.fetch(*values))
         except Exception as error:
             self.connection._handle_exception(error)
         return list(map(tuple, rows))

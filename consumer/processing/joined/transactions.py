@@ -21,6 +21,7 @@ import sqlalchemy
 from consumer.copies.changes import apply_changes
 from consumer.handlers import Registered
 from consumer.ledger import Connection, InsertResult, Ledger
+from consumer.ledger.bound_values import has_bound_values
 from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts, forget_prepared
@@ -366,6 +367,8 @@ class JoinedTransactions(Transactions):
     def _query(self, text: str) -> list[tuple[Any, ...]]:
         assert self._driver is not None
         self._ends_with_savepoint = False
+        if has_bound_values(text):
+            return self._call(self._driver.query_bound, text)
         return self._call(self._driver.query, text)
 
     def _send(self, text: str) -> None:
