@@ -7,7 +7,7 @@
 * `waiting`: ``waiting``, ``retry`` and ``give-up``.
 * `pauses`: ``pause`` and ``resume``.
 * `recovery`: ``reconcile``, ``adopt`` and ``forget``.
-* `resync`: ``resync``.
+* `resync`: ``resync``. `resync_results`: its output.
 * `dead_letters`, `jobs`, `gaps`: the subcommands of ``dead``, ``jobs`` and ``gaps``.
 * `options`, `output`, `loading`: shared options, printing, and the import of ``MODULE:NAME``.
 """

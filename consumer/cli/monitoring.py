@@ -76,8 +76,6 @@ def status(name: OptionalName = None, as_json: Json = False, schema: Schema = No
         totals |= _state_keys(consumer, states)
         if consumer.schedules:
             totals["schedules"] = [asdict(each) for each in consumer.schedules]
-        if consumer.copies:
-            totals["copies"] = [asdict(each) for each in consumer.copies]
         if paused:
             totals["paused"] = {"dead_letters": limit, "within_seconds": seconds}
         for label, reason, *values in found:
@@ -139,8 +137,10 @@ def _states(
 
 
 def _state_keys(consumer: ConsumerStatus, states: Mapping[str, ConsumerState]) -> dict[str, Any]:
-    """Return the JSON keys of the consumer's state and pause that have a value."""
+    """Return the JSON keys of the consumer's state, pause and copies that have a value."""
+    keys: dict[str, Any]
     keys = {"paused_at": consumer.paused_at, "paused_by": consumer.paused_by, "pause_reason": consumer.pause_reason}
+    keys["copies"] = [asdict(each) for each in consumer.copies]
     if state := states.get(consumer.name):
         keys |= {"state": state.state, "detail": state.detail}
     return {key: value for key, value in keys.items() if value}

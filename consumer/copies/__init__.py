@@ -7,7 +7,8 @@ version, and is written unless the copy has something newer. Their order therefo
 * `layout`: the table's columns, and the SQL for their values. `catalog` reads and checks them.
 * `versions`, `rows`: the statements on ``entity_versions``, and those on the table. `statements` executes them.
 * `changes`: applies events.
-* `resync`: compares the copy with a snapshot and corrects it. `pages` fetches the snapshot from the relay.
+* `resync`: runs the steps that compare the copy with a snapshot. `phases` has its state and transitions, `permits`
+  its safeguards, and `comparing` the work of one step. `pages` fetches the snapshot, and `listed` remembers its keys.
 * `state`: ``consumer_copies``. `planning` decides from it when a worker begins a resync.
-* `sources`: the outboxes that publish a topic.
+* `site`: the consumer's Redis, outboxes and workers.
 """

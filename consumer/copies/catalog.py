@@ -61,9 +61,50 @@ def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
     """
     if qualified_name is None:
         return _DESCRIBE.format(relation=f"c.oid = to_regclass({literal(copy.table)})")
-    parts = f"parse_ident({literal(qualified_name)})"
+    return _DESCRIBE.format(relation=_has_name(literal(qualified_name)))
+
+
+def crash_mark(name: str) -> str:
+    """Return a subquery for `State.crash_mark`, given an expression for `Layout.name`.
+
+    Crash recovery empties unlogged tables, and also resets the statistics. A promoted standby has its own.
+    """
+    return f"""(
+        WITH RECURSIVE parts AS (
+            SELECT c.oid FROM pg_catalog.pg_class c WHERE {_has_name(name)}
+            UNION ALL SELECT inhrelid FROM pg_catalog.pg_inherits JOIN parts ON inhparent = parts.oid
+        )
+        SELECT (SELECT concat(extract(epoch FROM stats_reset)) FROM pg_catalog.pg_stat_get_archiver())
+        FROM parts WHERE (SELECT relpersistence FROM pg_catalog.pg_class c WHERE c.oid = parts.oid) = 'u' LIMIT 1)"""
+
+
+def _has_name(name: str) -> str:
+    """Return a condition on the row ``c`` of pg_class. Unlike a cast to regclass, it needs no privilege."""
+    parts = f"parse_ident({name})"
     schema = f"(SELECT oid FROM pg_catalog.pg_namespace WHERE nspname = ({parts})[1]::name)"
-    return _DESCRIBE.format(relation=f"c.relname = ({parts})[2]::name AND c.relnamespace = {schema}")
+    return f"c.relname = ({parts})[2]::name AND c.relnamespace = {schema}"
+
+
+def may_alter_writes(connection: Connection, layout: Layout) -> bool:
+    """Return whether the table or a partition has a rule, or a trigger that is not part of a foreign key."""
+    statement = f"""
+        SELECT bool_or(relhasrules OR EXISTS (
+            SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal))
+        FROM pg_catalog.pg_class c
+        WHERE c.oid = ANY ({layout.oid}::oid || ARRAY(SELECT relid::oid FROM pg_partition_tree({layout.oid}::oid)))
+    """
+    [(may_alter,)] = query(connection, statement)
+    return bool(may_alter)
+
+
+def cascading_tables(connection: Connection, name: str) -> list[str]:
+    """Return the tables whose foreign keys delete or change their rows when the table with this name loses one."""
+    statement = f"""
+        SELECT DISTINCT conrelid::regclass::text FROM pg_catalog.pg_constraint, pg_catalog.pg_class c
+        WHERE {_has_name(literal(name))} AND confrelid = c.oid AND confdeltype IN ('c', 'n', 'd') AND conparentid = 0
+        ORDER BY 1
+    """
+    return [table for (table,) in query(connection, statement)]
 
 
 def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
@@ -124,25 +165,28 @@ def check_table(connection: Connection, copy: KeptCopy) -> Layout:
     return layout
 
 
-def check_copies(consumer: str, copies: Sequence[KeptCopy], transaction: Transaction) -> list[tuple[KeptCopy, str]]:
-    """Return the copies with their qualified names.
+def check_copies(
+    consumer: str, copies: Sequence[KeptCopy], transaction: Transaction
+) -> tuple[dict[KeptCopy, str], dict[KeptCopy, SettingsError]]:
+    """Return the qualified name of each copy that passes `check_table`, and the error of each other one.
 
     Raises:
-        SettingsError: See `check_table`. Also if a name is invalid, or two copies have the same table.
+        SettingsError: Two copies have the same table.
         DatabaseUnavailable: PostgreSQL failed.
     """
-    tables: dict[str, KeptCopy] = {}
+    subject = f"consumer {consumer}: keep_copy"
+    tables: dict[KeptCopy, str] = {}
+    errors = {}
     for copy in copies:
         try:
             with transaction() as connection:
                 name = check_table(connection, copy).name
         except SettingsError as error:
-            raise SettingsError(f"consumer {consumer}: keep_copy: {error}") from None
+            errors[copy] = SettingsError(f"{subject}: {error}")
         except psycopg.Error as error:
-            raise SettingsError(
-                f"consumer {consumer}: keep_copy: table {copy.table}: {SafeError(error).summary()}"
-            ) from None
-        if name in tables:
-            raise SettingsError(f"consumer {consumer}: keep_copy: table {name} is a copy of two topics")
-        tables[name] = copy
-    return [(copy, name) for name, copy in tables.items()]
+            errors[copy] = SettingsError(f"{subject}: table {copy.table}: {SafeError(error).summary()}")
+        else:
+            if name in tables.values():
+                raise SettingsError(f"{subject}: table {name} is a copy of two topics")
+            tables[copy] = name
+    return tables, errors

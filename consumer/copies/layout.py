@@ -137,9 +137,11 @@ class Layout:
         return f"json_to_recordset({bound_json(records)}) AS ({definitions})"
 
     def key_rows(self, keys: Sequence[str]) -> str:
-        """Return a query for `key_records`, with the columns k0, k1 and so on."""
+        """Return a query for `key_records`, with the columns k0, k1 and so on, and the place from 0."""
         names = ", ".join(self.key_names())
-        return f"SELECT * FROM ROWS FROM ({self.key_records(keys)}) AS parsed ({names}) LIMIT {len(keys)}"
+        return f"""
+            SELECT {names}, place - 1 AS place
+            FROM ROWS FROM ({self.key_records(keys)}) WITH ORDINALITY AS parsed ({names}, place) LIMIT {len(keys)}"""
 
     def _split(self, key: str) -> list[msgspec.Raw]:
         try:

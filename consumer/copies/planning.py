@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import uuid
 from typing import Final
 
@@ -10,7 +9,8 @@ from msgspec.structs import replace
 
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Column, Layout
-from consumer.copies.state import Fit, Resync, State
+from consumer.copies.phases import Resync, Rollout, restarted
+from consumer.copies.state import Fit, State
 from outbox.errors import SettingsError
 from outbox.transport.copies import Cause
 from outbox.transport.redis.outboxes import Recording
@@ -63,18 +63,33 @@ def check_key(layout: Layout, source: Recording | None) -> None:
         raise SettingsError(f"cannot keep the copy {layout.name}: {mismatch}")
 
 
-def due_resync(state: State, layout: Layout, source: Recording) -> Resync | None:
+def listing_key(layout: Layout) -> str:
+    """Return `Resync.key`.
+
+    Version 0.7.0 would sweep every row that is only in `ListedKeys`. The prefix makes it see another primary key, so
+    it starts such a resync again, and deletes nothing.
+    """
+    return f"listed {layout.key_identity}"
+
+
+def needs_fill(state: State, layout: Layout, source: Recording) -> bool:
+    """Whether the copy may lack rows, or the values of a column."""
+    if state.outcome is None or state.may_be_emptied:
+        return True
+    return source.listed != state.outcome.source.listed or not layout.identities(source.fields) <= state.complete
+
+
+def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying: bool) -> Resync | None:
     """Return the resync that a worker should begin, if any. The copy has none in progress, and no mismatch.
 
     Only one that `outbox record-rows` has asked for deletes extra rows, and only from a table that never had rows of
     its own, or whose owner has let `consumer resync` delete them.
     """
     last = state.outcome
-    if last is None:
-        return _new(state, "fill", layout, source)
-    is_repair = source.repaired > last.source.repaired
+    is_deployed = state.awaits_deployment and not is_deploying
+    is_repair = last is not None and source.repaired > last.source.repaired
     cause: Cause
-    if source.listed != last.source.listed or not layout.identities(source.fields) <= state.complete:
+    if last is None or is_deployed or needs_fill(state, layout, source):
         cause = "fill"
     elif is_repair:
         cause = "record-rows"
@@ -84,33 +99,48 @@ def due_resync(state: State, layout: Layout, source: Recording) -> Resync | None
         cause = "retry"
     else:
         return None
-    return replace(_new(state, cause, layout, source), may_delete=is_repair and last.pure_table == layout.oid)
+    resync = _new(state, cause, layout, source, is_deploying)
+    return replace(resync, may_delete=is_repair and resync.pure_table == layout.oid)
 
 
-def commanded_resync(state: State, layout: Layout, source: Recording) -> Resync:
+def commanded_resync(
+    state: State, layout: Layout, source: Recording, *, is_deploying: bool, is_new_source: bool
+) -> Resync:
     """Return the resync of `consumer resync`, which replaces any that is in progress."""
+    resync = _new(state, "command", layout, source, is_deploying)
+    if is_new_source:
+        resync = replace(resync, identity="")
     is_fill = state.outcome is None or bool(state.resync and state.resync.is_fill)
-    return replace(_new(state, "command", layout, source), is_fill=is_fill, may_delete=True)
+    return replace(resync, is_fill=is_fill, may_delete=True)
 
 
-def _new(state: State, cause: Cause, layout: Layout, source: Recording) -> Resync:
-    pure_table = state.outcome.pure_table if state.outcome else None
-    return Resync(uuid.uuid4(), cause, source, layout.key_identity, is_fill=cause == "fill", pure_table=pure_table)
+def _new(state: State, cause: Cause, layout: Layout, source: Recording, is_deploying: bool) -> Resync:
+    rollout: Rollout = "none"
+    if is_deploying:
+        rollout = "running"
+    elif state.awaits_deployment:
+        rollout = "ended"
+    latest = state.resync or state.outcome
+    return Resync(
+        runner=uuid.uuid4(),
+        cause=cause,
+        source=source,
+        key=listing_key(layout),
+        is_fill=cause == "fill",
+        pure_table=state.outcome.pure_table if state.outcome else None,
+        identity=latest.identity if latest else "",
+        rollout=rollout,
+        crash_mark=state.crash_mark,
+    )
 
 
 def resumed(resync: Resync, layout: Layout, *, is_recent: bool) -> Resync:
     """Return an abandoned resync for a worker. That deletes nothing for a command, which nobody may be watching."""
-    has_same_key = resync.key == layout.key_identity
+    has_same_key = resync.key in (listing_key(layout), layout.key_identity)  # the second is from 0.7.0
     may_delete = resync.may_delete and resync.cause != "command" and has_same_key
     if not (is_recent and has_same_key):
-        resync = restarted(resync, floor=0, total=None)
-    return replace(resync, runner=uuid.uuid4(), key=layout.key_identity, may_delete=may_delete)
-
-
-def restarted(resync: Resync, floor: int, total: int | None) -> Resync:
-    """Return a resync at the beginning of another snapshot. The rows that it has not corrected will be found again."""
-    differences = dataclasses.replace(resync.differences, kept=0, rejected=0, rejected_key=None)
-    return replace(resync, floor=floor, position=0, total=total, swept=None, differences=differences, error=None)
+        resync = restarted(resync, floor=0)
+    return replace(resync, runner=uuid.uuid4(), key=listing_key(layout), may_delete=may_delete)
 
 
 def is_retry_due(compared_seconds: float, failing_seconds: float) -> bool:

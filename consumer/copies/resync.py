@@ -1,32 +1,37 @@
-"""Compare a copy with a snapshot of its source, and correct it.
+"""Take a resync through its `phases`, one step at a time.
 
-1. Each entry is applied at the snapshot's floor or at its own version, whichever is higher, unless the copy has
-   something newer. If the copy had not reached the entry's own version, it was only behind, and not wrong.
-2. After the last entry, every row that the snapshot listed, or that an event has changed since, has a version from the
-   floor onwards. The *sweep* finds the other rows, which the source lacks.
+After the last entry, every row that the snapshot listed is in `ListedKeys` or has a version from the floor onwards. So
+has every row that an event has changed since. The *sweep* finds the other rows, which the source lacks.
 
-Invariant: each step is one transaction, which also stores the new position if the stored one is the old. Every entry
-is therefore applied and counted once before the sweep begins, whichever processes fail or take over.
+Invariants:
+
+* Each step is one transaction, which also stores the new position if the stored one is the old. Every entry is
+  therefore applied before the sweep begins, whichever processes fail or take over.
+* A page is used only if `refusal_to_write` allows it, and the sweep deletes only if `refusal_to_delete` does.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
-import msgspec
 import psycopg
-from msgspec.structs import replace
 
+from consumer.copies import phases
+from consumer.copies.comparing import Comparer, fields_of
 from consumer.copies.definition import KeptCopy
-from consumer.copies.layout import Layout
+from consumer.copies.listed import ListedKeys
 from consumer.copies.pages import Page, PageRequests
-from consumer.copies.planning import check_key, next_rows, restarted
-from consumer.copies.rows import Change, write_rows
-from consumer.copies.state import CLAIM_SECONDS, Copies, Marks, Resync, State
+from consumer.copies.permits import refusal_to_delete, refusal_to_write
+from consumer.copies.phases import Found, Phase, Resync
+from consumer.copies.planning import check_key, listing_key, next_rows
+from consumer.copies.rows import Change
+from consumer.copies.site import Site
+from consumer.copies.state import CLAIM_SECONDS, Marks, State, Unapplied
 from consumer.copies.statements import Transaction, query
 from consumer.copies.versions import CopyVersions
 from consumer.ledger import Connection
@@ -35,7 +40,7 @@ from outbox.errors import SettingsError, TransportError, TransportUnavailable
 from outbox.scheduler import Timer
 from outbox.text.exceptions import SafeError, storable
 from outbox.transport.naming import qualified
-from outbox.transport.redis.snapshots import SnapshotChannel, SnapshotReply
+from outbox.transport.redis.snapshots import SnapshotPage, SnapshotReply
 
 #: The most rows per transaction. The first has a tenth as many, because the table's triggers may be slow.
 _MAX_ROWS: Final = 5000
@@ -45,7 +50,8 @@ _MIN_POLL_SECONDS: Final = 0.02
 _MAX_POLL_SECONDS: Final = CLAIM_SECONDS / 3
 #: A request without a reply for this long counts as stalled. A resting relay takes up to 20 s to notice a new table.
 SILENT_SECONDS: Final = 30.0
-_SILENCE: Final = "no relay answers"
+#: The most keys of each kind in `Runner.samples`.
+_SAMPLE_KEYS: Final = 5
 #: The SQLSTATE classes of errors that rows can cause: cardinality, data, integrity, size limits, and triggers' RAISE.
 _ROW_ERRORS: Final = ("21", "22", "23", "54", "P0")
 #: The timeouts keep a lock or a frozen process from holding up events. These statements are too short to gain from
@@ -54,7 +60,6 @@ _PREPARE: Final = """
     SELECT set_config('lock_timeout', '500ms', true), set_config('idle_in_transaction_session_timeout', '30s', true),
         set_config('jit', 'off', true)
 """
-_FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 class Superseded(Exception):
@@ -66,32 +71,25 @@ class Runner:
 
     Args:
         state: The row before the claim.
-        outboxes: Returns the `active_outboxes` of the topic.
 
     Attributes:
         resync: As last stored.
+        samples: The first keys that this process has found.
     """
 
-    def __init__(
-        self,
-        copy: KeptCopy,
-        copies: Copies,
-        state: State,
-        resync: Resync,
-        *,
-        transaction: Transaction,
-        channel: SnapshotChannel,
-        outboxes: Callable[[], list[str]],
-    ) -> None:
+    def __init__(self, copy: KeptCopy, site: Site, transaction: Transaction, state: State, resync: Resync) -> None:
         self.copy = copy
         self.outbox = state.outbox
         self.resync = resync
-        self._copies = copies
+        self.samples: dict[str, list[str]] = defaultdict(list)
+        self._site = site
+        self._copies = site.copies
         self._lowest_floor = state.floor
         self._transaction = transaction
-        self._outboxes = outboxes
-        self._requests = PageRequests(channel, copies.consumer, qualified(copy.topic, state.outbox))
+        self._requests = PageRequests(site.channel, state.consumer, qualified(copy.topic, state.outbox))
         self._page: Page | None = None
+        self._listed = ListedKeys(resync.total or 0)
+        self._unapplied = Unapplied()
         self._error: str | None = None  # of the last step
         self._rows = math.ceil(_MAX_ROWS / 10)
         self._progress_at = clock.monotonic()
@@ -100,7 +98,7 @@ class Runner:
     def step(self) -> float:
         """Run at most one poll or a few transactions, and return the seconds until the next step.
 
-        A fault that concerns only this copy is stored as the resync's delay, so that it holds up no events.
+        A fault that concerns only this copy is stored as the resync's wait, so that it holds up no events.
 
         Raises:
             Superseded, DatabaseUnavailable, TransportUnavailable: See their descriptions.
@@ -127,166 +125,197 @@ class Runner:
         return self._error or self.resync.delay
 
     def _advance(self) -> bool:
-        resync = self.resync
-        if resync.position == resync.total:
+        phase = self.resync.phase
+        if phase is Phase.SWEEPING:
             self._sweep()
-        elif self._page and resync.position < self._page.end:
-            self._attempt(self._apply, self._reject_entry)
+        elif phase is Phase.COMPARING and self._page and self.resync.position < self._page.end:
+            self._attempt(self._compare, self._reject_entry)
         else:
             return self._fetch()
         return True
 
     def _note_error(self, error: Exception) -> None:
         self._error = SafeError(error).summary()
-        is_conflict = isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.DeadlockDetected)
         with suppress(psycopg.Error):
-            if is_conflict:
-                self._note_delay("another transaction has locked the copy or some of its rows", is_stalled=False)
+            if isinstance(error, psycopg.errors.LockNotAvailable | psycopg.errors.DeadlockDetected):
+                self._wait(phases.waiting(self.resync, "lock"))
             else:
-                self._note_delay(f"a step fails with {type(error).__name__}; see the worker's log", is_stalled=True)
+                self._wait(phases.waiting(self.resync, "error", type(error).__name__))
 
-    def _note_delay(self, delay: str | None, *, is_stalled: bool) -> None:
+    def _wait(self, later: Resync) -> None:
         """Store what the resync waits for, and keep the claim."""
-        later = replace(self.resync, delay=delay and storable(delay), is_stalled=is_stalled)
         if later != self.resync or self._renewal.is_due():
-            self._commit(lambda _: later)
+            self._commit(later)
 
-    # --- pages ---
+    # --- requested ---
 
     def _fetch(self) -> bool:
         """Poll for the page that contains the position, and return whether it has arrived."""
-        resync = self.resync
-        reply = self._requests.poll(resync.floor, resync.position)
-        if reply is None:
-            if self._requests.silent_seconds >= SILENT_SECONDS:
-                self._note_delay(_SILENCE, is_stalled=True)
-            else:
-                self._note_delay(resync.delay, is_stalled=resync.is_stalled)
+        reply = self._requests.poll(self.resync.floor, self.resync.position)
+        if reply is None or reply.page is None:
+            self._wait(self._without_page(reply))
             return False
-        if reply.page is None:
-            self._wait(reply)
+        page = reply.page
+        if refusal := refusal_to_write(source=self.resync.identity, sender=page.identity):
+            self._wait(phases.waiting(self.resync, refusal))
             return False
-        page = Page.of(reply.page)
-        if (page.floor, page.total) != (resync.floor, resync.total):
-            self._commit(lambda _: _active(restarted(resync, page.floor, page.total)))
-        self._page = page
-        if page.end < page.total:  # the relay reads it while this page is applied
-            self._requests.send(page.floor, page.end)
+        if (page.floor, page.total) != (self.resync.floor, self.resync.total):
+            self._begin(page)
+        if self._page is None:  # after the first page, so that it covers the events that were acknowledged by then
+            self._unapplied = self._site.unapplied(self.copy.topic)
+        self._page = Page.of(page)
+        if self._page.end < page.total:  # the relay reads it while this page is applied
+            self._requests.send(page.floor, self._page.end)
         return True
 
-    def _wait(self, reply: SnapshotReply) -> None:
+    def _without_page(self, reply: SnapshotReply | None) -> Resync:
+        if reply is None and self._requests.silent_seconds >= SILENT_SECONDS:
+            return phases.waiting(self.resync, "silence")
+        if reply is None:
+            return self.resync
         if reply.is_refused:
-            self._note_delay(f"the relay cannot take a snapshot: {reply.delay}", is_stalled=True)
-        elif reply.floor < self._lowest_floor:
-            self._note_delay("the source's versions are below those of its last snapshot", is_stalled=True)
-        elif not self.resync.floor:
-            self._commit(lambda _: replace(self.resync, floor=reply.floor, delay=reply.delay, is_stalled=False))
-        elif self.resync.is_stalled and self.resync.delay != _SILENCE:  # the scan that has failed may fail again
-            self._note_delay(self.resync.delay, is_stalled=True)
-        else:
-            self._note_delay(reply.delay, is_stalled=False)
+            return phases.waiting(self.resync, "refusal", storable(reply.delay))
+        if reply.floor < self._lowest_floor:
+            return phases.waiting(self.resync, "old_versions")
+        return phases.awaiting_scan(self.resync, reply.floor, storable(reply.delay))
+
+    def _begin(self, page: SnapshotPage) -> None:
+        later = phases.begun(
+            self.resync, floor=page.floor, total=page.total, pending_from=page.pending_from, identity=page.identity
+        )
+        self._commit(later)
+        self._page = None
+        self._listed = ListedKeys(page.total)
+        for kind in [kind for kind in self.samples if not getattr(later.differences, kind)]:
+            del self.samples[kind]
+
+    # --- comparing ---
 
     def _next_entries(self) -> Sequence[Change]:
         assert self._page is not None
         start = self.resync.position - self._page.position
         return self._page.entries[start : start + self._rows]
 
-    def _apply(self, connection: Connection) -> Resync:
+    def _compare(self) -> None:
         entries = self._next_entries()
-        layout, marks = self._read(connection)
-        superseded, behind = self._versions(connection, layout).list_entries(entries, self.resync.floor)
-        late = []
-        current = []
-        for place, entry in enumerate(entries):
-            if place in superseded:
-                continue
-            if place in behind:
-                late.append(entry)
-            elif entry.payload:  # if a deletion was applied and the row exists, the sweep finds it
-                current.append(entry)
-        payload = next((entry.payload for entry in entries if entry.payload), None)
-        fields = _FIELDS.decode(payload or "{}")  # all payloads of a snapshot have the same
-        caught_up = write_rows(connection, layout, late, fields)
-        corrected = write_rows(connection, layout, current, fields)
-        if payload:
-            self._copies.keep_complete(connection, self.copy.topic, self.outbox, marks, layout.identities(fields))
-        later = _counting(self.resync, missing=corrected.inserted, different=corrected.updated, behind=sum(caught_up))
-        return replace(later, position=later.position + len(entries))
+        with self._open_table() as (comparer, marks):
+            self._apply(comparer, marks, self._without_shared_deletions(comparer, entries))
+            later = phases.compared(self.resync, len(entries), len(comparer.listed))
+            later = self._store(comparer.connection, later, comparer.found)
+        self._committed(later, comparer.found, comparer.listed)
+
+    def _without_shared_deletions(self, comparer: Comparer, entries: Sequence[Change]) -> Sequence[Change]:
+        """In a shared table, a key that this source has deleted may have moved to the other source."""
+        saves = [entry for entry in entries if entry.payload]
+        if len(saves) == len(entries):
+            return entries
+        keepers = self._copies.keepers(comparer.connection, self.copy.topic, comparer.layout.name)
+        return saves if keepers.shared_with else entries
 
     def _reject_entry(self, error: Exception) -> None:
-        """Pass over one entry. Its row exists in the source, so it is marked as listed.
+        """Pass over one entry. Its row exists in the source, so it is listed.
 
         If the key is at fault, the source may have been given another key. No row is then known to be extra.
         """
         [entry] = self._next_entries()
-        later = replace(self.resync, position=self.resync.position + 1)
         if not entry.payload:  # the sweep counts it, if the row exists
-            self._commit(lambda _: _active(later))
+            self._commit(phases.compared(self.resync, 1, 0))
             return
-        later = _rejecting(later, entry.key, error)
-
-        def mark_listed(connection: Connection) -> Resync:
-            layout, _ = self._read(connection)
-            self._versions(connection, layout).list_entries([entry], later.floor)
-            return later
-
+        noted = phases.rejected(self.resync, entry.key, storable(SafeError(error).summary()))
+        found = {"rejected": [entry.key]}
         try:
-            self._commit(mark_listed)
+            with self._open_table() as (comparer, _):
+                listed = self._list_rejected(comparer, entry)
+                later = self._store(comparer.connection, phases.compared(noted, 1, len(listed)), found)
         except (psycopg.Error, ValueError) as key_error:
             if not _is_caused_by_row(key_error):
                 raise
-            self._commit(lambda _: replace(later, may_delete=False))
+            self._commit(phases.compared(phases.without_deleting(noted), 1, 0), found)
+        else:
+            self._committed(later, found, listed)
 
-    # --- the sweep ---
+    # --- sweeping ---
 
     def _sweep(self) -> None:
         """Examine the next rows, and delete or count the unlisted ones."""
         resync = self.resync
-        with self._transaction() as connection:
-            query(connection, _PREPARE)
-            layout, _ = self._read(connection)
-            keys, last = self._versions(connection, layout).unlisted_after(resync.swept, self._rows, resync.floor)
-        # After that read, so that the answer includes every outbox that has written one of its rows.
-        if (keys or resync.swept is None) and (outboxes := self._outboxes()) != [self.outbox]:
-            self._commit(lambda _: _active(replace(resync, outboxes=outboxes, is_swept=True)))
-        elif last is None:
-            pure_table = resync.pure_table if resync.differences.kept else layout.oid
-            self._commit(lambda _: _active(replace(resync, pure_table=pure_table, is_swept=True)))
-        elif keys and resync.may_delete:
-            later = replace(resync, swept=last)
-            self._attempt(
-                lambda connection: _counting(later, extra=self._delete(connection, keys)),
-                lambda error: self._commit(lambda _: _rejecting(later, keys[0], error)),
-            )
-        else:
-            self._commit(lambda _: _active(_counting(replace(resync, swept=last), kept=len(keys))))
+        with self._open_table() as (comparer, _):
+            keys = comparer.versions.keys_after(resync.swept, self._rows)
+            keepers = self._copies.keepers(comparer.connection, self.copy.topic, comparer.layout.name)
+            unlisted = comparer.versions.below(resync.floor, self._listed.others(keys), keepers.consumers)
+        outboxes = [self.outbox]
+        if unlisted or resync.swept is None:
+            outboxes = self._site.active_outboxes(self.copy.topic)
+        refusal = refusal_to_delete(
+            resync, shared_with=keepers.shared_with, is_only_outbox=outboxes == [self.outbox], listed=self._listed.count
+        )
+        if refusal == "shared_table":
+            self._commit(phases.finished_in_shared_table(resync, keepers.shared_with))
+        elif refusal == "several_outboxes":
+            self._commit(phases.finished_beside_outboxes(resync, outboxes))
+        elif refusal == "list_lost":  # another process has compared some entries
+            self._commit(phases.restarted(resync, resync.floor))
+        elif not keys:
+            self._commit(phases.finished(resync, comparer.layout.oid))
+        elif refusal or not unlisted:
+            self._commit(phases.swept(resync, keys[-1]), {"kept": unlisted})
             self._rows = min(2 * self._rows, _MAX_ROWS)
+        else:
+            self._attempt(partial(self._delete, unlisted, keys[-1]), partial(self._reject_deletion, keys[-1]))
 
-    def _delete(self, connection: Connection, keys: Sequence[str]) -> int:
-        """Delete the rows that no event has changed since the floor, and return their number."""
-        layout, _ = self._read(connection)
-        floor = self.resync.floor
-        superseded = self._versions(connection, layout).advance(keys, [floor] * len(keys))
-        extra = [Change(key, floor, "") for place, key in enumerate(keys) if place not in superseded]
-        return write_rows(connection, layout, extra, ()).deleted
+    def _reject_deletion(self, key: str, error: Exception) -> None:
+        noted = phases.rejected(self.resync, key, storable(SafeError(error).summary()))
+        self._commit(phases.swept(noted, key), {"rejected": [key]})
+
+    # --- the writes, which `Checker` omits ---
+
+    def _apply(self, comparer: Comparer, marks: Marks, entries: Sequence[Change]) -> None:
+        comparer.correct(entries)
+        if any(entry.payload for entry in entries):
+            written = comparer.layout.identities(fields_of(entries))
+            self._copies.keep_complete(comparer.connection, self.copy.topic, self.outbox, marks, written)
+
+    def _list_rejected(self, comparer: Comparer, entry: Change) -> Sequence[str]:
+        """Protect the entry's row from the sweep, and return any key for `ListedKeys`."""
+        comparer.versions.list_entries([entry], self.resync.floor)
+        return []
+
+    def _delete(self, keys: Sequence[str], last_examined: str) -> None:
+        with self._open_table() as (comparer, _):
+            comparer.delete(keys)
+            later = self._store(comparer.connection, phases.swept(self.resync, last_examined), comparer.found)
+        self._committed(later, comparer.found)
+
+    def _store(self, connection: Connection, later: Resync, found: Found) -> Resync:
+        """Store and return the resync after a step, with the rows that it has found."""
+        later = phases.counted(later, found)
+        store = self._copies.finish if later.phase is Phase.FINISHED else self._copies.advance
+        if not store(connection, self.copy.topic, self.outbox, self.resync, later):
+            raise Superseded
+        return later
 
     # --- transactions ---
 
-    def _read(self, connection: Connection) -> tuple[Layout, Marks]:
-        layout, marks = self._copies.read_for_writing(connection, self.copy)
-        if layout.key_identity != self.resync.key:
-            raise Superseded
-        check_key(layout, marks[self.outbox].source)
-        return layout, marks[self.outbox]
+    def _prepare(self, connection: Connection) -> None:
+        query(connection, _PREPARE)
 
-    def _versions(self, connection: Connection, layout: Layout) -> CopyVersions:
-        return CopyVersions(connection, self._copies, self.copy.topic, layout)
+    @contextmanager
+    def _open_table(self) -> Iterator[tuple[Comparer, Marks]]:
+        """Run a transaction on the table as it is now."""
+        with self._transaction() as connection:
+            self._prepare(connection)
+            layout, marks = self._copies.read_for_writing(connection, self.copy)
+            if listing_key(layout) != self.resync.key:
+                raise Superseded
+            check_key(layout, marks[self.outbox].source)
+            versions = CopyVersions(connection, self._copies, self.copy.topic, layout)
+            yield Comparer(connection, layout, versions, self.resync, self._unapplied), marks[self.outbox]
 
-    def _attempt(self, work: Callable[[Connection], Resync], reject: Callable[[Exception], None]) -> None:
+    def _attempt(self, work: Callable[[], None], reject: Callable[[Exception], None]) -> None:
         """Commit the next rows. If they fail or take too long, take fewer next time, or else reject the only one."""
         started = clock.monotonic()
         try:
-            self._commit(lambda connection: _active(work(connection)))
+            work()
         except (psycopg.Error, ValueError) as error:
             is_too_slow = isinstance(error, psycopg.errors.QueryCanceled)
             if self._rows > 1 and (is_too_slow or _is_caused_by_row(error)):
@@ -298,35 +327,45 @@ class Runner:
         else:
             self._rows = min(next_rows(self._rows, clock.monotonic() - started), _MAX_ROWS)
 
-    def _commit(self, work: Callable[[Connection], Resync]) -> None:
-        """Run `work`, and store the resync that it returns in the same transaction."""
+    def _commit(self, later: Resync, found: Found | None = None) -> None:
+        """Take a step that changes no row of the copy."""
+        found = found or {}
         with self._transaction() as connection:
-            query(connection, _PREPARE)
-            later = work(connection)
-            store = self._copies.finish if later.is_swept else self._copies.advance
-            if not store(connection, self.copy.topic, self.outbox, self.resync, later):
-                raise Superseded
+            self._prepare(connection)
+            later = self._store(connection, later, found)
+        self._committed(later, found)
+
+    def _committed(self, later: Resync, found: Found, listed: Sequence[str] = ()) -> None:
         self.resync = later
+        self._listed.add(listed)
         self._renewal.reset(_MAX_POLL_SECONDS)
+        for kind, keys in found.items():
+            self.samples[kind] += keys[: _SAMPLE_KEYS - len(self.samples[kind])]
+
+
+class Checker(Runner):
+    """Counts what a resync would change, in read-only transactions. It stores nothing, and needs no claim."""
+
+    def _prepare(self, connection: Connection) -> None:
+        query(connection, f"{_PREPARE}, set_config('transaction_read_only', 'on', true)")
+
+    def _begin(self, page: SnapshotPage) -> None:
+        self.resync = phases.uncounted(self.resync)
+        super()._begin(page)
+
+    def _apply(self, comparer: Comparer, marks: Marks, entries: Sequence[Change]) -> None:
+        comparer.check(entries)
+
+    def _list_rejected(self, comparer: Comparer, entry: Change) -> Sequence[str]:
+        return comparer.versions.examine([entry], ()).saved
+
+    def _delete(self, keys: Sequence[str], last_examined: str) -> None:
+        self._commit(phases.swept(self.resync, last_examined), {"extra": keys})
+
+    def _store(self, connection: Connection, later: Resync, found: Found) -> Resync:
+        return phases.counted(later, found)
 
 
 def _is_caused_by_row(error: Exception) -> bool:
     """A ValueError comes from a key with another number of columns, or from a character that cannot be sent."""
     return not isinstance(error, psycopg.Error) or (error.sqlstate or "").startswith(_ROW_ERRORS)
-
-
-def _active(resync: Resync) -> Resync:
-    return replace(resync, delay=None, is_stalled=False)
-
-
-def _counting(resync: Resync, **counts: int) -> Resync:
-    earlier = resync.differences
-    totals = {name: getattr(earlier, name) + count for name, count in counts.items()}
-    return replace(resync, differences=dataclasses.replace(earlier, **totals))
-
-
-def _rejecting(resync: Resync, key: str, error: Exception) -> Resync:
-    if not resync.differences.rejected:
-        differences = dataclasses.replace(resync.differences, rejected_key=key)
-        resync = replace(resync, differences=differences, error=storable(SafeError(error).summary()))
-    return _active(_counting(resync, rejected=1))

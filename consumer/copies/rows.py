@@ -8,11 +8,10 @@ A LIMIT tells the planner how many rows a statement has, so that it looks them u
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
 
 import msgspec
 
-from consumer.copies.layout import Layout
+from consumer.copies.layout import Column, Layout
 from consumer.copies.statements import identifier, query
 from consumer.ledger.bound_values import bound
 from consumer.ledger.statements import Connection
@@ -31,76 +30,94 @@ class Change(msgspec.Struct, frozen=True, gc=False):
     payload: str
 
 
-class Written(NamedTuple):
-    """The number of rows that a write has changed."""
-
-    inserted: int = 0
-    updated: int = 0
-    deleted: int = 0
-
-
-def write_rows(connection: Connection, layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> Written:
+def write_rows(
+    connection: Connection, layout: Layout, changes: Sequence[Change], fields: Collection[str]
+) -> dict[str, list[str]]:
     """Make rows equal to the changes, whose payloads all have these fields. Other columns keep their values.
 
     Deletions come first, because they can free a unique value.
+
+    Returns:
+        The keys of the rows that were ``extra``, ``missing`` or ``different``.
     """
-    deletions = [change.key for change in changes if not change.payload]
-    saves = [change for change in changes if change.payload]
-    deleted = _delete(connection, layout, deletions) if deletions else 0
-    if not saves:
-        return Written(deleted=deleted)
-    [(inserted, updated)] = query(connection, _save_statement(layout, saves, fields))
-    return Written(inserted, updated, deleted)
+    written = {}
+    if deletions := [change.key for change in changes if not change.payload]:
+        [(deleted,)] = query(connection, _delete_statement(layout, deletions))
+        written["extra"] = [deletions[place] for place in parse_places(deleted)]
+    if saves := [change for change in changes if change.payload]:
+        [(inserted, updated)] = query(connection, _save_statement(layout, saves, fields))
+        written["missing"] = [saves[place].key for place in parse_places(inserted)]
+        written["different"] = [saves[place].key for place in parse_places(updated)]
+    return written
 
 
-def _delete(connection: Connection, layout: Layout, keys: Sequence[str]) -> int:
-    statement = f"""
+def parse_places(text: str | None) -> list[int]:
+    """Parse the result of ``string_agg(place::text, ' ')``."""
+    return list(map(int, text.split())) if text else []
+
+
+def compared_rows(layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> str:
+    """Return a query for each change's key (k0, k1, …), values (v0, v1, …), place from 0, and ``is_different``.
+
+    That is NULL if the row is missing.
+    """
+    columns = _columns(layout, fields)
+    keys = layout.key_names()
+    sources = [layout.key_records([change.key for change in changes])]
+    if columns:
+        payloads = bound("[" + ",".join([change.payload for change in changes]) + "]")
+        types = [f"{identifier(field)} {each.field_type}" for field, each in layout.copied.items() if field in fields]
+        sources.append(f"json_to_recordset({payloads}::json) AS ({', '.join(types)})")
+    values = [f"{column.value(value)} AS {value}" for value, column in columns.items()]
+    stored = ", ".join(f"c.{column.quoted}" for column in columns.values())
+    given = ", ".join(f"g.{value}" for value in columns)
+    return f"""
+        SELECT g.*, (
+            SELECT record_image_ne(ROW({stored}), ROW({given})) FROM {layout.name} c WHERE {layout.same_key("c")}
+        ) AS is_different
+        FROM (
+            SELECT {", ".join(keys + values)}, place - 1 AS place
+            FROM ROWS FROM ({", ".join(sources)}) WITH ORDINALITY AS parsed ({", ".join([*keys, *columns])}, place)
+            LIMIT {len(changes)}) g"""
+
+
+def _columns(layout: Layout, fields: Collection[str]) -> dict[str, Column]:
+    """Return the columns that these fields set, by their names in `compared_rows`."""
+    columns = [column for field, column in layout.copied.items() if field in fields]
+    return {f"v{place}": column for place, column in enumerate(columns)}
+
+
+def _delete_statement(layout: Layout, keys: Sequence[str]) -> str:
+    return f"""
         WITH deleted AS (
             DELETE FROM {layout.name} c USING ({layout.key_rows(keys)}) g
-            WHERE {layout.same_key("c")} RETURNING true
+            WHERE {layout.same_key("c")} RETURNING g.place
         )
-        SELECT count(*) FROM deleted
+        SELECT string_agg(place::text, ' ') FROM deleted
     """
-    [(deleted,)] = query(connection, statement)
-    return int(deleted)
 
 
 def _save_statement(layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> str:
-    """Return a statement that inserts the missing rows, updates the different ones, and counts both.
+    """Return a statement that inserts the missing rows, updates the different ones, and returns the places of both.
 
     An upsert would fail for an existing row that has a NOT NULL column whose field did not arrive.
     """
-    columns = {field: column for field, column in layout.copied.items() if field in fields}
-    keys = layout.key_names()
-    values = [f"v{place}" for place in range(len(columns))]
-    sources = [layout.key_records([change.key for change in changes])]
-    selected = list(keys)
+    columns = _columns(layout, fields)
     updated = "SELECT WHERE false"
     if columns:
-        payloads = bound("[" + ",".join([change.payload for change in changes]) + "]")
-        definitions = ", ".join(f"{identifier(field)} {column.field_type}" for field, column in columns.items())
-        sources.append(f"json_to_recordset({payloads}::json) AS ({definitions})")
-        pairs = list(zip(columns.values(), values, strict=True))
-        selected += [f"{column.value(value)} AS {value}" for column, value in pairs]
-        assignments = ", ".join(f"{column.quoted} = g.{value}" for column, value in pairs)
+        assignments = ", ".join(f"{column.quoted} = g.{value}" for value, column in columns.items())
         updated = f"""
             UPDATE {layout.name} c SET {assignments} FROM compared g
             WHERE g.is_different AND {layout.same_key("c")} RETURNING true"""
-    stored = ", ".join(f"c.{column.quoted}" for column in columns.values())
-    given = ", ".join(f"g.{value}" for value in values)
     names = ", ".join(column.quoted for column in (*layout.key, *columns.values()))
     return f"""
-        WITH compared AS MATERIALIZED (
-            SELECT g.*, (
-                SELECT record_image_ne(ROW({stored}), ROW({given})) FROM {layout.name} c WHERE {layout.same_key("c")}
-            ) AS is_different  -- NULL if the row is missing
-            FROM (
-                SELECT {", ".join(selected)}
-                FROM ROWS FROM ({", ".join(sources)}) AS parsed ({", ".join(keys + values)}) LIMIT {len(changes)}) g
+        WITH compared AS MATERIALIZED ({compared_rows(layout, changes, fields)}
         ), updated AS ({updated}
         ), inserted AS (
             INSERT INTO {layout.name} ({names}) OVERRIDING SYSTEM VALUE
-            SELECT {", ".join(keys + values)} FROM compared WHERE is_different IS NULL
+            SELECT {", ".join([*layout.key_names(), *columns])} FROM compared WHERE is_different IS NULL
         )
-        SELECT count(*) FILTER (WHERE is_different IS NULL), count(*) FILTER (WHERE is_different) FROM compared
+        SELECT string_agg(place::text, ' ') FILTER (WHERE is_different IS NULL),
+            string_agg(place::text, ' ') FILTER (WHERE is_different)
+        FROM compared
     """

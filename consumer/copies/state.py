@@ -14,12 +14,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from consumer.copies.catalog import describing, parse_layout
+from consumer.copies.catalog import crash_mark, describing, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
+from consumer.copies.phases import Phase, Resync
 from consumer.copies.statements import bound_json, identifier, literal, query
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
-from outbox.transport.copies import Cause, Comparison, CopySummary, Differences, Progress
+from outbox.transport.copies import Comparison, CopySummary, Progress
 from outbox.transport.redis.outboxes import Recording
 
 #: The time after a runner's last write at which another process may take its resync over.
@@ -27,6 +28,14 @@ CLAIM_SECONDS: Final = 15.0
 #: Versions are retained for longer than this. An older resync starts again, because it would take a row whose version
 #: has expired for an extra one.
 _IS_RECENT: Final = "begun_at > clock_timestamp() - interval '1 day'"
+#: Consumers of one database can have their tables in different schemas.
+_LEDGER_SCHEMAS: Final = """
+    SELECT nspname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+    WHERE relname = 'consumer_copies' AND relkind = 'r'
+        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+        AND EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = c.oid AND attname = 'fit')
+    ORDER BY 1
+"""
 
 
 class Fit(msgspec.Struct, frozen=True):
@@ -40,42 +49,6 @@ class Fit(msgspec.Struct, frozen=True):
     mismatch: str | None = None
 
 
-class Resync(msgspec.Struct, frozen=True):
-    """A resync's purpose and position.
-
-    Attributes:
-        runner: Identifies the one process that advances it.
-        source: The description at its start.
-        key: The `Layout.key_identity` under which it marks rows as listed.
-        is_fill: The copy lacks rows or a column until it finishes.
-        pure_table: The OID of the table, if a resync has ever left it without other rows than the source's.
-        floor: Of its snapshot, or the lowest that it accepts. 0 until a relay has replied.
-        position, total: See `Progress`.
-        swept: The key up to which the copy was searched for extra rows, after the last entry.
-        is_swept: That search has ended, and with it the resync.
-        error: Why the first rejected row could not be stored.
-        outboxes: See `Comparison`.
-    """
-
-    runner: uuid.UUID
-    cause: Cause
-    source: Recording
-    key: str
-    is_fill: bool = False
-    may_delete: bool = False
-    pure_table: int | None = None
-    floor: int = 0
-    position: int = 0
-    total: int | None = None
-    swept: str | None = None
-    is_swept: bool = False
-    differences: Differences = Differences()
-    error: str | None = None
-    outboxes: list[str] = []
-    delay: str | None = None
-    is_stalled: bool = False
-
-
 class State(msgspec.Struct, frozen=True):
     """A row of the table.
 
@@ -83,7 +56,10 @@ class State(msgspec.Struct, frozen=True):
         is_claimed: The runner of `resync` has written recently.
         is_recent: See `_IS_RECENT`.
         compared_at: In Unix seconds.
-        compared_seconds, failing_seconds: The time since `compared_at` and ``failing_since``.
+        begun_seconds, compared_seconds, failing_seconds: The time since ``begun_at``, `compared_at` and
+            ``failing_since``.
+        crash_mark: None unless the table is unlogged. It then changes whenever PostgreSQL may have emptied the table.
+        dead_letters: See `CopySummary`.
     """
 
     consumer: str
@@ -99,21 +75,20 @@ class State(msgspec.Struct, frozen=True):
     compared_at: float = 0.0
     compared_seconds: float = 0.0
     failing_seconds: float = 0.0
+    begun_seconds: float = 0.0
+    crash_mark: str | None = None
+    dead_letters: int = 0
+
+    @property
+    def may_be_emptied(self) -> bool:
+        return self.outcome is not None and self.crash_mark not in (None, self.outcome.crash_mark)
+
+    @property
+    def awaits_deployment(self) -> bool:
+        return any(each and each.rollout == "running" for each in (self.resync, self.outcome))
 
     def summary(self) -> CopySummary:
         fit = self.fit
-        resync = self.resync
-        outcome = self.outcome
-        last = None
-        is_filled = False
-        if outcome:
-            is_filled = not (outcome.differences.rejected or (resync and resync.is_fill))
-            last = Comparison(outcome.cause, self.compared_at, outcome.differences, outcome.outboxes, outcome.is_fill)
-        progress = None
-        if resync:
-            progress = Progress(
-                resync.cause, resync.position, resync.total, resync.delay, resync.is_stalled, resync.differences
-            )
         return CopySummary(
             table=fit.table,
             topic=self.topic,
@@ -123,9 +98,40 @@ class State(msgspec.Struct, frozen=True):
             absent=fit.absent,
             is_described=fit.source is not None,
             mismatch=fit.mismatch,
-            is_filled=is_filled,
-            last=last,
-            progress=progress,
+            is_filled=self._is_filled(),
+            last=self._last(),
+            progress=self._progress(),
+            dead_letters=self.dead_letters,
+            may_be_emptied=self.may_be_emptied,
+            awaits_deployment=self.awaits_deployment,
+        )
+
+    def _is_filled(self) -> bool:
+        if self.outcome is None or (self.resync and self.resync.is_fill):
+            return False
+        return not (self.outcome.differences.rejected or self.may_be_emptied or self.awaits_deployment)
+
+    def _last(self) -> Comparison | None:
+        last = self.outcome
+        if last is None:
+            return None
+        return Comparison(last.cause, self.compared_at, last.differences, last.outboxes, last.is_fill, last.shared_with)
+
+    def _progress(self) -> Progress | None:
+        resync = self.resync
+        if resync is None:
+            return None
+        delay = resync.delay
+        if not (self.is_claimed or resync.is_stalled):
+            delay = "no worker is running it"
+        return Progress(
+            resync.cause,
+            resync.position,
+            resync.total,
+            delay,
+            resync.is_stalled,
+            resync.differences,
+            self.begun_seconds,
         )
 
 
@@ -137,6 +143,31 @@ class Marks(msgspec.Struct, frozen=True, array_like=True):
     complete: frozenset[str] = frozenset()
 
 
+class Unapplied(msgspec.Struct, frozen=True, array_like=True):
+    """A topic's events that the consumer has acknowledged without applying them.
+
+    Attributes:
+        retrying, dead: The keys of its waiting events, and of its dead letters.
+        has_gap: Others will come from a backfill.
+    """
+
+    retrying: frozenset[str] = frozenset()
+    dead: frozenset[str] = frozenset()
+    has_gap: bool = False
+
+
+class Keepers(NamedTuple):
+    """Everyone who keeps a copy in one table.
+
+    Attributes:
+        consumers: This consumer, followed by any others that keep the same topic, as after a renaming.
+        shared_with: Describes each copy of another topic.
+    """
+
+    consumers: list[str]
+    shared_with: list[str]
+
+
 def list_copies(connection: Connection, schema: str) -> list[State]:
     """Return the state of every consumer's copies."""
     [(states,)] = query(connection, f"SELECT {_states(schema, 'true')}")
@@ -146,13 +177,23 @@ def list_copies(connection: Connection, schema: str) -> list[State]:
 def _states(schema: str, condition: str) -> str:
     """Return a subquery for the JSON of a list of `State`."""
     return f"""(
+        WITH dead AS MATERIALIZED (
+            SELECT consumer, topic, type, count(*) FROM {identifier(schema, "dead_letters")}
+            WHERE {condition} GROUP BY consumer, topic, type
+        )
         SELECT coalesce(json_agg(state ORDER BY consumer, topic, outbox), '[]')::text FROM (
             SELECT consumer, topic, outbox, fit, complete, floor, resync, outcome,
                 (claimed_until > clock_timestamp()) IS TRUE AS is_claimed, ({_IS_RECENT}) IS TRUE AS is_recent,
                 coalesce(date_part('epoch', compared_at), 0) AS compared_at,
                 coalesce(date_part('epoch', clock_timestamp() - compared_at), 0) AS compared_seconds,
-                coalesce(date_part('epoch', clock_timestamp() - failing_since), 0) AS failing_seconds
-            FROM {identifier(schema, "consumer_copies")} WHERE {condition}) state)"""
+                coalesce(date_part('epoch', clock_timestamp() - failing_since), 0) AS failing_seconds,
+                coalesce(date_part('epoch', clock_timestamp() - begun_at), 0) AS begun_seconds,
+                {crash_mark("fit ->> 'table'")} AS crash_mark,
+                (SELECT coalesce(sum(count), 0) FROM dead
+                 WHERE (dead.consumer, dead.topic) = (copy.consumer, copy.topic)
+                    AND (type IS NULL OR type IN (fit ->> 'type' || '.saved', fit ->> 'type' || '.deleted'))
+                ) AS dead_letters
+            FROM {identifier(schema, "consumer_copies")} copy WHERE {condition}) state)"""
 
 
 class Survey(NamedTuple):
@@ -163,7 +204,7 @@ class Survey(NamedTuple):
 
 
 class Copies(ConsumerQueries):
-    """The copies of one consumer. All statements use the primary key."""
+    """The copies of one consumer. Statements use the primary key, unless they say otherwise."""
 
     @property
     def _table(self) -> str:
@@ -182,6 +223,30 @@ class Copies(ConsumerQueries):
         # The text repeats, so unlike the others this statement is worth preparing.
         [(found, *descriptions)] = execute(connection, f"SELECT {', '.join([states, *subqueries])}")
         return Survey(msgspec.json.decode(found, type=list[State]), descriptions)
+
+    def states(self, connection: Connection, topic: str) -> list[State]:
+        [(states,)] = query(connection, f"SELECT {_states(self.schema, self._where(topic))}")
+        return msgspec.json.decode(states, type=list[State])
+
+    def state(self, connection: Connection, topic: str, outbox: str, fit: Fit) -> State:
+        """Return one state, or an empty one with this fit."""
+        stored = (state for state in self.states(connection, topic) if state.outbox == outbox)
+        return next(stored, State(self.consumer, topic, outbox, fit))
+
+    def unapplied(self, connection: Connection, topic: str) -> Unapplied:
+        """Scans the consumer's waiting events and dead letters."""
+        statement = """
+            SELECT json_build_array(
+                ARRAY(SELECT DISTINCT key FROM {message_failures}
+                      WHERE consumer = %(consumer)s AND topic = %(topic)s AND key IS NOT NULL),
+                ARRAY(SELECT DISTINCT key FROM {dead_letters}
+                      WHERE consumer = %(consumer)s AND topic = %(topic)s AND key IS NOT NULL),
+                EXISTS (SELECT FROM {consumer_gaps}
+                        WHERE consumer = %(consumer)s AND split_part(stream, ':', 1) = %(topic)s AND state = 'pending')
+            )::text
+        """
+        [(found,)] = self._run(connection, statement, {"consumer": self.consumer, "topic": topic})
+        return msgspec.json.decode(found, type=Unapplied)
 
     def store_fit(self, connection: Connection, topic: str, outbox: str, fit: Fit) -> None:
         statement = """
@@ -257,6 +322,21 @@ class Copies(ConsumerQueries):
         by_outbox = msgspec.json.decode(marks or "{}", type=dict[str, Marks])
         return parse_layout(copy, description), defaultdict(Marks, by_outbox)
 
+    def keepers(self, connection: Connection, topic: str, table: str) -> Keepers:
+        """Scans ``consumer_copies`` in each schema that the role can read."""
+        keepers = Keepers([self.consumer], [])
+        for (schema,) in query(connection, _LEDGER_SCHEMAS):
+            statement = f"""
+                SELECT DISTINCT consumer, topic FROM {identifier(schema, "consumer_copies")}
+                WHERE fit ->> 'table' = {literal(table)} ORDER BY consumer, topic
+            """
+            for consumer, its_topic in query(connection, statement):
+                if its_topic != topic:
+                    keepers.shared_with.append(f"topic {its_topic} of consumer {consumer}")
+                elif consumer not in keepers.consumers:
+                    keepers.consumers.append(consumer)
+        return keepers
+
     def keep_complete(self, connection: Connection, topic: str, outbox: str, marks: Marks, written: set[str]) -> None:
         """Note that only the `written` columns are still complete. A worker fills the others once it can."""
         if not written.issuperset(marks.complete):
@@ -271,7 +351,7 @@ class Copies(ConsumerQueries):
         assignments = f"""
             resync = {bound_json(later)},
             claimed_until = clock_timestamp() + make_interval(secs => {CLAIM_SECONDS}),
-            floor = greatest(floor, {later.floor if later.position == later.total else 0})"""
+            floor = greatest(floor, {later.floor if later.phase is Phase.SWEEPING else 0})"""
         return self._replace(connection, topic, outbox, earlier, assignments)
 
     def finish(self, connection: Connection, topic: str, outbox: str, earlier: Resync, outcome: Resync) -> bool:

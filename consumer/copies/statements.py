@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import msgspec
 import psycopg
@@ -20,6 +20,15 @@ from consumer.ledger.statements import ApplicationConnection, Connection, uncach
 
 #: See `Processor.transaction`.
 Transaction = Callable[[], AbstractContextManager[Connection]]
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+class Query(Protocol):
+    """See `Gateway.query`."""
+
+    def __call__(self, work: Callable[Concatenate[Connection, _P], _T], *args: _P.args, **kwargs: _P.kwargs) -> _T: ...
 
 
 def query(connection: Connection | ApplicationConnection, statement: str) -> list[tuple[Any, ...]]:

@@ -10,16 +10,21 @@ Invariant: a key's version is advanced, and thus locked, before its row is writt
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 
 from consumer.copies.layout import Layout
-from consumer.copies.rows import Change
+from consumer.copies.rows import Change, compared_rows, parse_places
 from consumer.copies.statements import identifier, literal, query
-from consumer.ledger.statements import Connection, ConsumerQueries, number_array
+from consumer.ledger.bound_values import bound
+from consumer.ledger.statements import Connection, ConsumerQueries, number_array, text_array
 from consumer.ledger.versions import SHARED
+
+#: `Suspect.fault`, from a row of `compared_rows`.
+_FAULT_OF_SAVE: Final = "CASE WHEN is_different IS NULL THEN 'missing' WHEN is_different THEN 'different' END"
+_FAULT_OF_DELETION: Final = "CASE WHEN is_different IS NOT NULL THEN 'extra' END"
 
 
 class Standing(NamedTuple):
@@ -27,11 +32,32 @@ class Standing(NamedTuple):
 
     Attributes:
         superseded: The copy has a newer version.
-        behind: The copy had not reached the entry's own version.
+        unreached: The copy had not reached the entry's own version.
     """
 
     superseded: set[int]
-    behind: set[int]
+    unreached: set[int]
+
+
+class Suspect(NamedTuple):
+    """An entry whose row is not equal, or has not reached the entry's version.
+
+    Attributes:
+        fault: ``missing``, ``different`` or ``extra``. None if the row is equal.
+        version: That of the row, or 0.
+    """
+
+    entry: Change
+    fault: str | None
+    version: int
+
+
+class Examined(NamedTuple):
+    """The keys of all saves and deletions among some entries, in the form of `keys_after`, and the suspects."""
+
+    saved: list[str]
+    deleted: list[str]
+    suspects: list[Suspect]
 
 
 class CopyVersions:
@@ -42,7 +68,8 @@ class CopyVersions:
         self._layout = layout
         self._schema = ledger.schema
         self._table = identifier(ledger.schema, "entity_versions")
-        self._scope = f"{literal(ledger.consumer)}, {literal(topic)}, {literal(SHARED)}"
+        self._topic = topic
+        self._scope = _scope(ledger.consumer, topic)
 
     def advance(self, keys: Sequence[str], versions: Sequence[int]) -> set[int]:
         """Lock and raise the versions of distinct keys. Return the places of those that have a newer version."""
@@ -52,7 +79,7 @@ class CopyVersions:
             SELECT string_agg(place::text, ' ') FROM given WHERE key NOT IN (TABLE advanced)
         """
         [(superseded,)] = query(self._connection, statement)
-        return _places(superseded)
+        return set(parse_places(superseded))
 
     def list_entries(self, entries: Sequence[Change], floor: int) -> Standing:
         """Like `advance`, for a snapshot. A row that it lists gets at least its floor, which marks the row as listed.
@@ -75,31 +102,64 @@ class CopyVersions:
                 string_agg(place::text, ' ') FILTER (WHERE version > 0 AND version > {self._stored("given.key")})
             FROM given
         """
-        [(superseded, behind)] = query(self._connection, statement)
-        return Standing(_places(superseded), _places(behind))
+        [(superseded, unreached)] = query(self._connection, statement)
+        return Standing(set(parse_places(superseded)), set(parse_places(unreached)))
 
-    def unlisted_after(self, key: str | None, limit: int, floor: int) -> tuple[list[str], str | None]:
-        """Examine the copy's next rows, in the order of its primary key.
+    def examine(self, entries: Sequence[Change], fields: Collection[str]) -> Examined:
+        """Compare entries with their rows. A row and its version are read in one snapshot, and nothing is locked."""
+        saves = [entry for entry in entries if entry.payload]
+        deletions = [entry for entry in entries if not entry.payload]
+        saved, suspects = self._examine(saves, fields, _FAULT_OF_SAVE)
+        deleted, further = self._examine(deletions, (), _FAULT_OF_DELETION)
+        return Examined(saved, deleted, suspects + further)
 
-        Returns:
-            The keys of those whose version is missing or below `floor`, and the last key. That is None at the end.
-        """
+    def _examine(
+        self, entries: Sequence[Change], fields: Collection[str], fault: str
+    ) -> tuple[list[str], list[Suspect]]:
+        if not entries:
+            return [], []
         layout = self._layout
-        columns = ", ".join(layout.key_names("c"))
+        stored = self._stored("given.key")
+        statement = f"""
+            SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, fault, {stored}))
+                FILTER (WHERE fault IS NOT NULL OR version > 0 AND version > {stored})::text
+            FROM (
+                SELECT {layout.key_text(layout.key_names(), self._schema)} AS key, place, {fault} AS fault,
+                    ({_array([entry.version for entry in entries])})[place + 1] AS version
+                FROM ({compared_rows(layout, entries, fields)} OFFSET 0) compared) given
+        """
+        [(keys, suspects)] = query(self._connection, statement)
+        found = msgspec.json.decode(suspects or "[]")
+        return msgspec.json.decode(keys), [Suspect(entries[place], kind, version) for place, kind, version in found]
+
+    def keys_after(self, key: str | None, limit: int) -> list[str]:
+        """Return the keys of the copy's next rows, in the order of its primary key."""
+        layout = self._layout
+        columns = layout.key_names("c")
         condition = "true" if key is None else layout.follows("c", key)
         statement = f"""
-            WITH examined AS MATERIALIZED (
-                SELECT ARRAY(
-                    SELECT {layout.key_text(layout.key_names("c"), self._schema)} FROM {layout.name} c
-                    WHERE {condition} ORDER BY {columns} LIMIT {limit}) AS keys
-            )
             SELECT to_json(ARRAY(
-                SELECT unnest(keys) EXCEPT {self._with_versions("keys")} AND version >= {floor}
-            ))::text, keys[cardinality(keys)]
-            FROM examined
+                SELECT {layout.key_text(columns, self._schema)} FROM {layout.name} c
+                WHERE {condition} ORDER BY {", ".join(columns)} LIMIT {limit}))::text
         """
-        [(unlisted, last)] = query(self._connection, statement)
-        return msgspec.json.decode(unlisted), last
+        [(keys,)] = query(self._connection, statement)
+        return msgspec.json.decode(keys, type=list[str])
+
+    def below(self, floor: int, keys: list[str], consumers: Sequence[str]) -> list[str]:
+        """Return those of `keys_after` for which none of these consumers has a version from `floor` onwards."""
+        for consumer in consumers:
+            if not keys:
+                break
+            statement = f"""
+                SELECT to_json(ARRAY(
+                    SELECT key FROM {self._table}
+                    WHERE (consumer, topic, type) = ({_scope(consumer, self._topic)}) AND version >= {floor}
+                        AND key = ANY ((SELECT {bound(text_array(keys))}::text[])::text[])))::text
+            """
+            [(found,)] = query(self._connection, statement)
+            newer = msgspec.json.decode(found, type=set[str])
+            keys = [key for key in keys if key not in newer]
+        return keys
 
     def _parsed(self, keys: Sequence[str], versions: Sequence[int]) -> str:
         """Return a query for each key, its version and its place."""
@@ -137,5 +197,5 @@ def _array(numbers: Sequence[int]) -> str:
     return f"'{number_array(numbers)}'::bigint[]"
 
 
-def _places(text: str | None) -> set[int]:
-    return set(map(int, text.split())) if text else set()
+def _scope(consumer: str, topic: str) -> str:
+    return f"{literal(consumer)}, {literal(topic)}, {literal(SHARED)}"

@@ -87,6 +87,14 @@ class Checkpoints(ConsumerQueries):
             elsewhere=set(map(uuid.UUID, elsewhere)),
         )
 
+    def latest_writer(self, connection: Connection) -> uuid.UUID | None:
+        """Return the writer that last committed a checkpoint, if any has."""
+        statement = """
+            SELECT writer FROM {consumer_checkpoints} WHERE consumer = %s AND seq > 0 ORDER BY updated_at DESC LIMIT 1
+        """
+        row = self._run(connection, statement, (self.consumer,)).fetchone()
+        return row[0] if row else None
+
     def register(self, connection: Connection, writer: uuid.UUID, referenced: Collection[uuid.UUID]) -> str:
         """Create a writer at checkpoint 0 and return the server's identity.
 

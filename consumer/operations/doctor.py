@@ -168,11 +168,15 @@ def _copies(consumer: Consumer, settings: ConsumerSettings) -> Iterator[Finding]
     try:
         with opened(consumer, settings) as resyncer:
             names = ", ".join(resyncer.tables.values())
+            refusals = list(resyncer.unusable.values())
     except SettingsError as refusal:
-        yield error("copy-unsynced", str(refusal), "Correct this, or the consumer will not start.")
+        refusals = [refusal]
     except DatabaseUnavailable as failure:
         yield error("database-unavailable", str(failure), "Check the consumer's database.")
-    else:
+        return
+    for each in refusals:
+        yield error("copy-unsynced", str(each), "Correct this, or the consumer will not start.")
+    if not refusals:
         yield ok("copy-unsynced", f"these tables can be kept as copies: {names}")
 
 

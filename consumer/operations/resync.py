@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
 
-from consumer.copies.catalog import check_copies, parse_layout
+from consumer.copies.catalog import cascading_tables, check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
+from consumer.copies.layout import Layout
+from consumer.copies.permits import refusal_to_write
+from consumer.copies.phases import SENTENCES, Phase, Resync
 from consumer.copies.planning import commanded_resync, fit_of
-from consumer.copies.resync import SILENT_SECONDS, Runner, Superseded
-from consumer.copies.sources import active_outboxes
-from consumer.copies.state import Copies, Resync, State
+from consumer.copies.resync import SILENT_SECONDS, Checker, Runner, Superseded
+from consumer.copies.site import Site
+from consumer.copies.state import Copies, Fit
 from consumer.handlers import Consumer
 from consumer.processing.calls.lifespan import LifespanUser
 from consumer.processing.processor import Processor
@@ -26,6 +28,8 @@ from outbox.transport.redis.outboxes import Recording
 from outbox.transport.types import or_raise
 
 _POLL_SECONDS = 0.5
+#: A worker that has just started, or has just lost Redis's data, saves its checkpoint within this many polls.
+_CHECKPOINT_POLLS = 10
 
 
 class Unfinished(OutboxError):
@@ -53,26 +57,37 @@ class Resyncer:
 
     Attributes:
         tables: The qualified name of each copy's table.
+        unusable: The other copies, which `check_copies` has refused.
     """
 
     def __init__(self, consumer: Consumer, copies: Copies, processor: Processor, transport: Router) -> None:
+        self._topics = consumer.topics
         self._copies = copies
-        self._processor = processor
+        self._transaction = processor.transaction
         self._query = processor.gateway.query
         self._transport = transport
-        self.tables = dict(check_copies(consumer.name, consumer.copies, processor.transaction))
+        self._site = Site(copies, self._query, transport)
+        self._is_workers_redis: bool | None = None
+        self.tables, self.unusable = check_copies(consumer.name, consumer.copies, processor.transaction)
 
     def sources(self, copy: KeptCopy, stopping: Stop) -> dict[str, Recording]:
         """Return the description of each outbox's table, waiting for a relay if there is none yet.
 
         Raises:
-            Unfinished: No relay describes one.
+            SettingsError: The copy is `unusable`.
+            Unfinished: No relay describes one, or this Redis is not that of the consumer's workers.
         """
+        if copy in self.unusable:
+            raise self.unusable[copy]
+        if self._is_workers_redis is None:
+            self._is_workers_redis = self._await_checkpoint(stopping)
+        if refusal := refusal_to_write(is_workers_redis=self._is_workers_redis):
+            raise Unfinished(SENTENCES[refusal])
         deadline = clock.monotonic() + SILENT_SECONDS
         while True:
-            sources = {state.outbox: state.fit.source for state in self._states(copy)}
+            sources = {state.outbox: state.fit.source for state in self._query(self._copies.states, copy.topic)}
             sources |= or_raise(self._transport.streams.outboxes.listings([copy.topic])[copy.topic]).recordings
-            active = self._active_outboxes(copy)
+            active = self._site.active_outboxes(copy.topic)
             if found := {outbox: source for outbox, source in sources.items() if source and outbox in active}:
                 return found
             if clock.monotonic() >= deadline or stopping.wait(_POLL_SECONDS):
@@ -81,51 +96,73 @@ class Resyncer:
                     "producer has called outbox_record_changes, and that its relay is running and is newer than 0.6.0"
                 )
 
-    def run(self, copy: KeptCopy, outbox: str, source: Recording, stopping: Stop) -> Iterator[Resync]:
-        """Compare a copy with one outbox's table, and yield the resync after each step. The last one has finished.
-
-        If this ends early, a worker completes the resync without deleting extra rows.
+    def begin(
+        self, copy: KeptCopy, outbox: str, source: Recording, *, is_check: bool = False, is_new_source: bool = False
+    ) -> Runner:
+        """Begin to compare a copy with one of its `sources`. Pass the result to `run`.
 
         Raises:
-            SettingsError: The copy does not fit its source.
-            Unfinished: It was stopped, or has stalled.
+            SettingsError: The copy does not fit its source, or see `require_own_table`.
         """
-        runner = self._claim(copy, outbox, source)
-        try:
-            while not runner.resync.is_swept:
-                delay = self._step(runner)
-                yield runner.resync
-                if stopping.wait(delay) and not runner.resync.is_swept:
-                    raise Unfinished("it was interrupted; a worker will finish it without deleting extra rows")
-        finally:
-            with suppress(DatabaseUnavailable):
-                self._query(self._copies.release, copy.topic, outbox, runner.resync.runner)
-
-    def absent_columns(self, copy: KeptCopy, outbox: str) -> list[str]:
-        """Return `CopySummary.absent`."""
-        return [name for state in self._states(copy) if state.outbox == outbox for name in state.fit.absent]
-
-    def _claim(self, copy: KeptCopy, outbox: str, source: Recording) -> Runner:
-        [description] = self._query(self._copies.survey, [(copy, self.tables[copy])]).descriptions
-        layout = parse_layout(copy, description)
-        fit = fit_of(copy, layout, source)
+        layout, fit = self.fit(copy, source)
         if fit.mismatch:
             raise SettingsError(f"cannot keep the copy {fit.table}: {fit.mismatch}")
-        self._query(self._copies.store_fit, copy.topic, outbox, fit)
-        states = [state for state in self._states(copy) if state.outbox == outbox]
-        state = states[0] if states else State(self._copies.consumer, copy.topic, outbox, fit)
-        resync = commanded_resync(state, layout, source)
+        if not is_check:
+            self.require_own_table(copy)
+            self._query(self._copies.store_fit, copy.topic, outbox, fit)
+        state = self._query(self._copies.state, copy.topic, outbox, fit)
+        is_deploying = self._site.is_deploying(state, layout, source)
+        resync = commanded_resync(state, layout, source, is_deploying=is_deploying, is_new_source=is_new_source)
+        if is_check:
+            return Checker(copy, self._site, self._transaction, state, resync)
         # It marks no column as complete. Before a worker's first start, nothing retains the events after its snapshot.
         self._query(self._copies.claim, state, resync, force=True)
-        return Runner(
-            copy,
-            self._copies,
-            state,
-            resync,
-            transaction=self._processor.transaction,
-            channel=self._transport.streams.snapshots,
-            outboxes=partial(self._active_outboxes, copy),
-        )
+        return Runner(copy, self._site, self._transaction, state, resync)
+
+    def run(self, runner: Runner, stopping: Stop) -> Iterator[Resync]:
+        """Yield the resync after each step. The last one has finished.
+
+        If this ends early, a worker completes the resync without deleting extra rows, unless it is a check.
+
+        Raises:
+            Unfinished: It was stopped, or has stalled.
+        """
+        try:
+            while True:
+                delay = self._step(runner)
+                yield runner.resync
+                if runner.resync.phase is Phase.FINISHED:
+                    return
+                if stopping.wait(delay):
+                    raise Unfinished("it was interrupted; a worker will finish it without deleting extra rows")
+        finally:
+            if not isinstance(runner, Checker):
+                with suppress(DatabaseUnavailable):
+                    self._query(self._copies.release, runner.copy.topic, runner.outbox, runner.resync.runner)
+
+    def require_own_table(self, copy: KeptCopy) -> None:
+        """Raise SettingsError if another topic is kept in the same table. The sweep would refuse only later."""
+        table = self.tables[copy]
+        if others := self._query(self._copies.keepers, copy.topic, table).shared_with:
+            raise SettingsError(
+                f"table {table} also keeps {', '.join(others)}, whose rows a resync would delete. Give each topic its "
+                "own table. Only if that consumer is gone and its rows should go too, run `consumer forget NAME`"
+            )
+
+    def fit(self, copy: KeptCopy, source: Recording) -> tuple[Layout, Fit]:
+        [description] = self._query(self._copies.survey, [(copy, self.tables[copy])]).descriptions
+        layout = parse_layout(copy, description)
+        return layout, fit_of(copy, layout, source)
+
+    def cascading_tables(self, copy: KeptCopy) -> list[str]:
+        return self._query(cascading_tables, self.tables[copy])
+
+    def _await_checkpoint(self, stopping: Stop) -> bool:
+        for _ in range(_CHECKPOINT_POLLS):
+            if self._site.is_workers_redis(self._topics):
+                return True
+            stopping.wait(_POLL_SECONDS)
+        return False
 
     def _step(self, runner: Runner) -> float:
         try:
@@ -135,9 +172,3 @@ class Resyncer:
         if runner.resync.is_stalled:
             raise Unfinished(runner.delay)
         return delay
-
-    def _states(self, copy: KeptCopy) -> list[State]:
-        return [state for state in self._query(self._copies.survey, []).states if state.topic == copy.topic]
-
-    def _active_outboxes(self, copy: KeptCopy) -> list[str]:
-        return self._query(active_outboxes, self._copies, self._transport, self._transport.streams.outboxes, copy.topic)

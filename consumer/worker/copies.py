@@ -9,18 +9,18 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from consumer.copies.catalog import check_copies, parse_layout
+from consumer.copies.catalog import cascading_tables, check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
+from consumer.copies.phases import Phase, Resync
 from consumer.copies.planning import due_resync, fit_of, resumed
 from consumer.copies.resync import Runner, Superseded
-from consumer.copies.sources import active_outboxes
-from consumer.copies.state import Copies, Fit, Resync, State
+from consumer.copies.site import Site
+from consumer.copies.state import Copies, Fit, State
 from consumer.copies.statements import Transaction
 from consumer.worker.context import WorkerContext
 from consumer.worker.outboxes import OutboxTracker
@@ -53,6 +53,7 @@ class CopyKeeper:
         self._outboxes = outboxes
         self._transaction = transaction
         self._copies = Copies(context.consumer.name, context.settings.schema_name)
+        self._site = Site(self._copies, self._query, context.transport)
         self._tables: list[tuple[KeptCopy, str]] = []  # with their qualified names, once they are checked
         self._survey_timer = context.pace.timer(2)
         self._recordings: dict[str, dict[str, Recording]] = {}  # at the last survey
@@ -72,7 +73,11 @@ class CopyKeeper:
             SettingsError: See `check_table`.
         """
         if self._consumer.copies and not self._tables:
-            self._tables = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
+            tables, errors = check_copies(self._consumer.name, self._consumer.copies, self._transaction)
+            if errors:
+                raise next(iter(errors.values()))
+            self._tables = list(tables.items())
+            self._log_cascades()
             self._survey()  # so that the first report lists the copies, even if the consumer is paused
 
     def run_due(self) -> None:
@@ -116,11 +121,11 @@ class CopyKeeper:
                 fit = fit_of(copy, layout, source)
             except SettingsError as error:
                 fit = Fit(name, copy.type, source, mismatch=str(error))
-            state = stored.get(outbox) or State(self._consumer.name, copy.topic, outbox, fit)
-            if outbox not in stored or state.fit != fit:
+            state = stored.get(outbox)
+            if state is None or state.fit != fit:
                 self._query(self._copies.store_fit, copy.topic, outbox, fit)
                 self._log_fit(fit)
-                state = replace(state, fit=fit)
+                state = self._query(self._copies.state, copy.topic, outbox, fit)
             if layout and source and not fit.mismatch and (copy.topic, outbox) not in self._runners:
                 state = self._claim_if_due(copy, layout, source, state)
             yield state
@@ -134,32 +139,24 @@ class CopyKeeper:
         return active or {"": None}
 
     def _claim_if_due(self, copy: KeptCopy, layout: Layout, source: Recording, state: State) -> State:
-        channel = self._context.capabilities.snapshots
-        if state.is_claimed or channel is None:
+        if state.is_claimed or self._context.capabilities.snapshots is None:
             return state
         resync: Resync | None
         if state.resync:
             resync = resumed(state.resync, layout, is_recent=state.is_recent)
             complete = None
         else:
-            resync = due_resync(state, layout, source)
+            is_deploying = self._site.is_deploying(state, layout, source)
+            resync = due_resync(state, layout, source, is_deploying=is_deploying)
             complete = layout.identities(source.fields)
         if resync is None or not self._query(self._copies.claim, state, resync, complete=complete):
             return state
-        outboxes = partial(self._active_outboxes, copy.topic)
         key = copy.topic, state.outbox
-        self._runners[key] = Runner(
-            copy, self._copies, state, resync, transaction=self._transaction, channel=channel, outboxes=outboxes
-        )
+        self._runners[key] = Runner(copy, self._site, self._transaction, state, resync)
         self._step_at[key] = 0.0
         extra = {"action": "resync_begun", "topic": copy.topic, "cause": resync.cause}
         _log.info("comparing the copy %s with its source (%s)", copy.table, resync.cause, extra=extra)
-        return replace(state, resync=resync)
-
-    def _active_outboxes(self, topic: str) -> list[str]:
-        context = self._context
-        assert context.capabilities.outboxes is not None
-        return self._query(active_outboxes, self._copies, context.transport, context.capabilities.outboxes, topic)
+        return replace(state, resync=resync, is_claimed=True, begun_seconds=0.0)
 
     # --- steps ---
 
@@ -178,10 +175,10 @@ class CopyKeeper:
         resync = runner.resync
         if not delay:
             self._context.pace.wake()
-        if resync.is_stalled and resync.delay != earlier.delay:
+        if resync.is_stalled and (resync.wait, resync.detail) != (earlier.wait, earlier.detail):
             extra = {"action": "resync_stalled", "topic": runner.copy.topic}
             _log.warning("cannot compare the copy %s with its source: %s", runner.copy.table, runner.delay, extra=extra)
-        if resync.is_swept:
+        if resync.phase is Phase.FINISHED:
             self._forget(key)
             _log_outcome(runner.copy, resync)
 
@@ -189,6 +186,18 @@ class CopyKeeper:
         del self._runners[key]
         del self._step_at[key]
         self._survey_timer.trigger()
+
+    def _log_cascades(self) -> None:
+        for copy, name in self._tables:
+            for table in self._query(cascading_tables, name):
+                _log.warning(
+                    "table %s has a foreign key to the copy %s with an ON DELETE action. If the producer reloads its "
+                    "table with DELETE and INSERT, the referencing rows are deleted or changed, and are not restored. "
+                    "Drop the foreign key",
+                    table,
+                    name,
+                    extra={"action": "copy_cascades", "topic": copy.topic},
+                )
 
     def _log_fit(self, fit: Fit) -> None:
         if fit.mismatch:
@@ -220,6 +229,14 @@ def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
         text = "the copy %s could not store or delete %s, starting with key %r: %s"
         extra = {"action": "copy_rows_rejected", "topic": copy.topic}
         _log.error(text, copy.table, format_count(found.rejected, "row"), found.rejected_key, resync.error, extra=extra)
+    if found.undone:
+        text = "the copy %s still has %s, because a trigger or rule of the table undid the correction"
+        extra = {"action": "copy_rows_rejected", "topic": copy.topic}
+        _log.warning(text, copy.table, format_count(found.undone, "wrong row"), extra=extra)
+    if resync.shared_with:
+        text = "the copy %s was not searched for extra rows, because the table also keeps %s. Give each its own table"
+        extra = {"action": "copy_not_swept", "topic": copy.topic}
+        _log.warning(text, copy.table, ", ".join(resync.shared_with), extra=extra)
     if resync.outboxes:
         text = "the copy %s was not searched for extra rows, because several outboxes publish topic %s"
         _log.info(text, copy.table, copy.topic, extra={"action": "copy_not_swept", "topic": copy.topic})

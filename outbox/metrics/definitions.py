@@ -373,7 +373,7 @@ METRICS: Final = (
         "rows",
         "both",
         "Wrong rows in that comparison. result is missing, different or extra for the rows that it corrected, and"
-        " kept or rejected for the others. The rows that a fill writes are not counted.",
+        " kept, rejected or undone for the others. The rows that a fill writes are not counted.",
     ),
     Metric(
         "outbox_redis_memory_ratio",

@@ -18,10 +18,11 @@ class Differences:
 
     Attributes:
         missing, extra, different: The rows that were inserted, deleted and updated to correct it.
-        behind: The rows that were changed because their latest event had not been applied yet. They were not wrong.
+        behind: The rows that were changed ahead of an event that could still arrive. They were not wrong.
         kept: The rows that the source lacks, and that were left for `consumer resync` to delete.
         rejected: The rows that the copy could not store or delete.
         rejected_key: The key of the first of them.
+        undone: The rows that were not equal after their correction, because of the table's own triggers or rules.
     """
 
     missing: int = 0
@@ -31,11 +32,12 @@ class Differences:
     kept: int = 0
     rejected: int = 0
     rejected_key: str | None = None
+    undone: int = 0
 
     @property
     def wrong(self) -> int:
         """The number of rows that were wrong, whether or not they were corrected."""
-        return self.missing + self.extra + self.different + self.kept + self.rejected
+        return self.missing + self.extra + self.different + self.kept + self.rejected + self.undone
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +48,7 @@ class Comparison:
         finished_at: In Unix seconds, by the clock of the consumer's database.
         outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
         is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
+        shared_with: The copies of other topics in the same table. Extra rows were then not looked for either.
     """
 
     cause: Cause
@@ -53,6 +56,7 @@ class Comparison:
     differences: Differences
     outboxes: list[str] = field(default_factory=list)
     is_fill: bool = False
+    shared_with: list[str] = field(default_factory=list)
 
     @property
     def wrong_rows(self) -> dict[str, int]:
@@ -64,6 +68,7 @@ class Comparison:
             "extra": found.extra,
             "kept": found.kept,
             "rejected": found.rejected,
+            "undone": found.undone,
         }
 
 
@@ -76,6 +81,7 @@ class Progress:
         delay: What it waits for, if anything.
         is_stalled: No relay answers, the relay refuses, or a statement keeps failing. `delay` says which.
         differences: So far.
+        seconds: The time since it began.
     """
 
     cause: Cause
@@ -84,6 +90,7 @@ class Progress:
     delay: str | None = None
     is_stalled: bool = False
     differences: Differences = Differences()
+    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,8 +103,11 @@ class CopySummary:
         absent: Its columns whose fields the source does not publish, as `keep_copy` lists them.
         is_described: Whether a relay has described the source. Until then, it cannot be filled.
         mismatch: Why its definition or its table does not fit the source, or None.
-        is_filled: Whether a resync has finished since a column last needed filling, and rejected no row.
+        is_filled: Whether a resync has finished since a row or a column last needed filling, and rejected no row.
         error: Why the first rejected row could not be stored. It may quote the row, so reports omit it.
+        dead_letters: The number of the source's changes that are dead letters.
+        may_be_emptied: The table is unlogged, and PostgreSQL may have crashed or failed over since the last resync.
+        awaits_deployment: It was filled beside workers that do not keep it, and is filled again after they stop.
     """
 
     table: str
@@ -112,3 +122,6 @@ class CopySummary:
     last: Comparison | None = None
     progress: Progress | None = None
     error: str | None = None
+    dead_letters: int = 0
+    may_be_emptied: bool = False
+    awaits_deployment: bool = False

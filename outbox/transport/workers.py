@@ -1,6 +1,7 @@
 """The list of running workers, for monitoring and for rolling deployments. It contains no payloads.
 
-No guarantee depends on it. If a report is missing, a payload that only its worker can read becomes a dead letter.
+No guarantee depends on it. If a report is missing, a payload that only its worker can read becomes a dead letter,
+and a new kept copy is not filled again after a worker that does not keep it has stopped.
 
 Each worker has the field ``CONSUMER worker NAME`` in the hash of `outbox.transport.reports`, which every ACL user of
 `outbox acl` can access. The value is the Redis time in seconds, a space, and a `WorkerReport` in JSON. It must have no
@@ -88,6 +89,7 @@ class WorkerReport:
         handlers: Its calls that finished in the last `RECENT_MINUTES`. None if its version is 0.4.0 or earlier.
         database: Identifies its ledger and the run of its PostgreSQL server. Empty if unknown.
         payloads: The digest of each handler's payload type, by registered type. Empty up to version 0.5.0.
+        copied_topics: Those of its kept copies. Empty up to version 0.7.0.
     """
 
     consumer: str
@@ -102,6 +104,7 @@ class WorkerReport:
     handlers: list[HandlerTotals] | None = None
     database: str = ""
     payloads: dict[str, str] = field(default_factory=dict)
+    copied_topics: list[str] = field(default_factory=list)
 
     @property
     def is_overdue(self) -> bool:

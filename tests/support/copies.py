@@ -137,13 +137,14 @@ class Services:
 
         return self.until(finished)
 
-    def resync_steps(self, consumer=None, **options):
+    def resync_steps(self, consumer=None, *, is_check=False, is_new_source=False, **options):
         """Run the resyncs of `consumer resync` beside the loops, and yield after each step."""
         consumer = consumer or copying()
         with opened(consumer, self.settings(**options)) as resyncer:
             for copy in consumer.copies:
                 for outbox, source in sorted(resyncer.sources(copy, Stop()).items()):
-                    for resync in resyncer.run(copy, outbox, source, _NoWait()):
+                    runner = resyncer.begin(copy, outbox, source, is_check=is_check, is_new_source=is_new_source)
+                    for resync in resyncer.run(runner, _NoWait()):
                         yield resync
                         self.step()
                         loop_clock.advance(0.05)

@@ -94,6 +94,7 @@ class WorkerListing:
             handlers=handlers[:_MAX_HANDLERS] + others,
             database=self._database(),
             payloads=self._payloads,
+            copied_topics=[copy.topic for copy in context.consumer.copies],
         )
 
 

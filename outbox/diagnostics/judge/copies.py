@@ -8,6 +8,7 @@ from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.text.counts import format_count
+from outbox.text.formatting import format_duration
 from outbox.transport.copies import Comparison, CopySummary, Differences, Progress
 from outbox.transport.reports import ConsumerStatus
 
@@ -18,7 +19,10 @@ _RESULTS: Final = {
     "extra": "extra (deleted)",
     "kept": "extra (not deleted)",
     "rejected": "rejected",
+    "undone": "undone by a trigger",
 }
+#: A fill that began this long ago and is waiting is reported. Shorter waits for a snapshot are routine.
+_SLOW_FILL_SECONDS: Final = 120.0
 
 
 def describe_source(copy: CopySummary) -> str:
@@ -32,8 +36,10 @@ def describe_copy(copy: CopySummary) -> str:
     clauses = ["filled" if copy.is_filled else "not filled"]
     if copy.progress:
         clauses.append(_describe_progress(copy.progress))
-    if copy.last:
+    if copy.last and not (copy.may_be_emptied or copy.awaits_deployment):
         clauses.append(_describe_comparison(copy.last))
+    if copy.dead_letters:
+        clauses.append(f"can be wrong now, because it has {format_count(copy.dead_letters, 'dead letter')}")
     return "; ".join(clauses)
 
 
@@ -52,6 +58,8 @@ def _describe_comparison(last: Comparison) -> str:
     text = f"last compared {finished_at:%Y-%m-%d %H:%M:%S} UTC, wrong rows: {', '.join(counts) or 'none'}"
     if last.outboxes:
         text += " (not searched for extra rows, because several outboxes publish the topic)"
+    if last.shared_with:
+        text += f" (not searched for extra rows, because the table also keeps {', '.join(last.shared_with)})"
     return text
 
 
@@ -67,6 +75,36 @@ def _with_rejections(copy: CopySummary) -> Differences | None:
     """Return the newest differences that have rejected rows. A resync that rejects every row takes long to finish."""
     resyncs = [each for each in (copy.progress, copy.last) if each]
     return next((each.differences for each in resyncs if each.differences.rejected), None)
+
+
+def _doubts(copy: CopySummary, subject: str) -> Iterator[Finding]:
+    """Report what the last comparison cannot show."""
+    progress = copy.progress
+    is_waiting = progress and progress.delay and not progress.is_stalled
+    if progress and is_waiting and not copy.is_filled and progress.seconds >= _SLOW_FILL_SECONDS:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} is not filled after {format_duration(progress.seconds)}: {progress.delay}",
+            "The fill continues when that has ended. Until then, the copy lacks rows or values.",
+        )
+    if copy.may_be_emptied:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} is unlogged, and a crash or a failover may have emptied it",
+            "A running worker fills it again. To prevent this, use ALTER TABLE … SET LOGGED.",
+        )
+    if copy.awaits_deployment:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} can miss changes, because it was filled beside workers that may not keep it",
+            "Finish the deployment. A worker then fills it again.",
+        )
+    if copy.dead_letters:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} can be wrong, because it has {format_count(copy.dead_letters, 'dead letter')}",
+            "Correct the table, and run `consumer dead requeue`. A change that is outdated by then has no effect.",
+        )
 
 
 def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
@@ -89,6 +127,7 @@ def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
             "Check that the producer's relay is running, and read its log and the worker's. The resync continues "
             "when the cause is fixed.",
         )
+    yield from _doubts(copy, subject)
     if found := _with_rejections(copy):
         cause = f": {copy.error}" if copy.error else ""
         yield error(
@@ -101,6 +140,14 @@ def _problems(copy: CopySummary, subject: str) -> Iterator[Finding]:
     if copy.last and copy.last.differences.kept:
         what = f"{subject} has {format_count(copy.last.differences.kept, 'row')} that its source lacks"
         yield warning("copy-unsynced", what, "To delete such rows, run `consumer resync APP`.")
+    if copy.last and copy.last.differences.undone:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} has {format_count(copy.last.differences.undone, 'wrong row')}, because a trigger or rule of "
+            "the table undid the correction",
+            "Drop the trigger, or leave the column that it sets out of keep_copy(columns=[…]). Then run "
+            "`consumer resync APP`.",
+        )
     if copy.absent:
         yield warning(
             "copy-unsynced",

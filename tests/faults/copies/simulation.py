@@ -17,7 +17,7 @@ from unittest import mock
 import psycopg
 
 from consumer import Retry
-from consumer.copies import changes, resync
+from consumer.copies import changes, comparing
 from consumer.operations.resync import Unfinished, opened
 from consumer.worker import Worker
 from outbox.errors import DatabaseUnavailable, TransportError
@@ -163,7 +163,7 @@ class Simulation(ExitStack):
             return written
 
         self.enter_context(mock.patch.object(changes, "write_rows", write_events))
-        self.enter_context(mock.patch.object(resync, "write_rows", write_entries))
+        self.enter_context(mock.patch.object(comparing, "write_rows", write_entries))
 
     def _options(self):
         return {
@@ -302,7 +302,7 @@ class Simulation(ExitStack):
         stopping = mock.Mock(Stop, **{"wait.return_value": False})
         with opened(consumer, self._services.settings(**self._options())) as resyncer:
             source = resyncer.sources(copy, stopping)[""]
-            with closing(resyncer.run(copy, "", source, stopping)) as steps:
+            with closing(resyncer.run(resyncer.begin(copy, "", source), stopping)) as steps:
                 yield from steps
 
     def _step_command(self):

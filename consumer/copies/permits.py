@@ -1,0 +1,51 @@
+"""Decide whether a resync may write to a copy, and whether it may delete from it. No function here does I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal
+
+from consumer.copies.phases import Resync
+
+WriteRefusal = Literal["other_redis", "other_source"]
+DeleteRefusal = Literal["shared_table", "several_outboxes", "list_lost", "deploying", "not_asked"]
+
+
+def refusal_to_write(*, is_workers_redis: bool = True, source: str = "", sender: str = "") -> WriteRefusal | None:
+    """Return why pages may not be those of the copy's source. Each fact is passed as soon as it is known.
+
+    Args:
+        is_workers_redis: See `Site.is_workers_redis`. A worker verifies its own checkpoints instead.
+        source: The identity of the outbox that filled the copy. Empty before the first page.
+        sender: That of the outbox that sent a page. Empty if its relay has version 0.7.0.
+    """
+    if not is_workers_redis:
+        return "other_redis"
+    if source and sender and source != sender:
+        return "other_source"
+    return None
+
+
+def refusal_to_delete(
+    resync: Resync, *, shared_with: Sequence[str], is_only_outbox: bool, listed: int
+) -> DeleteRefusal | None:
+    """Return why a row that the snapshot did not list must stay. Only with ``not_asked`` is it known to be extra.
+
+    Read the facts after the rows, so that they include everyone who has written one of those.
+
+    Args:
+        shared_with: The copies of other topics in the same table.
+        is_only_outbox: No other outbox publishes the topic.
+        listed: The number of keys in this process's `ListedKeys`.
+    """
+    if shared_with:
+        return "shared_table"
+    if not is_only_outbox:
+        return "several_outboxes"
+    if listed != resync.listed:
+        return "list_lost"
+    if resync.rollout == "running":  # a row that an old worker's handler has just inserted may have no version
+        return "deploying"
+    if not resync.may_delete:
+        return "not_asked"
+    return None

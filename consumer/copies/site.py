@@ -1,0 +1,88 @@
+"""Read what surrounds a consumer's copies: its Redis, the outboxes of its topics, and its other workers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from consumer.copies.layout import Layout
+from consumer.copies.planning import needs_fill
+from consumer.copies.state import Copies, State, Unapplied
+from consumer.copies.statements import Query
+from consumer.ledger.checkpoints import Checkpoints
+from consumer.ledger.outboxes import KnownOutboxes
+from outbox.errors import AccessDenied, WrongKeyType
+from outbox.transport import Transport
+from outbox.transport.capabilities import capabilities_of
+from outbox.transport.naming import first_streams, qualified
+from outbox.transport.redis.outboxes import Recording
+from outbox.transport.redis.snapshots import SnapshotChannel
+from outbox.transport.types import or_raise
+
+
+class Site:
+    """Every method may raise `TransportError` and `DatabaseUnavailable`. Call them outside a step's transaction."""
+
+    def __init__(self, copies: Copies, query: Query, transport: Transport) -> None:
+        self.copies = copies
+        self._query = query
+        self._transport = transport
+        self._capabilities = capabilities_of(transport)
+        self._known = KnownOutboxes(copies.consumer, copies.schema)
+
+    @property
+    def channel(self) -> SnapshotChannel:
+        assert self._capabilities.snapshots is not None
+        return self._capabilities.snapshots
+
+    def unapplied(self, topic: str) -> Unapplied:
+        return self._query(self.copies.unapplied, topic)
+
+    def is_workers_redis(self, topics: Sequence[str]) -> bool:
+        """Return whether Redis has a checkpoint of the worker that last committed one, or no worker has run yet.
+
+        A worker commits its first checkpoint just before it saves it in Redis, so repeat the call before refusing.
+        """
+        assert self._capabilities.checkpoints is not None
+        checkpoints = Checkpoints(self.copies.consumer, self.copies.schema)
+        writer = self._query(checkpoints.latest_writer)
+        if writer is None:
+            return True
+        streams = {*first_streams(topics), *self._query(checkpoints.load, []).positions}
+        for outbox in self._query(self._known.all):
+            streams.update(qualified(stream, outbox.name) for stream in first_streams([outbox.topic]))
+        replies = self._capabilities.checkpoints.read(self.copies.consumer, sorted(streams)).values()
+        readable = [or_raise(reply) for reply in replies if not isinstance(reply, AccessDenied | WrongKeyType)]
+        return any(checkpoint.writer == writer for stream in readable for checkpoint in stream.checkpoints)
+
+    def is_deploying(self, state: State, layout: Layout, source: Recording) -> bool:
+        """Return whether a running worker of this consumer reads the topic, and does not report that it copies it.
+
+        Such a worker deletes the copy's state when it starts and every minute, so a filled copy need not ask.
+        """
+        if self._capabilities.workers is None or not (state.awaits_deployment or needs_fill(state, layout, source)):
+            return False
+        topic = state.topic
+        try:
+            workers = self._capabilities.workers.read()
+        except (AccessDenied, WrongKeyType):  # the worker's status report warns of that
+            return False
+        readers = [each for each in workers if each.consumer == self.copies.consumer and topic in each.topics]
+        return any(topic not in each.copied_topics for each in readers)
+
+    def active_outboxes(self, topic: str) -> list[str]:
+        """Return the names that Redis or the database knows, unless they are retired. Either may have lost some."""
+        assert self._capabilities.outboxes is not None
+        listing = or_raise(self._capabilities.outboxes.listings([topic])[topic])
+        known = [each for each in self._query(self._known.all) if each.topic == topic]
+        # The consumer's database.
+        names = {state.outbox for state in self._query(self.copies.states, topic) if state.fit.source}
+        names |= {each.name for each in known}
+        # A retired outbox's description remains.
+        names |= listing.recordings.keys()
+        names -= {each.name for each in known if each.retired}
+        # The registry has the last word, because an outbox can return. Only its streams show the unnamed one.
+        if any(self._transport.info(stream).keep_seconds is not None for stream in first_streams([topic])):
+            names.add("")
+        names |= listing.registrations.keys()
+        names -= {name for name, each in listing.registrations.items() if each.registered_at is None}
+        return sorted(names)
