@@ -217,7 +217,7 @@ def _ledger(connection: Connection, consumer: Consumer, settings: ConsumerSettin
     else:
         yield _retention_holder(holder, ledger.schema)
     yield from gaps or [ok("consumer-gap", "no events are known to be missing")]
-    status = ConsumerStatus(ledger.consumer, [], failures).with_pause(pause)
+    status = ConsumerStatus(ledger.consumer, [], failures, is_local=True).with_pause(pause)
     yield _failing(ledger, status)
     yield from _failures(ledger, totals, is_paused=bool(pause or paused_topics))
     yield operator_pause(status) if pause else ok("operator-pause", "not paused by an operator")

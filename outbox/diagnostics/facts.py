@@ -125,6 +125,12 @@ class StreamFacts:
     marker: Marker | TransportError | None
     state: StreamState
     declared: Mapping[str, int]  # see `OutboxFacts.groups`
+    is_unread: bool = False  # Redis failed before any stream was inspected
+
+    @property
+    def has_redis_error(self) -> bool:
+        """Whether `marker` is an error of Redis as a whole, which `RedisFacts.error` reports."""
+        return self.is_unread or is_server_error(self.marker)
 
     @property
     def published(self) -> int | None:

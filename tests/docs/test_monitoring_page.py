@@ -12,5 +12,5 @@ PAGE = "docs/operations/monitoring.md"
 
 def test_check_sample_matches_the_output() -> None:
     failures = [FailureSummary("queue/mail", "retrying", "ConnectionRefusedError", 50, 15.0, types=["send_receipt"])]
-    found = list(consumer_problems(ConsumerStatus("mailer", ["queue/mail"], failures)))
+    found = list(consumer_problems(ConsumerStatus("mailer", ["queue/mail"], failures, is_local=True)))
     assert "".join(f"{line}\n" for line in check_lines(found)) == shown(PAGE, "check")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.diagnostics.judge import failures
 from outbox.diagnostics.judge.copies import copy_problems
-from outbox.diagnostics.judge.failures import causes, describe, in_state, total
+from outbox.diagnostics.judge.failures import causes, database_note, describe, in_state, total
 from outbox.diagnostics.models import DEFAULT_THRESHOLDS, Thresholds
 from outbox.text.counts import LowerBound, format_count
 from outbox.transport import topic_of
@@ -51,8 +51,8 @@ def consumer_problems(consumer: ConsumerStatus, thresholds: Thresholds = DEFAULT
 def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> Iterator[Finding]:
     name, parked, dead = consumer.name, in_state(consumer, "parked"), in_state(consumer, "dead")
     retrying, dead_noun = in_state(consumer, "retrying"), failures.dead_noun(consumer)
-    show_waiting = f"To see the errors, run `consumer waiting {name}`."
-    show_dead = f"To see the errors, run `consumer dead list {name}`."
+    show_waiting = f"To see the errors, run `consumer waiting {name}`.{database_note(consumer)}"
+    show_dead = f"To see the errors, run `consumer dead list {name}`.{database_note(consumer)}"
     failing = "was failing" if failures.describe_pause(consumer) or consumer.workers == 0 else "is failing"
     # If retries and dead-lettered jobs are one incident, only the problem that ranks first names its tasks and causes.
     is_one_incident = failures.task_causes(retrying) == failures.task_causes(dead) != set()
@@ -85,7 +85,7 @@ def _processing_problems(consumer: ConsumerStatus, thresholds: Thresholds) -> It
             f"consumer {name} has {describe(parked, f'parked {failures.failure_noun(consumer)}')}: {causes(parked)}",
             "They wait for a handler, whose module may not be imported; for an earlier version; or for earlier events "
             f"of their key, which may be slow, retrying or dead-lettered. {_reason_advice(parked)}"
-            f"Run `consumer waiting {name}`.",
+            f"Run `consumer waiting {name}`.{database_note(consumer)}",
         ).about(name, _topics(parked))
     yield from _lost_events(consumer)
     yield from reuse_problems(consumer)
@@ -142,14 +142,15 @@ def _lost_events(consumer: ConsumerStatus) -> Iterator[Finding]:
             f"consumer {name} has applied {format_count(total(applied), 'event')} {cause}"
             + (f"; keys: {named}" if keys else ""),
             f"Run `consumer reconcile --repair`, and list them with `consumer dead list {name} --reason "
-            f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them.",
+            f"{LOST_APPLIED}`. Undo their effects or repeat the changes in the producer, then discard them."
+            + database_note(consumer),
         ).about(name)
     if unapplied := [each for each in consumer.failures if each.cause == LOST]:
         yield warning(
             "events-lost",
             f"consumer {name} has dead-lettered {format_count(total(unapplied), 'event')} {cause}",
             f"List them with `consumer dead list {name} --reason {LOST}`. Repeat the changes in the producer if they "
-            "are needed, then discard them.",
+            f"are needed, then discard them.{database_note(consumer)}",
         ).about(name)
 
 
@@ -158,7 +159,7 @@ def operator_pause(consumer: ConsumerStatus) -> Finding:
     return warning(
         "operator-pause",
         f"consumer {consumer.name} is {failures.describe_operator_pause(consumer)}",
-        f"Its events wait until you run `consumer resume {consumer.name}`.",
+        f"Its events wait until you run `consumer resume {consumer.name}`.{database_note(consumer)}",
     ).about(consumer.name)
 
 

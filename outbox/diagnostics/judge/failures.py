@@ -52,6 +52,13 @@ def report_age(consumer: ConsumerStatus) -> str:
     return f", as a worker last reported {format_duration(consumer.reported_seconds)} ago"
 
 
+def database_note(consumer: ConsumerStatus) -> str:
+    """Return the end of a remedy that names a `consumer` command. It is empty in the consumer's own database."""
+    if consumer.is_local:
+        return ""
+    return " The `consumer` commands need its own database."
+
+
 def describe_pause(consumer: ConsumerStatus) -> str | None:
     """Say who or what has paused the consumer, if anything has."""
     return describe_operator_pause(consumer) if consumer.paused_at else describe_limit(consumer)

@@ -136,11 +136,7 @@ def _failures(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     for consumer in sorted(found.status.consumers, key=lambda consumer: -total(consumer.failures)):
         if _is_remote(found.status, consumer) and _reads_only_unknown_topics(found.status, consumer):
             continue
-        for problem in consumer_problems(consumer, thresholds):
-            if not consumer.is_local and "`consumer " in problem.do:
-                yield replace(problem, do=f"{problem.do} The `consumer` commands need its own database.")
-            else:
-                yield problem
+        yield from consumer_problems(consumer, thresholds)
 
 
 def _is_remote(status: Status, consumer: ConsumerStatus) -> bool:

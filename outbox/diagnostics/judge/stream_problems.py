@@ -20,13 +20,14 @@ _GENERAL_REMEDIES = {
 def stream_problems(found: Overview, thresholds: Thresholds) -> Iterator[Finding]:
     """Report each unusable stream, and each paused topic or queue."""
     lost = set(map(found.facts.outbox.status_name, lost_sources(found.facts)))
+    unavailable = {each.head.stream for each in found.facts.redis.streams if each.has_redis_error}
     paused: dict[tuple[str, str], list[StreamStatus]] = {}
     for stream in found.status.streams:
         if stream.paused:
             paused.setdefault((topic_of(stream.stream), stream.paused), []).append(stream)
         if stream.stream in lost:
             yield _not_republished(found.status, thresholds, stream)
-        elif stream.error and stream.error != found.status.redis_error:
+        elif stream.error and stream.stream not in unavailable:
             yield _unusable(found.status, stream)
     for (topic, reason), lanes in paused.items():
         if is_queue(topic):

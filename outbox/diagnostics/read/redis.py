@@ -59,7 +59,10 @@ def read_streams(transport: Router, outbox: OutboxFacts) -> list[StreamFacts]:
 
 def unread_streams(outbox: OutboxFacts, error: TransportError | None) -> list[StreamFacts]:
     """Return the result of `read_streams` for an unavailable Redis."""
-    return [StreamFacts(head, error, _NOT_INSPECTED, outbox.groups.get(head.stream, {})) for head in outbox.heads]
+    return [
+        StreamFacts(head, error, _NOT_INSPECTED, outbox.groups.get(head.stream, {}), is_unread=True)
+        for head in outbox.heads
+    ]
 
 
 def read_retention(transport: Router, streams: Iterable[StreamFacts]) -> int | None:

@@ -6,8 +6,10 @@ from dataclasses import replace
 import pytest
 
 from outbox.diagnostics.facts import ForeignFacts, LossFacts, OutboxFacts, RedisFacts, ReportFacts
+from outbox.diagnostics.judge.consumer_problems import consumer_problems
 from outbox.diagnostics.judge.problems import BY_HARM, problems
 from outbox.diagnostics.models import Overview, Thresholds
+from outbox.diagnostics.read.redis import unread_streams
 from outbox.errors import AccessDenied
 from outbox.store import StoredPause
 from outbox.store.recorded_tables import RecordedTable
@@ -488,6 +490,27 @@ WORDING = {
 def test_problem_names_its_cause(facts, words):
     first, *_ = judge(facts)
     assert words in f"{first.what} {first.do}"
+
+
+def test_remedies_say_when_their_commands_need_another_database():
+    for code, cases in CASES.items():
+        for name, (site, *_) in cases.items():
+            found = site if isinstance(site, Overview) else overview(site)
+            for consumer in found.status.consumers:
+                for problem in consumer_problems(consumer):
+                    remedy, note, _ = problem.do.partition("The `consumer` commands need its own database.")
+                    if problem.code != "copy-unsynced":
+                        assert bool(note) == ("`consumer " in remedy and not consumer.is_local), (code, name)
+
+
+def test_failure_of_redis_is_not_repeated_for_each_stream():
+    down = unavailable()
+    [stream] = down.redis.streams
+    reworded = replace(down.redis, error="another node is down")
+    unread = unread_streams(replace(down.outbox, heads=[stream.head]), DENIED)
+    denied = replace(down.redis, error=str(DENIED), streams=unread)
+    for redis in (reworded, denied):
+        assert [each.code for each in judge(replace(down, redis=redis))] == ["redis-unavailable"]
 
 
 ONLY_THE_TOPIC = {f"outbox drop-group {NAME} --topic {TOPIC}"}
