@@ -1,38 +1,52 @@
-"""The CPU time of a kept copy beside PostgreSQL's logical replication, for a fill and for an UPDATE of every row.
+"""The cost of a kept copy's fill, of an UPDATE, and of a resync when the copy is correct.
 
-The source and the copy have a server each. The time includes both servers, Valkey, the relay and the worker, but not
-the backend that executes the UPDATE. During the fill, one row is changed twice per second, and timed until the copy
-has the change. Nothing is saved. Requires Linux.
+It compares this checkout with PostgreSQL's logical replication and with other checkouts, such as releases. They run
+one after another. The source and the copy have a server each. The CPU time includes both servers, Valkey, the relay,
+the worker and the command, but not the backend that executes the UPDATE. During the fill, one row is changed twice
+per second, and timed until the copy has the change. Nothing is saved. Requires Linux.
 """
 
 from __future__ import annotations
 
 import argparse
+import resource
 import statistics
+import subprocess
+import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import psycopg
 import redis
 from psycopg import sql
 
-from benchmarks.harness.environments import Unavailable, running
+from benchmarks.harness.environments import ROOT, Library, Unavailable, running
 from benchmarks.harness.measure import POSTGRES_SETTINGS, VALKEY_SETTINGS, value
 from benchmarks.harness.processes import cpu_seconds, memory_bytes, stat
 from benchmarks.reporting.report import text
-from benchmarks.suites.outboxes import OURS
 from outbox.embedded import PostgresServer, ValkeyServer
-from outbox.postgres import schema
 from tests.support.waiting import eventually
 
+_CONSUMER = "benchmarks.workload.kept_copy:store"
+_SIZES = (100_000, 1_000_000)
+#: Updating a million rows would take longer than all other phases together.
+_UPDATED_ROWS = 50_000
 _TABLE = "CREATE TABLE products (id bigint PRIMARY KEY, name text, cents int)"
 _ROWS = "INSERT INTO products SELECT n, repeat('x', 170), -n FROM generate_series(1, %s) n"
-_UPDATE = "UPDATE products SET cents = id"
+_UPDATE = "UPDATE products SET cents = id WHERE id <= %s"
+_COUNT_UPDATED = "SELECT count(*) FROM products WHERE id BETWEEN 1 AND %s AND cents = id"
+_WAL_BYTES = "SELECT pg_current_wal_insert_lsn() - '0/0'"
 _CHECKSUM = "SELECT ARRAY[count(*), sum(hashtext(products::text))] FROM products"
-_POLL_SECONDS = 0.5
+_POLL_SECONDS = 0.2
+#: The pause between live changes during the fill.
+_CHANGE_SECONDS = 0.5
 _TIMEOUT_SECONDS = 1800
 
 _Connection = psycopg.Connection[Any]
@@ -40,18 +54,29 @@ _Connection = psycopg.Connection[Any]
 
 @dataclass
 class Phase:
-    """The cost of a fill or an UPDATE.
+    """The cost of a fill, an UPDATE or a resync.
 
     Attributes:
+        rows: How many it copies, updates or compares.
         cpu: Seconds by process tree.
-        memory: Peak bytes of the relay and the worker.
+        wal_ratio: The WAL of both servers, divided by the initial size of the source's table without its index.
+        memory: Peak private bytes of the relay, the worker and the command, as sampled at each poll.
         delays: The seconds that live changes took.
     """
 
+    rows: int
     seconds: float = 0.0
     cpu: dict[str, float] = field(default_factory=dict)
+    wal_ratio: float = 0.0
     memory: dict[str, int] = field(default_factory=dict)
     delays: list[float] = field(default_factory=list)
+
+    def sample_memory(self, name: str, pid: int) -> None:
+        self.memory[name] = max(self.memory.get(name, 0), memory_bytes(pid))
+
+
+#: One round of one variant, by the name of the phase.
+Phases = dict[str, Phase]
 
 
 class _Site:
@@ -69,86 +94,96 @@ class _Site:
         self.source.execute(_TABLE)
         self.copy.execute(_TABLE)
         self.source.execute(_ROWS, (rows,))
-        self.source.execute("VACUUM ANALYZE products")
-        self.source.execute("CHECKPOINT")
+        self.copy.execute("SET max_parallel_workers_per_gather = 0")  # a poll's workers would count as the server
+        self._table_bytes = value(self.source, "SELECT pg_table_size('products')")
         self.processes = {"source": _postmaster(self.source), "copy": _postmaster(self.copy)}
 
     @contextmanager
-    def measure(self) -> Iterator[Phase]:
-        phase = Phase()
-        before = self._cpu()
+    def measure(self, rows: int) -> Iterator[Phase]:
+        """Measure the block, and raise `Unavailable` unless the tables are equal after it."""
+        # No earlier phase leaves work for autovacuum, and the first change of each page logs all of it.
+        for connection in (self.source, self.copy):
+            connection.execute("VACUUM ANALYZE")
+            connection.execute("CHECKPOINT")
+        phase = Phase(rows)
+        wal_before = self._wal_bytes()
+        cpu_before = self._cpu()
         started = time.perf_counter()
         yield phase
         phase.seconds = time.perf_counter() - started
-        phase.cpu = {name: used - before[name] for name, used in self._cpu().items()}
-
-    def wait(self, phase: Phase, is_done: Callable[[], object]) -> None:
-        def sample() -> object:
-            for name in self.processes.keys() & {"relay", "worker"}:
-                phase.memory[name] = max(phase.memory.get(name, 0), memory_bytes(self.processes[name]))
-            return is_done()
-
-        eventually(sample, _TIMEOUT_SECONDS, poll_seconds=_POLL_SECONDS)
-
-    def check(self) -> None:
-        """Raise `Unavailable` unless the tables are equal."""
+        phase.cpu = {name: used - cpu_before[name] for name, used in self._cpu().items()}
+        phase.wal_ratio = (self._wal_bytes() - wal_before) / self._table_bytes
         if value(self.copy, _CHECKSUM) != value(self.source, _CHECKSUM):
             raise Unavailable("the copy differs from the table")
 
+    def wait(self, phase: Phase, is_done: Callable[[], object], poll_seconds: float = _POLL_SECONDS) -> None:
+        def sample() -> object:
+            for name in self.processes.keys() & {"relay", "worker"}:
+                phase.sample_memory(name, self.processes[name])
+            return is_done()
+
+        eventually(sample, _TIMEOUT_SECONDS, poll_seconds=poll_seconds)
+
+    def _wal_bytes(self) -> int:
+        return sum(int(value(connection, _WAL_BYTES)) for connection in (self.source, self.copy))
+
     def _cpu(self) -> dict[str, float]:
         own = [self.source.info.backend_pid, self.copy.info.backend_pid]
-        return {name: cpu_seconds(pid, own) for name, pid in self.processes.items()}
+        seconds = {name: cpu_seconds(pid, own) for name, pid in self.processes.items()}
+        exited = resource.getrusage(resource.RUSAGE_CHILDREN)  # during a phase, only the command exits
+        return seconds | {"command": exited.ru_utime + exited.ru_stime}
 
 
 def _postmaster(connection: _Connection) -> int:
     return int(stat(connection.info.backend_pid)[1])
 
 
-def replicate(rows: int) -> dict[str, Phase]:
+def replicate(rows: int) -> Phases:
     with ExitStack() as stack:
         site = _Site(stack, rows, "logical")
         site.source.execute("CREATE PUBLICATION products FOR TABLE products")
         subscribe = sql.SQL("CREATE SUBSCRIPTION products CONNECTION {} PUBLICATION products")
-        with site.measure() as fill:
+        with site.measure(rows) as fill:
             site.copy.execute(subscribe.format(site.servers[0].url))
             site.wait(fill, lambda: value(site.copy, "SELECT srsubstate = 'r' FROM pg_subscription_rel"))
-        with site.measure() as update:
-            site.source.execute(_UPDATE)
-            site.wait(update, lambda: value(site.copy, "SELECT cents > 0 FROM products WHERE id = %s", (rows,)))
-        site.check()
-    return {"fill": fill, "update": update}
+        return {"fill": fill, "update": _update(site)}
 
 
-def keep_copy(rows: int) -> dict[str, Phase]:
+def keep_copy(rows: int, checkout: Path = ROOT) -> Phases:
     with ExitStack() as stack:
         site = _Site(stack, rows, "replica")
-        _start_services(stack, site)
-        with site.measure() as fill:
-            site.source.execute(
-                "SELECT outbox_record_changes('products', 'products', 'product', ARRAY['name', 'cents'])"
-            )
-            site.wait(fill, lambda: _change_unless_filled(site, fill))
-        site.check()
-        with site.measure() as update:
-            site.source.execute(_UPDATE)
-            # The events are in no particular order, and counting the copy's rows would load its server.
-            site.wait(update, lambda: _is_acknowledged(site))
-        site.check()
-    return {"fill": fill, "update": update}
+        environment = _start_services(stack, site, checkout)
+        phases = {"fill": _fill(site)}
+        phases["update"] = _update(site)
+        phases["resync --yes"] = _resync(site, "--yes", environment, checkout)
+        if "--check" in Library("consumer", root=checkout).call(environment | {"TERM": "dumb"}, "resync", "--help"):
+            phases["resync --check"] = _resync(site, "--check", environment, checkout)
+        return phases
 
 
-def _start_services(stack: ExitStack, site: _Site) -> None:
+def _start_services(stack: ExitStack, site: _Site, checkout: Path) -> dict[str, str]:
+    """Migrate with the checkout's code, start its relay and its worker, and return the worker's environment."""
     valkey = stack.enter_context(ValkeyServer(settings=VALKEY_SETTINGS))
-    source, copy = (server.url for server in site.servers)
-    schema.upgrade(source, "outbox")
-    schema.upgrade(copy, "consumer")
-    command = "consumer run benchmarks.workload.kept_copy:store"
+    outbox = Library("outbox", root=checkout)
+    consumer = Library("consumer", root=checkout)
+    source = outbox.environment(site.servers[0].url, valkey.url)
+    copy = consumer.environment(site.servers[1].url, valkey.url)
+    outbox.call(source, "migrate")
+    consumer.call(copy, "migrate")
     with redis.Redis.from_url(valkey.url) as client:
         site.processes["Valkey"] = int(client.info("server")["process_id"])
-    site.processes["relay"] = stack.enter_context(running("outbox relay", OURS.environment(source, valkey.url)))
-    site.processes["worker"] = stack.enter_context(running(command, OURS.environment(copy, valkey.url)))
+    site.processes["relay"] = stack.enter_context(running("outbox relay", source, checkout))
+    site.processes["worker"] = stack.enter_context(running(f"consumer run {_CONSUMER}", copy, checkout))
     eventually(lambda: value(site.copy, "SELECT count(*) FROM consumer_copies"), message="the worker starts")
     eventually(lambda: value(site.source, "SELECT count(*) FROM outbox_lease"), message="the relay starts")
+    return copy
+
+
+def _fill(site: _Site) -> Phase:
+    with site.measure(site.rows) as phase:
+        site.source.execute("SELECT outbox_record_changes('products', 'products', 'product', ARRAY['name', 'cents'])")
+        site.wait(phase, lambda: _change_unless_filled(site, phase), _CHANGE_SECONDS)
+    return phase
 
 
 def _change_unless_filled(site: _Site, phase: Phase) -> bool:
@@ -163,55 +198,97 @@ def _change_unless_filled(site: _Site, phase: Phase) -> bool:
     return False
 
 
-def _is_acknowledged(site: _Site) -> bool:
-    """Whether the relay has seen the worker acknowledge the UPDATE's last event."""
-    statement = """
-        SELECT last >= (SELECT max(position) FROM outbox) FROM outbox_batch WHERE seq = (SELECT acked FROM outbox_group)
-    """
-    return bool(site.source.execute(statement).fetchall() == [(True,)])
+def _update(site: _Site) -> Phase:
+    rows = min(site.rows, _UPDATED_ROWS)
+    with site.measure(rows) as phase:
+        site.source.execute(_UPDATE, (rows,))
+        site.wait(phase, lambda: value(site.copy, _COUNT_UPDATED, (rows,)) == rows)
+    return phase
 
 
-def report(rows: int, rounds: list[tuple[dict[str, Phase], dict[str, Phase]]]) -> str:
-    table = [["", "fill", "update"]]
+def _resync(site: _Site, option: str, environment: Mapping[str, str], checkout: Path) -> Phase:
+    """Run the command, and raise `Unavailable` unless it finds the copy correct."""
+    command = ["consumer", "resync", _CONSUMER, option]
+    with tempfile.TemporaryFile("w+") as log, site.measure(site.rows) as phase:
+        process = subprocess.Popen(command, env=environment, cwd=checkout, stdout=log, stderr=log)
 
-    def add(label: str, figure: Callable[[Phase, Phase], float], digits: int = 1) -> None:
-        cells = []
-        for name in ("fill", "update"):
-            values = [figure(ours[name], theirs[name]) for ours, theirs in rounds]
-            cells.append(
-                f"{statistics.median(values):.{digits}f} ({min(values):.{digits}f} to {max(values):.{digits}f})"
-            )
-        table.append([label, *cells])
+        def has_exited() -> bool:
+            phase.sample_memory("command", process.pid)
+            return process.poll() is not None
 
-    def total(phase: Phase) -> float:
-        return sum(phase.cpu.values())
+        try:
+            site.wait(phase, has_exited)
+        finally:
+            process.kill()
+            process.wait()
+        if process.returncode:
+            log.seek(0)
+            raise Unavailable(f"resync {option} exited with code {process.returncode}: {log.read()}")
+    return phase
 
-    add("logical replication, µs per row", lambda _, theirs: 1e6 * total(theirs) / rows)
-    for part in ("source", "relay", "Valkey", "worker", "copy"):
-        add(f"{part}, µs per row", lambda ours, _, part=part: 1e6 * ours.cpu[part] / rows)
-    add(
-        "worker and its server ÷ replication",
-        lambda ours, theirs: (ours.cpu["worker"] + ours.cpu["copy"]) / total(theirs),
-    )
-    add("everything ÷ replication", lambda ours, theirs: total(ours) / total(theirs))
-    add("logical replication, seconds", lambda _, theirs: theirs.seconds, 0)
-    add("kept copy, seconds", lambda ours, _: ours.seconds, 0)
-    for part in ("relay", "worker"):
-        add(f"peak memory of the {part}, MB", lambda ours, _, part=part: ours.memory[part] / 1e6, 0)
-    delays = [delay for ours, _ in rounds for delay in ours["fill"].delays] or [0.0]
-    table.append(
-        ["live changes, ms", f"median {1000 * statistics.median(delays):.0f}, longest {1000 * max(delays):.0f}", ""]
-    )
+
+def _figures(phase: Phase) -> dict[str, float]:
+    """Return a phase's figures by the label of their row."""
+    total = sum(phase.cpu.values())
+    figures = {"elapsed, s": phase.seconds, "CPU time per row, µs": 1e6 * total / phase.rows, "CPU time, s": total}
+    figures |= {f"CPU time, s: {name}": seconds for name, seconds in phase.cpu.items() if seconds}
+    figures["WAL ÷ table size"] = phase.wal_ratio
+    figures |= {f"peak memory, MB: {name}": peak / 1e6 for name, peak in sorted(phase.memory.items())}
+    if phase.delays:
+        figures["live change, ms: median"] = 1000 * statistics.median(phase.delays)
+        figures["live change, ms: longest"] = 1000 * max(phase.delays)
+    return figures
+
+
+def _cell(values: Sequence[float]) -> str:
+    """Format the median of the rounds, and their range if there are several."""
+    if not values:
+        return ""
+    median = _number(statistics.median(values))
+    if len(values) == 1:
+        return median
+    return f"{median} ({_number(min(values))} to {_number(max(values))})"
+
+
+def _number(figure: float) -> str:
+    if figure >= 100:
+        return f"{figure:,.0f}"
+    return f"{round(figure, 4):.3g}"
+
+
+def report(rows: int, results: Mapping[str, Sequence[Phases]]) -> str:
+    """Return a table with a column for each variant, given its rounds."""
+    values: dict[tuple[str, str], dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for variant, rounds in results.items():
+        for phases in rounds:
+            for name, phase in phases.items():
+                for label, figure in _figures(phase).items():
+                    values[name, label][variant].append(figure)
+    table = [[f"{rows:,} rows", "", *results]]
+    for labels, by_variant in values.items():
+        table.append([*labels, *(_cell(by_variant[variant]) for variant in results)])
     return text(table)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.suites.copies", description=__doc__)
-    parser.add_argument("--rows", type=int, default=1_000_000, help="rows of the table (default: 1,000,000)")
-    parser.add_argument("--rounds", type=int, default=3, help="default: 3")
+    parser.add_argument("checkouts", type=Path, nargs="*", help="the roots of the other checkouts")
+    parser.add_argument("--rows", type=int, action="append", help="may be repeated (default: 100,000 and 1,000,000)")
+    parser.add_argument("--rounds", type=int, default=1, help="default: 1")
     arguments = parser.parse_args()
-    rounds = [(keep_copy(arguments.rows), replicate(arguments.rows)) for _ in range(arguments.rounds)]
-    print(report(arguments.rows, rounds))
+    variants: dict[str, Callable[[int], Phases]] = {"this checkout": keep_copy}
+    for checkout in arguments.checkouts:
+        if not (checkout / "consumer/copies").is_dir():
+            parser.error(f"{checkout} is not a checkout of this project with kept copies")
+        variants[str(checkout)] = partial(keep_copy, checkout=checkout.resolve())
+    variants["logical replication"] = replicate
+    for rows in arguments.rows or _SIZES:
+        results = defaultdict(list)
+        for _ in range(arguments.rounds):
+            for variant, run in variants.items():
+                print(f"{rows:,} rows: {variant} ...", file=sys.stderr, flush=True)
+                results[variant].append(run(rows))
+        print(report(rows, results), end="\n\n", flush=True)
 
 
 if __name__ == "__main__":

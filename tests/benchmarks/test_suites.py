@@ -186,11 +186,16 @@ def test_every_recorded_variant_is_measured(bench: Bench, monkeypatch: pytest.Mo
     assert all(measurement.rate for measurement in bench.measurements)
 
 
-def test_copies_fills_and_updates_a_kept_copy_and_a_replica() -> None:
-    rounds = [(copies.keep_copy(200), copies.replicate(200))]
-    for phases in rounds[0]:
+def test_copies_measures_each_phase_of_a_kept_copy_and_a_replica() -> None:
+    kept = copies.keep_copy(200)
+    replica = copies.replicate(200)
+    for phases in (kept, replica):
         assert all(sum(phase.cpu.values()) > 0 for phase in phases.values())
-    assert "everything ÷ replication" in copies.report(200, rounds)
+        assert phases["fill"].wal_ratio > 0.5
+        assert phases["fill"].cpu["command"] == 0
+    assert kept["resync --yes"].cpu["command"] > 0
+    assert kept["resync --yes"].memory["command"] > 10e6
+    assert "peak memory, MB: command" in copies.report(200, {"kept": [kept, kept], "replica": [replica]})
 
 
 def test_round_trips_include_those_of_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
