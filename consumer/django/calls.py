@@ -36,7 +36,7 @@ from consumer.handlers import Registered
 from consumer.ledger import Connection
 from consumer.ledger.encodings import escape_for_server
 from consumer.ledger.processed import Insert
-from consumer.ledger.statements import execute, uuid_array
+from consumer.ledger.statements import PAYLOAD, execute, uuid_array
 from consumer.processing.aio.event_loop import with_own_loop
 from consumer.processing.django_support.requests import RequestCycle
 from consumer.processing.gateway import Gateway
@@ -60,8 +60,12 @@ _ERROR = """
     WHERE call_id = %(call_id)s AND started_at = %(started_at)s
 """
 _SUCCEEDED = """
-    UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s, return_value = %(return_value)s
+    UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s, return_value = %(payload)s
     WHERE id = %(call_id)s
+"""
+#: Without a payload, the statement can share a round trip with COMMIT on Django's connection.
+_RETURNED_NONE = """
+    UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s, return_value = 'null' WHERE id = %(call_id)s
 """
 _FAILED = """
     UPDATE outbox_consumer_taskcall SET finished_at = %(finished_at)s,
@@ -156,8 +160,10 @@ class Call:
         statements = self._errors(self._own)
         self._row.finished_at = timezone.now()
         finished = {"call_id": str(self._row.id), "finished_at": _text(self._row.finished_at)}
-        if outcome is APPLIED:
-            statements.append((_SUCCEEDED, finished | {"return_value": self._return_value}))
+        if outcome is APPLIED and self._return_value == "null":
+            statements.append((_RETURNED_NONE, finished))
+        elif outcome is APPLIED:
+            statements.append((_SUCCEEDED, finished | {PAYLOAD: self._return_value}))
         elif outcome is DEAD:
             statements += [*self._explain(item), (_FAILED, finished)]
         return statements

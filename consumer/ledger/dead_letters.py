@@ -18,6 +18,7 @@ from consumer.ledger.entries import entry_id, flatten_fields, size
 from consumer.ledger.retries import LeasedRetry, ScheduledRetry
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
+    PAYLOAD,
     Connection,
     ConsumerQueries,
     milliseconds,
@@ -109,7 +110,7 @@ class DeadLetters(ConsumerQueries):
             INSERT INTO {dead_letters} (consumer, stream, stream_id, event_id, topic, type, key, version, reason,
                                         error_class, error, fields, attempts, first_failed_at, cut, causes, traceback)
             SELECT %(consumer)s, %(stream)s, %(stream_id)s, %(event_id)s::uuid, %(topic)s, %(type)s, %(key)s,
-                   %(version)s::bigint, %(reason)s, %(error_class)s, %(error)s, %(fields)s::bytea[],
+                   %(version)s::bigint, %(reason)s, %(error_class)s, %(error)s, %(payload)s::bytea[],
                    %(attempts)s::integer, coalesce(%(first_failed_at)s::timestamptz, now()), %(cut)s,
                    %(causes)s::text[], %(traceback)s
             FROM before
@@ -134,7 +135,7 @@ class DeadLetters(ConsumerQueries):
                 "reason": letter.reason,
                 "error_class": letter.error_class,
                 "error": letter.error,
-                "fields": letter.parts(),
+                PAYLOAD: letter.parts(),
                 "attempts": letter.attempts,
                 "first_failed_at": first_failed_at,
                 "cut": letter.cut,

@@ -24,6 +24,7 @@ from consumer.ledger.encodings import escape_for
 from consumer.ledger.entries import entry_id, flatten_fields, priority, size
 from consumer.ledger.statements import (
     LOCK_TIMEOUT_SECONDS,
+    PAYLOAD,
     Connection,
     ConsumerQueries,
     milliseconds,
@@ -245,7 +246,7 @@ class Retries(ConsumerQueries):
                 reason, next_attempt_at, give_up_at, attempts, tries, starts, error_class, error, causes, traceback,
                 dead_letter, priority)
             SELECT %(consumer)s, %(stream)s, %(receipt)s, %(topic)s, %(event_id)s::uuid, %(type)s, %(key)s,
-                   %(version)s::bigint, %(fields)s::bytea[], %(reason)s, {_DUE_AT},
+                   %(version)s::bigint, %(payload)s::bytea[], %(reason)s, {_DUE_AT},
                    CASE WHEN %(reason)s <> 'failed' THEN clock_timestamp() + make_interval(secs => %(seconds)s) END,
                    %(attempts)s::integer, %(tries)s::integer, %(starts)s::integer, %(error_class)s, %(error)s,
                    %(causes)s::text[], %(traceback)s, %(dead_letter)s, %(priority)s
@@ -299,7 +300,7 @@ class Retries(ConsumerQueries):
             if isinstance(delivery, LeasedRetry):
                 self._run(connection, update, values | {"id": delivery.id, "expired": delivery.expired})
             else:
-                self._write_payloads(connection, insert, values | {"fields": flatten_fields(delivery)})
+                self._write_payloads(connection, insert, values | {PAYLOAD: flatten_fields(delivery)})
 
     def park(self, connection: Connection, deliveries: Sequence[Delivery]) -> None:
         """Like `schedule`, in one statement per `PARKED_BYTES`, for new events of one key that join its backlog."""
@@ -308,7 +309,7 @@ class Retries(ConsumerQueries):
                 consumer, topic, key, reason, next_attempt_at, stream, stream_id, event_id, type, version, fields)
             SELECT %(consumer)s, %(topic)s, %(key)s, 'key_blocked', NULL, stream, receipt, id, type, version,
                    ARRAY(SELECT decode(part, 'base64') FROM unnest(fields) WITH ORDINALITY AS f (part, n) ORDER BY n)
-            FROM json_to_recordset(%(rows)s::json)
+            FROM json_to_recordset(%(payload)s::json)
                 AS parked (stream text, receipt text, id uuid, type text, version bigint, fields text[])
             ON CONFLICT (consumer, event_id) DO NOTHING
         """
@@ -317,7 +318,7 @@ class Retries(ConsumerQueries):
         for page in _pages(deliveries):
             parked = escape_for(connection, [_parked_row(delivery) for delivery in page])
             rows = msgspec.json.encode(parked).decode()
-            parameters = {"consumer": self.consumer, "topic": first.topic, "key": key, "rows": rows}
+            parameters = {"consumer": self.consumer, "topic": first.topic, "key": key, PAYLOAD: rows}
             self._write_payloads(connection, statement, parameters)
 
     def delete(self, connection: Connection, leased: Sequence[LeasedRetry]) -> None:

@@ -3,6 +3,7 @@
 Invariants:
 
 * Table names are schema-qualified, so a handler's search_path cannot redirect a statement.
+* A payload is not in the text of the statement that stores it, which PostgreSQL logs if the statement fails.
 * Lock waits are bounded, because the holder may be frozen; a timeout raises ``LockNotAvailable``. This limit does not
   apply to handlers' statements or to COMMIT.
 * A statement that runs for each event should not need current statistics. The planner expects at most one row for a
@@ -20,22 +21,25 @@ from __future__ import annotations
 
 import re
 import uuid
-from base64 import b64encode
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, Final
 
+import msgspec
 import psycopg
 from psycopg import sql
 from psycopg.rows import tuple_row
 
+from consumer.ledger.bound_values import bound
 from outbox.postgres.isolation import READ_COMMITTED, ReadCommittedCursor
 
 Connection = psycopg.Connection[Any]
 
 #: Default lock timeout.
 LOCK_TIMEOUT_SECONDS = 2.0
+#: The name of the parameter that carries events' payloads or a task's return value, as text or as a list of bytes.
+PAYLOAD: Final = "payload"
 #: The result of a batch's write. It has the IDs only if some are missing: transferring them costs as much as the write.
 COUNT_AND_IDS = "count(event_id), CASE WHEN count(event_id) < %(batch_size)s THEN array_agg(event_id)::text[] END"
 #: Hides the consumer's name from the planner, which then expects as many rows as for an average consumer.
@@ -68,14 +72,10 @@ class ApplicationConnection:
 
     Values are sent as literals, because the drivers disagree on placeholders and types. The exceptions are those that
     a statement for `execute` marks as `bound`. Results are lists of rows.
-
-    Attributes:
-        send: Executes a statement without returning rows, and bypasses the driver's statement cache.
     """
 
-    def __init__(self, query: Callable[[str], list[tuple[Any, ...]]], send: Callable[[str], object]) -> None:
+    def __init__(self, query: Callable[[str], list[tuple[Any, ...]]]) -> None:
         self._query = query
-        self.send = send
 
     def execute(self, query: str, parameters: Any = None) -> Any:
         if parameters is not None:
@@ -106,12 +106,9 @@ class ConsumerQueries:
         return execute(connection, qualify(self.schema, statement), parameters, **options)
 
     def _write_payloads(self, connection: Connection, statement: str, parameters: dict[str, Any]) -> None:
-        """Like `_run`, for a statement that carries payloads and whose rows are not needed.
-
-        As literals, payloads must bypass the statement cache: psycopg and asyncpg keep 100 texts per connection.
-        """
+        """Like `_run`, for a statement that has the parameter `PAYLOAD` and whose rows are not needed."""
         if isinstance(connection, ApplicationConnection):
-            connection.send(with_literals(qualify(self.schema, statement), parameters))
+            connection.execute(with_bound_payload(qualify(self.schema, statement), parameters))
         else:
             self._run(connection, statement, parameters)
 
@@ -219,13 +216,28 @@ def with_literals(query: str, parameters: Any) -> str:
     return query % tuple(map(_literal, parameters))
 
 
+def with_bound_payload(query: str, parameters: Mapping[str, Any]) -> str:
+    """Like `with_literals`, but mark the parameter `PAYLOAD` as `bound`."""
+    expressions = {name: _literal(value) for name, value in parameters.items() if name != PAYLOAD}
+    expressions[PAYLOAD] = _bound_payload(parameters[PAYLOAD])
+    return query % expressions
+
+
+def _bound_payload(payload: str | list[bytes]) -> str:
+    if isinstance(payload, str):
+        return bound(payload)
+    parts = msgspec.json.encode(payload).decode()  # msgspec encodes bytes as base64
+    return f"""ARRAY(
+        SELECT pg_catalog.decode(part, 'base64')
+        FROM pg_catalog.json_array_elements_text({bound(parts)}::json) WITH ORDINALITY AS parts (part, n) ORDER BY n)"""
+
+
 def _literal(value: object) -> str:
     if type(value) is str and _PLAIN_TEXT.fullmatch(value):  # psycopg takes 15 times as long
         return f"'{value}'"
     if isinstance(value, list) and value and isinstance(value[0], bytes | memoryview):
-        # Without a connection, psycopg doubles the apostrophes in an array of bytes twice. Base64 is also shorter.
-        parts = ", ".join([f"pg_catalog.decode('{b64encode(part).decode()}', 'base64')" for part in value])
-        return f"ARRAY[{parts}]"
+        # Without a connection, psycopg doubles the apostrophes in an array of bytes twice.
+        raise TypeError("a list of bytes cannot be a literal; use with_bound_payload")
     return sql.quote(value)
 
 

@@ -32,7 +32,7 @@ def copy_invocation(copy: KeptCopy, versions: MemoryVersions, query: Query, *, i
             f"keep_copy: a Rehearsal needs PostgreSQL for table {copy.table}; pass it a sessionmaker that is bound to "
             "a PostgreSQL database, such as sessionmaker(outbox_engine)"
         )
-    connection = cast(Connection, ApplicationConnection(partial(_query_bound, query), query))
+    connection = cast(Connection, ApplicationConnection(partial(_query_bound, query)))
     layout = check_table(connection, copy)
     return CopyInvocation(partial(_apply, copy, versions, connection, layout))
 

@@ -35,7 +35,7 @@ def _lend(driver: Driver) -> Loan:
         return Loan(driver, Catalog(), depth=0)
     driver.send(*ASSIGN_TRANSACTION_IDS, "ROLLBACK TO " + FIRST_SAVEPOINT)
     [(depth,)] = driver.query(COUNT_TRANSACTION_IDS)  # a test may have savepoints of its own
-    connection: Any = ApplicationConnection(driver.query, driver.send)
+    connection: Any = ApplicationConnection(driver.query)
     return Loan(driver, read_catalog(connection), depth=depth)
 
 

@@ -26,7 +26,7 @@ from consumer.ledger.catalog import Catalog, read_catalog
 from consumer.ledger.processed import Insert
 from consumer.ledger.scripts import InsertScripts, forget_prepared
 from consumer.ledger.session import Description, describe
-from consumer.ledger.statements import ApplicationConnection
+from consumer.ledger.statements import PAYLOAD, ApplicationConnection, with_bound_payload
 from consumer.processing.bookkeeping import LockWait
 from consumer.processing.failures import errors
 from consumer.processing.gateway import Gateway, in_autocommit
@@ -97,7 +97,7 @@ class JoinedTransactions(Transactions):
         self._ends_with_savepoint = False  # no ledger statement has followed FIRST_SAVEPOINT
         self._first_savepoints = 0  # how often it has set that savepoint
         self._invocation: JoinedInvocation | None = None
-        self.raw = cast(Connection, ApplicationConnection(self._query, self._send))
+        self.raw = cast(Connection, ApplicationConnection(self._query))
 
     @property
     def is_connected(self) -> bool:
@@ -240,8 +240,11 @@ class JoinedTransactions(Transactions):
         if self._aborted:
             raise psycopg.OperationalError("this process is exiting and cannot commit")
         statements = invocation.loan.savepoints.closing if invocation else []
-        for each in journal:
-            statements += self._scripts.statement(each)
+        try:
+            statements = self._add_journal(driver, statements, journal)
+        except psycopg.Error as error:
+            self._note_failure(error, invocation)
+            raise
         if not durable:
             statements.append("SET LOCAL synchronous_commit = off")
         if not (self._can_chain and following and has_handler(following)):
@@ -259,10 +262,7 @@ class JoinedTransactions(Transactions):
             else:
                 rows = self._call(driver.send, *statements)
         except psycopg.Error as error:
-            if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates all after DROP, ALTER or ROLLBACK
-                self._scripts.may_prepare = False
-            if invocation:
-                invocation.loan.failure = error
+            self._note_failure(error, invocation)
             if opening and driver.is_in_transaction and errors.sqlstate(error) not in _RELEASE_ERRORS:
                 self._release(discard=True)  # drivers do not say which statement failed, so the commit is in doubt
             raise
@@ -272,6 +272,28 @@ class JoinedTransactions(Transactions):
         self._is_open = True
         self._is_chained = True
         self._begun = _Begun(following, InsertResult(rows)) if opening else None
+
+    def _add_journal(self, driver: Driver, script: Sequence[str], journal: Sequence[Insert]) -> list[str]:
+        """Append the journal to a script, and return the part that remains to be sent.
+
+        A script has no parameters, so a statement with a payload is sent now, after those that precede it.
+        """
+        unsent = list(script)
+        for statement, values in journal:
+            if PAYLOAD not in values:
+                unsent += self._scripts.statement((statement, values))
+                continue
+            if unsent:
+                self._call(driver.send, *unsent)
+                unsent = []
+            self._call(driver.query_bound, with_bound_payload(statement, values))
+        return unsent
+
+    def _note_failure(self, error: psycopg.Error, invocation: JoinedInvocation | None) -> None:
+        if errors.sqlstate(error) == _NOT_PREPARED:  # psycopg deallocates all after DROP, ALTER or ROLLBACK
+            self._scripts.may_prepare = False
+        if invocation:
+            invocation.loan.failure = error
 
     def _opening(self, unit: Unit) -> list[str]:
         """Return the statements that prepare a single event. The last one's row count is the `InsertResult`."""
@@ -370,11 +392,6 @@ class JoinedTransactions(Transactions):
         if has_bound_values(text):
             return self._call(self._driver.query_bound, text)
         return self._call(self._driver.query, text)
-
-    def _send(self, text: str) -> None:
-        assert self._driver is not None
-        self._ends_with_savepoint = False
-        self._call(self._driver.send, text)
 
     def _call(self, work: Callable[..., _T], *arguments: Any) -> _T:
         driver = self._driver

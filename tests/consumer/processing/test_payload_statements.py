@@ -20,7 +20,7 @@ def test_parking_is_divided_by_size():
     sent = []
     sizes = [10, 2 * PARKED_BYTES, *[PARKED_BYTES // 3] * 4, 10]
     events = [delivery("e", "x" * size) for size in sizes]
-    Ledger("bank").retries.park(ApplicationConnection(pytest.fail, sent.append), events)
+    Ledger("bank").retries.park(ApplicationConnection(lambda text: sent.append(text) or []), events)
     pages = [[n for n, each in enumerate(events) if str(each.event().id) in text] for text in sent]
     assert pages == [[0], [1], [2, 3], [4, 5, 6]]
 

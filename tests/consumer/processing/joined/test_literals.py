@@ -1,18 +1,18 @@
-"""Ledger statements carry their values as literals on the application's connection."""
+"""Ledger statements carry their values, except payloads, as literals on the application's connection."""
 
 import psycopg
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consumer.ledger.statements import with_literals
+from consumer.ledger.bound_values import as_parameters, as_settings
+from consumer.ledger.statements import PAYLOAD, with_bound_payload, with_literals
 from tests.support.properties import seeded
 
 TEXT = st.text(st.sampled_from("a'\"\\%s$1{},;- \n\té😀")) | st.just("NULL")
 VALUES = st.one_of(
     st.tuples(st.just("text"), TEXT | st.none()),
     st.tuples(st.just("text[]"), st.lists(TEXT)),
-    st.tuples(st.just("bytea[]"), st.lists(st.binary() | TEXT.map(str.encode))),
     st.tuples(st.just("bigint"), st.integers(-(2**63) + 1, 2**63 - 1)),
     st.tuples(st.just("bigint[]"), st.lists(st.integers(0, 2**63 - 1))),
     st.tuples(st.just("float8"), st.floats(0, 1e6)),
@@ -31,4 +31,14 @@ def test_values_survive(postgres_url, standard_strings):
             kind, value = case
             assert connection.execute(with_literals(f"SELECT %s::{kind}", [value])).fetchone() == (value,)
 
+        @seeded(100)
+        @given(TEXT | st.lists(st.binary() | TEXT.map(str.encode)))
+        def check_payload(payload):
+            marked = with_bound_payload("SELECT %(payload)s", {PAYLOAD: payload})
+            assert psycopg.RawCursor(connection).execute(*as_parameters(marked)).fetchone() == (payload,)
+            storing, statement = as_settings(marked)
+            connection.execute(storing)
+            assert connection.execute(statement).fetchone() == (payload,)
+
         check()
+        check_payload()
