@@ -499,8 +499,7 @@ def test_remedies_say_when_their_commands_need_another_database():
             for consumer in found.status.consumers:
                 for problem in consumer_problems(consumer):
                     remedy, note, _ = problem.do.partition("The `consumer` commands need its own database.")
-                    if problem.code != "copy-unsynced":
-                        assert bool(note) == ("`consumer " in remedy and not consumer.is_local), (code, name)
+                    assert bool(note) == ("`consumer " in remedy and not consumer.is_local), (code, name)
 
 
 def test_failure_of_redis_is_not_repeated_for_each_stream():
