@@ -122,8 +122,8 @@ class Resync(msgspec.Struct, frozen=True):
         return self.detail
 
 
-def waiting(resync: Resync, wait: Wait, detail: str | None = None) -> Resync:
-    return replace(resync, wait=wait, detail=detail, is_stalled=wait not in _ROUTINE)
+def waiting(resync: Resync, code: Wait, detail: str | None = None) -> Resync:
+    return replace(resync, wait=code, detail=detail, is_stalled=code not in _ROUTINE)
 
 
 def awaiting_scan(resync: Resync, floor: int, detail: str) -> Resync:

@@ -32,7 +32,12 @@ def test_one_line_fills_the_copy(database_url, other_databases, redis_url, prefi
     exec(shown(page, name), {"store": store})  # noqa: S102 - the page's code
     with Services(database_url, other_databases(), redis_url, prefix) as services:
         services.create(rows=1, copy_shape=shape)
-        services.start(store)
+        readiness = shown("docs/reference/kept-copies.md", "readiness")
+        assert services.store.value(readiness) is False
+        services.worker(store).run_once()
+        assert services.store.value(readiness) is False
+        services.relay()
+        services.until(lambda: services.store.value(readiness))
         assert services.store.execute("TABLE prices").fetchall() == [row]
 
 

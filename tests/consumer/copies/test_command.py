@@ -1,5 +1,6 @@
 """``consumer resync``, beside a relay that runs in a thread."""
 
+import json
 import sys
 import threading
 from types import ModuleType
@@ -121,3 +122,49 @@ def test_mistake_is_named(resync, relay, arguments, consumer, message):
     result = resync(*arguments, "--yes", consumer=consumer)
     assert result.exit_code not in (0, 3)
     assert message in f"{result.output} {result.exception}"
+
+
+def test_check_shows_counts_and_keys(services, resync, relay):
+    resync("--yes")
+    assert resync("--check").exit_code == 0
+    services.store.execute("INSERT INTO prices SELECT generate_series(4, 9); UPDATE prices SET cents = 0 WHERE id = 1")
+    result = resync("--check", "--json")
+    [table] = json.loads(result.stdout)
+    assert (result.exit_code, table["table"], table["error"]) == (3, "public.prices", None)
+    assert {kind: count for kind, count in table["counts"].items() if count} == {"extra": 6, "different": 1}
+    assert table["keys"] == {"extra": ["4", "5", "6", "7", "8"], "different": ["1"]}
+    assert services.store.value("SELECT count(*) FROM prices") == 9
+
+
+def test_prompt_follows_what_would_be_deleted(services, resync, relay, monkeypatch):
+    services.store.execute(
+        "INSERT INTO prices VALUES (9); CREATE TABLE notes (id int REFERENCES prices ON DELETE CASCADE)"
+    )
+
+    def confirmed(question):
+        assert services.store.execute("SELECT id FROM prices").fetchall() == [(9,)]
+        print(question)
+        return True
+
+    monkeypatch.setattr("outbox.cli.commands.confirmed", confirmed)
+    before, after = resync().stdout.split("delete 1 extra row?")
+    assert "would delete 1 row: '9'" in before
+    assert "also changes table notes" in before
+    assert "3 missing, 1 extra" in after
+    assert not services.differing()
+
+
+@pytest.mark.parametrize("has_table", [False, True], ids=["no table", "no source"])
+def test_failure_of_one_table_does_not_stop_the_others(services, resync, relay, monkeypatch, has_table):
+    resync("--check")
+    monkeypatch.setattr("consumer.operations.resync.SILENT_SECONDS", 0)
+    if has_table:
+        services.store.execute("CREATE TABLE offers (id int PRIMARY KEY)")
+    consumer = Consumer("store", topics=["offers", "products"])
+    consumer.keep_copy("offers", topic="offers", type="offer")
+    consumer.keep_copy("prices", topic="products", type="product")
+    result = resync("--yes", "--json", consumer=consumer)
+    offers, prices = json.loads(result.stdout)
+    assert (result.exit_code, offers["counts"], prices["counts"]["missing"]) == (1, None, 3)
+    assert "offers" in offers["error"]
+    assert not services.differing()

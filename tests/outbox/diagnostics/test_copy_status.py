@@ -90,6 +90,7 @@ def test_healthy_copy_of_a_table_without_events_raises_no_alarm(services, caplog
         assert "wrong rows: none" in output(services, database, outbox_app, "status")
     assert "wrong rows: none" in output(services, services.store, consumer_app, "status", "store")
     assert json.loads(output(services, services.store, consumer_app, "status", "store", "--json"))["copies"]
+    assert json.loads(output(services, services.store, consumer_app, "status", "--json"))["store"]["copies"]
     assert Gauges(services.settings(), "public")._collect().series["outbox_copy_filled"]
 
     alarms = {each.code for each in examine(copying(), services.settings()) if each.level != "ok"}

@@ -1,0 +1,138 @@
+"""A copy knows its Redis, its source and its table, so an operator's slip harms no live row."""
+
+# ruff: noqa: S608 - the tests choose every interpolated name
+
+import pytest
+
+from consumer import Consumer
+from consumer.operations.resync import Unfinished
+from outbox.errors import SettingsError
+from outbox.postgres import schema as schemas
+from outbox.transport.copies import Differences
+from tests.outbox.recorded_tables.database import connect
+from tests.support.copies import SHAPE, copying
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def _one_poll(monkeypatch):
+    monkeypatch.setattr("consumer.operations.resync._CHECKPOINT_POLLS", 1)
+
+
+@pytest.fixture
+def staging(services, migrated_databases):
+    """An unrelated database that records a table of the same name."""
+    with connect(migrated_databases("outbox"), autocommit=True) as database:
+        database.execute(f"CREATE TABLE products {SHAPE}; INSERT INTO products VALUES (1, -1)")
+        database.record(columns=["cents", "name"])
+        yield database
+        _stop_all(services)
+
+
+def _stop_all(services):
+    for loop in list(services.loops):
+        services.stop(loop)
+
+
+@pytest.mark.parametrize("is_check", [False, True])
+def test_command_refuses_a_redis_that_the_workers_do_not_use(services, staging, is_check):
+    services.create()
+    services.start()
+    before = services.store.execute("TABLE consumer_copies").fetchall()
+    elsewhere = f"{services.prefix}staging:"
+    services.relay(database_url=staging.url, key_prefix=elsewhere).run_once()
+    with pytest.raises(Unfinished, match="lacks their latest checkpoint"):
+        services.resync(key_prefix=elsewhere, is_check=is_check, is_new_source=True)
+    assert services.store.execute("TABLE consumer_copies").fetchall() == before
+    assert not services.differing()
+
+
+def test_replaced_redis_is_accepted_once_a_worker_has_used_it(services):
+    services.create()
+    services.start()
+    _stop_all(services)
+    services.prefix += "new:"
+    services.relay()
+    worker = services.worker()
+    services.run_for(2)
+    services.stop(worker)
+    services.store.execute("INSERT INTO prices VALUES (9)")
+    assert services.resync() == Differences(extra=1)
+
+
+def test_snapshot_of_another_database_needs_the_override(services, staging):
+    services.create()
+    services.start()
+    _stop_all(services)
+    services.prefix += "new:"
+    services.relay(database_url=staging.url)
+    services.worker()
+    services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
+    with pytest.raises(Unfinished, match="--new-source"):
+        services.resync()
+    assert not services.differing()
+    assert services.resync(is_new_source=True) == Differences(extra=2, different=1)
+    assert services.resync() == Differences()
+
+
+def _keep_offers_too(services, **options):
+    services.catalog.execute(f"CREATE TABLE offers {SHAPE}; INSERT INTO offers VALUES (50)")
+    services.catalog.execute("SELECT outbox_record_changes('offers', 'offers', 'offer', ARRAY['cents', 'name'])")
+    consumer = Consumer("offers", topics=["offers"])
+    consumer.keep_copy("prices", topic="offers", type="offer")
+    services.worker(consumer, **options)
+    services.until(lambda: 50 in _ids(services))
+
+
+def _ids(services):
+    return [row for (row,) in services.store.execute("SELECT id FROM prices ORDER BY id")]
+
+
+@pytest.mark.parametrize("schema", ["public", "other"])
+def test_shared_table_follows_both_topics_and_is_never_swept(services, schema):
+    services.create()
+    services.start()
+    schemas.upgrade(services.store.url, "consumer", schema=schema)
+    _keep_offers_too(services, schema_name=schema)
+    with pytest.raises(SettingsError, match="also keeps topic offers of consumer offers"):
+        services.resync()
+    services.catalog.record_rows()
+    assert services.until_compared("record-rows").shared_with == ["topic offers of consumer offers"]
+    assert services.states()[0].outcome.pure_table is None
+    services.catalog.execute("INSERT INTO offers VALUES (51); DELETE FROM products WHERE id = 1")
+    services.until(lambda: _ids(services) == [2, 3, 50, 51])
+
+
+def test_key_that_has_moved_to_the_other_topic_survives_a_resync(services):
+    services.create()
+    services.start()
+    services.catalog.execute("INSERT INTO products VALUES (50); DELETE FROM products WHERE id = 50")
+    services.until(lambda: services.store.value("SELECT count(*) FROM processed_messages") == 2)
+    _keep_offers_too(services)
+    services.store.execute("TRUNCATE entity_versions")  # as when they expire
+    services.catalog.record_rows()
+    services.until_compared("record-rows")
+    assert 50 in _ids(services)
+
+
+def test_renamed_consumer_resyncs_and_keeps_what_the_old_name_writes_meanwhile(services):
+    services.create()
+    services.start()
+    services.store.execute("INSERT INTO prices VALUES (9)")
+    steps = services.resync_steps(copying(name="shop"))
+    next(step for step in steps if step.total)
+    services.catalog.execute("INSERT INTO products VALUES (4)")
+    services.until(lambda: 4 in _ids(services))
+    *_, outcome = steps
+    assert outcome.differences == Differences(extra=1)
+    assert not services.differing()
+
+
+@pytest.mark.parametrize(("action", "warnings"), [("CASCADE", 1), ("SET NULL", 1), ("NO ACTION", 0)])
+def test_worker_names_a_table_that_deletions_cascade_to(services, caplog, action, warnings):
+    services.create()
+    services.store.execute(f"CREATE TABLE reviews (product int REFERENCES prices ON DELETE {action})")
+    services.worker().run_once()
+    logged = [each.args for each in caplog.records if getattr(each, "action", None) == "copy_cascades"]
+    assert logged == warnings * [("reviews", "public.prices")]
