@@ -290,6 +290,7 @@ def metadata(schema: str = "public") -> MetaData:
             doc="when the page was stored or last read",
         ),
         info={"doc": "The pages of the snapshots that kept copies are reading."},
+        prefixes=["UNLOGGED"],
     )
     return meta
 

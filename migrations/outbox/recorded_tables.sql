@@ -957,7 +957,10 @@ $$;
 
 -- The pages of the snapshots that kept copies are reading; see outbox/store/snapshots.py. A relay inserts all pages of
 -- a snapshot in one statement, and deletes them when nobody reads them. Any snapshot may be deleted at any time.
-CREATE TABLE outbox_snapshots (
+--
+-- The table is therefore unlogged: a crash or failover empties it, and a standby cannot read it. It stays logged at a
+-- site whose publication listed it before outbox_0020.
+CREATE UNLOGGED TABLE outbox_snapshots (
     topic    text        NOT NULL,
     floor    bigint      NOT NULL,  -- every change with a lower version is in the snapshot
     position bigint      NOT NULL,  -- the number of entries in the earlier pages
