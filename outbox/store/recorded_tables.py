@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, LiteralString
 
 from psycopg import sql
 
@@ -21,10 +22,11 @@ _KINDS: Final = """
     WHERE nspname = {schema_name} AND has_schema_privilege(n.oid, 'USAGE')
 """
 
-#: A successor is an unrecorded table that has one of the recorded table's names.
+#: A successor is an unrecorded table that has one of the recorded table's names. The CASE keeps the usual
+#: match, the recorded table itself, from reading the other definitions.
 _DEFINED: Final = """
     WITH recordings AS MATERIALIZED (
-        SELECT *, definition ->> 'topic' AS topic FROM {schema}._outbox_definitions()
+        SELECT *, definition ->> 'topic' AS topic FROM {schema}._outbox_definitions({topic})
     )
     SELECT topic, definition ->> 'type', relation::oid,
         format('%I.%s', {schema_name}, {schema}._outbox_recorder_name(topic)),
@@ -33,7 +35,9 @@ _DEFINED: Final = """
         (SELECT min(name) FROM jsonb_array_elements_text(definition -> 'names') AS name, parse_ident(name) AS parts
          JOIN pg_catalog.pg_namespace n ON nspname = parts[1]::name
          JOIN pg_catalog.pg_class c ON relnamespace = n.oid AND relname = parts[2]::name AND relkind IN ('r', 'p')
-         WHERE NOT EXISTS (SELECT FROM recordings WHERE relation = c.oid)) AS successor,
+         WHERE CASE WHEN c.oid = relation THEN false ELSE c.oid <> ALL (ARRAY(
+             SELECT other.relation::oid FROM {schema}._outbox_definitions() other WHERE other.relation IS NOT NULL))
+         END) AS successor,
         CASE WHEN relation IS NOT NULL THEN {schema}._outbox_fault(topic) END,
         ARRAY(SELECT ARRAY[field, listed, name] FROM {schema}._outbox_columns(relation, definition)
               WHERE field IS NOT NULL ORDER BY place),
@@ -138,13 +142,7 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
 
     Accepts Django's connection too.
     """
-
-    def rows(query: Any) -> list[Any]:
-        statement = sql.SQL(query).format(schema=sql.Identifier(schema), schema_name=schema)
-        with connection.cursor() as cursor:
-            cursor.execute(statement.as_string(None))
-            return list(cursor.fetchall())
-
+    rows = partial(_rows, connection, schema)
     [(has_defined, has_unconverted, has_state, can_read_state)] = rows(_KINDS) or [(False, False, False, False)]
     tables = [*_defined(rows(_DEFINED))] if has_defined else []
     if has_unconverted:
@@ -156,6 +154,20 @@ def recorded_tables(connection: Any, schema: str) -> list[RecordedTable]:
     return sorted(tables, key=lambda table: (table.name, table.is_recorded))
 
 
+def recorded_topics(connection: Any, schema: str) -> set[str]:
+    """Return the topics of the tables that are recorded now."""
+    return {table.topic for table in recorded_tables(connection, schema) if table.is_recorded and table.topic}
+
+
+def table_of_topic(connection: Any, schema: str, topic: str) -> RecordedTable | None:
+    """Return the table that records into a topic, without `stale` and `is_filled`. Inspects no other converted one."""
+    for table in _defined(_rows(connection, schema, _DEFINED, topic)):
+        if table.is_recorded:
+            return table
+    unconverted = _unconverted(_rows(connection, schema, _UNCONVERTED))
+    return next((table for table in unconverted if table.topic == topic), None)
+
+
 def open_writers(connection: Any, table: RecordedTable) -> set[str]:
     """Return the IDs of the open transactions that have written to the table."""
     return {xid for (xid,) in connection.execute(_WRITERS, (table.members,))}
@@ -165,6 +177,13 @@ def renew_recorders(connection: Any, schema: str) -> None:
     """Adapt the trigger functions of the tables in the search path to their columns, as their next write would."""
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}._outbox_renew_visible()").format(sql.Identifier(schema)).as_string(None))
+
+
+def _rows(connection: Any, schema: str, query: LiteralString, topic: str | None = None) -> list[Any]:
+    statement = sql.SQL(query).format(schema=sql.Identifier(schema), schema_name=schema, topic=topic)
+    with connection.cursor() as cursor:
+        cursor.execute(statement.as_string(None))
+        return list(cursor.fetchall())
 
 
 def _defined(rows: list[Any]) -> Iterator[RecordedTable]:

@@ -17,7 +17,7 @@ import psycopg
 from psycopg import sql
 
 from outbox.postgres import isolation
-from outbox.store.recorded_tables import RecordedTable, recorded_tables
+from outbox.store.recorded_tables import RecordedTable, recorded_tables, table_of_topic
 from outbox.store.statements import Connection
 from outbox.transport.redis.outboxes import Recording
 from outbox.transport.redis.snapshots import SnapshotPage
@@ -46,8 +46,8 @@ _TAKE: Final = """
         SELECT key, max(version) AS version, max(version) FILTER (WHERE type = {deleted}) AS deletion
         FROM {schema}.outbox WHERE topic = {topic} AND type IN ({saved}, {deleted}) AND key IS NOT NULL GROUP BY key
     ), entries AS (
-        SELECT convert_to(key, 'UTF8') || zero || convert_to(concat(version), 'UTF8') || zero
-            || convert_to(concat(payload), 'UTF8') || zero AS entry
+        SELECT convert_to(key, 'UTF8') || zero || coalesce(convert_to(version::text, 'UTF8'), '') || zero
+            || coalesce(convert_to(payload, 'UTF8'), '') || zero AS entry
         FROM {reader}(NULL) FULL JOIN events USING (key), decode('00', 'hex') AS zero
         WHERE payload IS NOT NULL OR version = deletion OFFSET 0
     ), numbered AS (
@@ -124,8 +124,7 @@ class Snapshots:
         Raises:
             Unreadable: There is none, or its rows may not be those that the events describe.
         """
-        tables = [table for table in recorded_tables(connection, self._schema) if table.topic == topic]
-        table = next((table for table in tables if table.is_recorded), None)
+        table = table_of_topic(connection, self._schema, topic)
         if table is None:
             raise Unreadable(f"topic {topic} has no recorded table")
         if table.is_unconverted:

@@ -9,6 +9,7 @@ import pytest
 from outbox.doctor.table_checks import check_recorded_tables
 from outbox.errors import NodeUnavailable
 from outbox.store import Store
+from outbox.store.snapshots import Snapshots
 from outbox.transport import Router
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.redis.snapshots import SnapshotRequest
@@ -77,6 +78,18 @@ def test_every_page_names_its_outbox_and_the_first_has_the_pending_version(servi
     assert first.identity == second.identity == Store().epochs.identity(services.catalog)
     assert first.pending_from == services.catalog.value("SELECT version FROM outbox")
     assert second.pending_from == 0
+
+
+def test_snapshot_inspects_only_its_own_table(services):
+    catalog = services.catalog
+    catalog.execute("""
+        CREATE TABLE others (id int PRIMARY KEY);
+        SELECT outbox_record_changes('others', 'others', 'other', ARRAY['id']);
+        SET track_functions = 'pl'
+    """)
+    with catalog.transaction():
+        assert Snapshots("public").source(catalog, "products").name == "public.products"
+        assert catalog.value("SELECT pg_stat_get_xact_function_calls('_outbox_fault'::regproc)") == 1
 
 
 def test_new_request_gets_no_earlier_snapshot(services, ask):
