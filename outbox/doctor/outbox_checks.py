@@ -23,6 +23,7 @@ from outbox.relay.registration import name_taken, propose_namespace
 from outbox.relay.streams import check_marker_owners, stale_reason
 from outbox.settings import RelaySettings
 from outbox.store import Connection, DatabaseFacts, GroupProgress, Store, StreamHead, moves, read_only_transaction
+from outbox.store.recorded_tables import recorded_tables
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import Marker, StreamInfo, StreamState, streams_of, topic_of
@@ -63,6 +64,7 @@ def check_outbox(
             unsealed=store.status.unsealed(connection, _MAX_UNSEALED),
             relays=store.status.relay_count(connection),
             is_moved=moves.locate(connection, store.schema).moved,
+            tables=recorded_tables(connection, store.schema),
         )
     yield from _lanes(heads, settings)
 
@@ -202,7 +204,8 @@ def check_publishing(router: Router, known: DatabaseState, settings: RelaySettin
     """Check that recorded events are published and that their topics have consumers."""
     outbox = known.outbox
     groups = known.progress
-    streams = {stream for topic in outbox.unsealed for stream in streams_of(topic, settings.lanes.get(topic, 1))}
+    topics = {*outbox.unsealed, *outbox.recorded_topics}
+    streams = {stream for topic in topics for stream in streams_of(topic, settings.lanes.get(topic, 1))}
     streams.update(head.stream for head in outbox.heads)
     markers = check_marker_owners(router, outbox.identity, router.markers(sorted(streams)))
     for stream, found in markers.items():

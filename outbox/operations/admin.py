@@ -16,6 +16,7 @@ from outbox.relay.recovery.predecessors import PREDECESSORS, Owner, classify_own
 from outbox.relay.registration import assign_name
 from outbox.settings import RelaySettings
 from outbox.store import Connection, Store
+from outbox.store.recorded_tables import recorded_topics
 from outbox.transport import Router, streams_of, topic_of
 from outbox.transport.reports import ConsumerStatus
 from outbox.transport.types import or_raise
@@ -153,6 +154,7 @@ def _survey(
 
     used = {head.stream for head in store.batches.heads(connection)}
     used |= streams([*store.status.unsealed(connection, STATUS_COUNT_LIMIT), *queues])
+    used |= streams(recorded_topics(connection, store.schema))
     known = set(used)
     with suppress(TransportError):  # the scan also needs the cluster nodes that this outbox does not use
         known |= streams(transport.streams.scan_topics() or ())

@@ -25,6 +25,11 @@ class StreamFailures:
         self._throttle = Throttle(_REMIND_SECONDS)
         self.uninspectable: set[str] = set()  # successful publishing does not clear these streams' failures
 
+    @property
+    def foreign(self) -> list[str]:
+        """The streams that fail because another outbox owns them."""
+        return [name for name, code in self.codes.items() if code == "OtherOutbox"]
+
     def record(self, name: str, error: TransportError) -> None:
         """Record a failure. An unchanged error is logged once per `_REMIND_SECONDS`."""
         if self._throttle.allows(name) or self.codes.get(name) != error.code:

@@ -13,6 +13,7 @@ from outbox.relay.recovery.catch_up import CatchUp
 from outbox.relay.streams import Streams
 from outbox.relay.trimming import Trimmer
 from outbox.store import Connection
+from outbox.transport import topic_of
 from outbox.transport.redis.replies import is_refusal
 
 
@@ -51,7 +52,8 @@ class StreamInspector:
         if not self._pending:
             queues = self._delayed.start_pass(connection)
             self._pending = self._trimmer.write_retention_metadata(connection, self._epochs.identity, queues)
-            self._failures.retain({*self._pending, *self._streams})
+            refused = [name for name in self._failures.foreign if topic_of(name) in self._streams.recorded_topics]
+            self._failures.retain({*self._pending, *self._streams, *refused})
         while self._pending:
             self._inspect(connection, self._pending.pop(), counts)
             if clock.monotonic() >= until or self._context.stopping.is_set():

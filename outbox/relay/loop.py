@@ -32,6 +32,7 @@ from outbox.relay.recovery.predecessors import PREDECESSORS, classify_owners, da
 from outbox.relay.registration import Registrar
 from outbox.relay.sealer import EncodedBatch, Sealer
 from outbox.relay.sleep import Activity, Pause, Sleeper
+from outbox.relay.snapshots.claims import TopicClaims
 from outbox.relay.snapshots.describer import Describer
 from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams
@@ -94,7 +95,7 @@ class Relay:
             catch_up=self._catch_up,
             delayed=delayed,
         )
-        self._snapshots = SnapshotServer(context, epochs)
+        self._snapshots = SnapshotServer(context, epochs, TopicClaims(context, streams, epochs, failures))
         self._describer = Describer(context, streams, epochs, self._snapshots)
         self._backfills = BackfillServer(context, streams, epochs, delayed, self._snapshots)
         self._maintenance = OutboxMaintenance(context, streams, self._sealer)
@@ -274,7 +275,7 @@ class Relay:
     def _refuse_recreated_database(self) -> None:
         """Stop at a predecessor's stream. Unlike a conflict with a running outbox, it affects every earlier topic."""
         context = self._context
-        foreign = [name for name, code in self._failures.codes.items() if code == "OtherOutbox"]
+        foreign = self._failures.foreign
         if not foreign:
             return
         owners = classify_owners(context.store, context.connect(), context.transport, foreign)

@@ -14,15 +14,16 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
-from outbox.errors import NodeUnavailable, SettingsError, StreamUnusable
+from outbox.errors import AccessDenied, NodeUnavailable, SettingsError, StreamUnusable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.streams import Streams
 from outbox.store import Connection, Group, Store
+from outbox.store.recorded_tables import recorded_topics
 from outbox.telemetry.repeats import Throttle
 from outbox.transport import Transport, is_queue, streams_of, topic_of
 from outbox.transport.capabilities import capabilities_of
-from outbox.transport.naming import Namespace
+from outbox.transport.naming import Namespace, first_streams
 from outbox.transport.redis.outboxes import OutboxRegistry
 from outbox.transport.types import or_raise
 
@@ -150,7 +151,8 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
     """
     identity = store.epochs.identity(connection)
     consumed = {group.stream for group in store.groups.all(connection)}
-    streams = sorted(consumed.union(head.stream for head in store.batches.heads(connection)))
+    published = {head.stream for head in store.batches.heads(connection)}
+    streams = sorted({*consumed, *published, *_described_streams(store, connection, transport)})
     used = set[str]()
     foreign = set[str]()
     for stream, reply in transport.owners(streams).items():
@@ -160,6 +162,23 @@ def propose_namespace(store: Store, connection: Connection, transport: Transport
         elif owner or stream in consumed:
             used.add(topic_of(stream))
     return Namespace(name, frozenset(used - foreign))
+
+
+def _described_streams(store: Store, connection: Connection, transport: Transport) -> list[str]:
+    """Return the streams that this database's relays may have claimed for its recorded tables.
+
+    Databases from one template share an identity, so only the publisher lease shows which of them made a claim.
+    """
+    topics = recorded_topics(connection, store.schema)
+    leases = capabilities_of(transport).leases
+    if not (topics and leases):
+        return []
+    lease = None
+    with suppress(AccessDenied):  # such a relay publishes without a lease
+        _, lease = leases.read(store.epochs.identity(connection))
+    if lease is None or lease.origin != store.leases.database(connection).origin:
+        return []
+    return first_streams(topics)
 
 
 def assign_name(
@@ -172,7 +191,8 @@ def assign_name(
     """
     proposed = propose_namespace(store, connection, transport, name)
     identity = store.epochs.identity(connection)
-    if not store.batches.newest(connection):  # databases from one unused template are separate outboxes, not copies
+    is_used = store.batches.newest(connection) or proposed.unnamed_topics
+    if not is_used:  # databases from one unused template are separate outboxes, not copies
         identity = f"{store.epochs.created_microseconds(connection)}-{store.leases.database(connection).origin}"
     if not _registry(transport).claim(name, identity, force=force):
         raise name_taken(name)

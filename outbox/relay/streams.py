@@ -139,12 +139,12 @@ class Streams(dict[str, Stream]):
 def check_marker_owners(
     transport: Transport, outbox: str, markers: Mapping[str, Marker | TransportError | None]
 ) -> dict[str, Marker | TransportError | None]:
-    """Replace the markers of streams owned by another outbox with errors.
+    """Replace the markers of streams owned by another outbox with errors. A claimed stream may have no marker.
 
     Args:
         outbox: This outbox's `EpochQueries.identity`.
     """
-    owners = transport.owners([name for name, marker in markers.items() if isinstance(marker, Marker)])
+    owners = transport.owners([name for name, marker in markers.items() if not isinstance(marker, TransportError)])
     errors = {name: owner for name, owner in owners.items() if isinstance(owner, TransportError)}
     others = {name: OtherOutbox() for name, owner in owners.items() if is_other_outbox(owner, outbox)}
     return {**markers, **errors, **others}

@@ -117,7 +117,7 @@ class BackfillServer:
         self, channel: BackfillChannel, field: str, stream: str, request: BackfillRequest | SnapshotRequest
     ) -> None:
         if isinstance(request, SnapshotRequest):
-            if self._snapshots.is_own(stream) and self._take(channel, field, stream):
+            if self._snapshots.claims.acquire(stream) and self._take(channel, field, stream):
                 self._snapshots.serve(field.removesuffix(SNAPSHOT_SUFFIX), stream, request)
         elif self._is_own(stream) and self._take(channel, field, stream):
             self._backfill(channel, field, stream, request)

@@ -1,5 +1,6 @@
 """The producer's half of kept copies.
 
+* `claims`: makes this outbox the owner of its recorded topics.
 * `describer`: tells consumers which topics have a recorded table.
 * `server`: answers their requests for pages.
 * `pending`: finds the version from which a consumer still awaits events.

@@ -40,6 +40,7 @@ class Describer:
         self._timer = context.pace.timer(3)
         self._repetition = Timer()
         self._described: dict[str, Recording] = {}
+        self._refused: set[str] = set()  # tried at each read, so that `outbox new-epoch` takes effect soon
         self._failure_log = Throttle(_REMIND_SECONDS)
 
     @property
@@ -73,7 +74,7 @@ class Describer:
         self._streams.recorded_topics = set(recordings)
         is_repeating = self._repetition.is_due()
         for topic in sorted({*recordings, *self._described}):
-            if is_repeating or recordings.get(topic) != self._described.get(topic):
+            if is_repeating or topic in self._refused or recordings.get(topic) != self._described.get(topic):
                 self._store(registry, topic, recordings.get(topic))
         self._described = recordings
         if is_repeating:
@@ -84,9 +85,12 @@ class Describer:
     def _store(self, registry: OutboxRegistry, topic: str, recording: Recording | None) -> None:
         namespace = self._context.namespace
         name = namespace.outbox if namespace.is_named(topic) else None
+        self._refused.discard(topic)
         try:
-            if self._server.is_own(topic):
+            if self._server.claims.acquire(topic):
                 registry.describe(name or "", topic, recording)
+            elif recording:
+                self._refused.add(topic)
         except NodeUnavailable:  # it is stored again within a minute, and the node's streams report the outage
             pass
         except TransportError as error:  # it is stored again within a minute too

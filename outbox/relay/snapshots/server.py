@@ -14,14 +14,13 @@ from msgspec.structs import replace
 
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
+from outbox.relay.snapshots.claims import TopicClaims
 from outbox.relay.snapshots.pending import PendingEvents
 from outbox.relay.snapshots.scanner import Scanner
-from outbox.relay.streams import is_other_outbox
 from outbox.store import Connection
 from outbox.store.recorded_tables import RecordedTable, open_writers
 from outbox.store.snapshots import Snapshots, Unreadable
 from outbox.text.exceptions import SafeError
-from outbox.transport import streams_of
 from outbox.transport.capabilities import capabilities_of
 from outbox.transport.redis.snapshots import SnapshotPage, SnapshotReply, SnapshotRequest
 
@@ -43,19 +42,14 @@ class _Plan:
 class SnapshotServer:
     """Serves the requests that `BackfillServer` finds."""
 
-    def __init__(self, context: RelayContext, epochs: EpochTracker) -> None:
+    def __init__(self, context: RelayContext, epochs: EpochTracker, claims: TopicClaims) -> None:
         self._context = context
         self._epochs = epochs
         self._snapshots = Snapshots(context.store.schema)
         self._pending = PendingEvents(context, epochs)
+        self.claims = claims
         self.scanner = Scanner(context)
         self._plans: dict[str, _Plan] = {}  # by topic
-
-    def is_own(self, topic: str) -> bool:
-        """Return False if the topic's streams belong to another outbox."""
-        streams = streams_of(topic, self._context.settings.lanes.get(topic, 1))
-        owners = self._context.transport.owners(streams).values()
-        return not any(is_other_outbox(owner, self._epochs.identity) for owner in owners)
 
     def serve(self, consumer: str, topic: str, request: SnapshotRequest) -> None:
         channel = capabilities_of(self._context.transport).snapshots

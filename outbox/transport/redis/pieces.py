@@ -32,7 +32,7 @@ _LIMIT_SECONDS = 60.0
 #: Failed requests per part before giving up. Halving the largest batch down to `SMALL_BYTES` takes 15.
 _MAX_FAILURES = 20
 #: Errors that do not depend on the size of a request.
-_UNRELATED: Final = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "READONLY", "MOVED", "ASK"})
+_UNRELATED: Final = frozenset({"WRONGTYPE", "NOPERM", "CROSSSLOT", "READONLY", "MOVED", "ASK", "OtherOutbox"})
 
 Result = Marker | TransportError | None
 

@@ -20,7 +20,15 @@ from redis.exceptions import OutOfMemoryError, RedisError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from outbox import clock
-from outbox.errors import AccessDenied, GroupLost, StreamUnusable, TransportError, TransportUnavailable, WrongKeyType
+from outbox.errors import (
+    AccessDenied,
+    GroupLost,
+    OtherOutbox,
+    StreamUnusable,
+    TransportError,
+    TransportUnavailable,
+    WrongKeyType,
+)
 from outbox.scheduler import Timer
 from outbox.text.redaction import redact
 from outbox.transport.redis.reads import ParallelReads, ReadBuilder
@@ -286,6 +294,8 @@ def _classify(error: RedisError, text: str) -> TransportError:
         code = "CROSSSLOT"
     elif not code.isupper():  # old versions of the client drop ERR from the text
         code = "ERR"
+    if code == "OTHEROUTBOX":  # see publish.lua
+        return OtherOutbox()
     if code in ("NOGROUP", "UNBLOCKED"):
         return GroupLost(f"Redis: {text}", code)
     if code in ("MOVED", "ASK"):

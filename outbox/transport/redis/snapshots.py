@@ -21,6 +21,13 @@ from outbox.transport.redis.servers import Servers, run_command
 
 SNAPSHOT_SUFFIX: Final = " snapshot"
 
+#: A topic must keep its owner while Redis is full. See marker.lua for the field.
+_CLAIM: Final = """#!lua flags=allow-oom
+local owner = redis.call('HMGET', KEYS[1], 'outbox')[1]
+if not owner then redis.call('HSET', KEYS[1], 'outbox', ARGV[1]) end
+return owner or ARGV[1]
+"""
+
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
@@ -86,6 +93,12 @@ class SnapshotChannel:
     def __init__(self, servers: Servers, key_of: Callable[[str], str]) -> None:
         self._servers = servers
         self._key_of = key_of
+
+    def claim(self, stream: str, identity: str) -> bool:
+        """Make the outbox with this `EpochQueries.identity` a stream's owner. Return False if another one is."""
+        key = f"{self._key_of(stream)}:relay"
+        owner = run_command(self._servers, key, (b"EVAL", _CLAIM, 1, key, identity))
+        return bool(owner == identity.encode())
 
     def send(self, consumer: str, source: str, request: SnapshotRequest) -> None:
         """Store a request, replacing the consumer's previous one."""

@@ -15,7 +15,8 @@
 --            replayed  time:count of appends since that restart (time of the first, in Unix microseconds);
 --                      lets a replay detect that its entries were lost
 --            partial   see pieces.lua
---            outbox    the owning outbox; others must not publish (see Part.outbox in types.py)
+--            outbox    the owning outbox; others must not publish (see Part.outbox in types.py). Without `batch`,
+--                      it is a claim from before the first event
 --            waited    dummy field written before a durability wait (see confirm in relayed.py)
 -- LATE     stream   an entry for each range of entries that was published late (see times.py), with the last one's ID:
 --            first     ID of the range's first entry
@@ -60,11 +61,11 @@ local function read_stream()
 end
 
 -- Return the marker ('' for none), XINFO STREAM (nil for none), since and absent (nil where not known), and a table of
--- the fields `outbox` and `partial` (false where missing).
+-- the fields `outbox`, `partial` and `batch` (false where missing).
 local function read_marker()
   local stream = read_stream()
   local found = call('HMGET', KEYS[2], 'batch', 'last', 'added', 'since', 'absent', 'outbox', 'partial')
-  local metadata = {outbox = found[6], partial = found[7]}
+  local metadata = {outbox = found[6], partial = found[7], batch = found[1]}
   local function field_matching(i, pattern) return string.match(found[i] or '', pattern) end
   local batch, last = field_matching(1, '^%d+:%d+:[%w-]+$'), field_matching(2, '^%d+%-%d+$')
   local added = tonumber(field_matching(3, '^%d+$'))

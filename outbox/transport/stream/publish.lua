@@ -11,7 +11,7 @@
 -- ARGV[6]  ''         the batch follows the expected one
 --          'restart'  it does not, so the stream may contain duplicate batches
 --          'append'   the entries belong to no batch; the marker is unchanged and `replayed` is incremented
--- ARGV[7]  publishing outbox or ''; becomes the owner if the stream has no owner or no marker
+-- ARGV[7]  publishing outbox or ''; becomes the owner if the stream has no owner or has lost its marker
 -- ARGV[8]  milliseconds since the batch was sealed, if it is published late or again; otherwise 0
 -- ARGV[9…] see pieces.lua
 --
@@ -27,6 +27,9 @@ if rejected then return rejected end
 if stream and stream['last-generated-id'] == '18446744073709551615-18446744073709551615' then
   return redis.error_reply('ERR an external client used the last possible id of this stream, so no entries can be '
     .. 'added: delete it (DEL), and the relay republishes unacknowledged events')
+end
+if metadata.outbox and not metadata.batch and ARGV[7] ~= '' and ARGV[7] ~= metadata.outbox then
+  return redis.error_reply('OTHEROUTBOX another outbox has claimed this stream')
 end
 local owned = current ~= '' and metadata.outbox
 local last, added, length = nil, 0, 0
