@@ -22,7 +22,7 @@ def apply_changes(copy: KeptCopy, ledger: Ledger, connection: Connection, events
     """Write the newest event of each key, unless the copy has something newer.
 
     Raises:
-        Reject: An event is not from a recorded table of this topic.
+        Reject: An event is not from a recorded table.
         HandlerMisuse: The table no longer fits the copy's definition.
     """
     copies = Copies(ledger.consumer, ledger.schema)
@@ -70,8 +70,6 @@ def newest_by_key(copy: KeptCopy, events: Iterable[Envelope]) -> Collection[Enve
     """Return the event with the highest version for each key, or raise Reject if one is not a change of the source."""
     newest: dict[str, Envelope] = {}
     for event in events:
-        if event.topic != copy.topic:
-            raise Reject(f"table {copy.table} is a copy of topic {copy.topic}, but the event is from {event.topic}")
         if event.key is None or event.version is None or not isinstance(event.payload, dict):
             raise Reject(f"the copy {copy.table} needs events with a key, a version and a JSON object")
         other = newest.get(event.key)
