@@ -33,7 +33,8 @@ _DESCRIBE: Final = """(
             attnotnull AND NOT atthasdef AND attidentity = ''
         ) ORDER BY attnum), '[]')
         FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_constraint ON conrelid = c.oid AND contype = 'p'
-        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped))::text
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped),
+        relhastriggers OR relhasrules OR relhassubclass)::text
     FROM pg_catalog.pg_class c WHERE {relation} AND relkind IN ('r', 'p'))"""
 
 _ACCESS: Final = """
@@ -51,6 +52,7 @@ class _Table(msgspec.Struct, array_like=True, frozen=True):
     oid: int
     name: str
     columns: list[Column]
+    may_have_triggers: bool
 
 
 def describing(copy: KeptCopy, qualified_name: str | None = None) -> str:
@@ -87,6 +89,8 @@ def _has_name(name: str) -> str:
 
 def may_alter_writes(connection: Connection, layout: Layout) -> bool:
     """Return whether the table or a partition has a rule, or a trigger that is not part of a foreign key."""
+    if not layout.may_have_triggers:
+        return False
     statement = f"""
         SELECT bool_or(relhasrules OR EXISTS (
             SELECT FROM pg_catalog.pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal))
@@ -133,7 +137,7 @@ def parse_layout(copy: KeptCopy, description: str | None) -> Layout:
             raise SettingsError(f"table {table.name} has no column {name!r} to copy into; it has {', '.join(writable)}")
     copied = {field: writable[name] for name, field in fields.items() if not writable[name].key_place}
     others = [column for name, column in writable.items() if not column.key_place and name not in fields]
-    return Layout(table.oid, table.name, key, copied, others)
+    return Layout(table.oid, table.name, key, copied, others, table.may_have_triggers)
 
 
 def read_layout(connection: Connection, copy: KeptCopy) -> Layout:

@@ -99,6 +99,7 @@ class Layout:
         key: The columns of the primary key, in order.
         copied: The other columns that are copied, by field.
         others: The columns that are neither in the key nor copied.
+        may_have_triggers: False if it has no trigger, rule or partition.
     """
 
     oid: int
@@ -106,6 +107,7 @@ class Layout:
     key: Sequence[Column]
     copied: dict[str, Column]
     others: Sequence[Column]
+    may_have_triggers: bool
 
     @property
     def key_identity(self) -> str:

@@ -31,7 +31,7 @@ from consumer.copies.phases import Found, Phase, Resync
 from consumer.copies.planning import check_key, listing_key, next_rows
 from consumer.copies.rows import Change
 from consumer.copies.site import Site
-from consumer.copies.state import CLAIM_SECONDS, Marks, State, Unapplied
+from consumer.copies.state import CLAIM_SECONDS, Keepers, Marks, State, Unapplied
 from consumer.copies.statements import Transaction, query
 from consumer.copies.versions import CopyVersions
 from consumer.ledger import Connection
@@ -45,8 +45,9 @@ from outbox.transport.redis.snapshots import SnapshotPage, SnapshotReply
 #: The most rows per transaction. The first has a tenth as many, because the table's triggers may be slow.
 _MAX_ROWS: Final = 5000
 #: While it waits, the runner polls after this fraction of the time that it has waited, within these bounds.
+#: A relay looks for the next request no more often than the first bound.
 _POLL_FRACTION: Final = 0.1
-_MIN_POLL_SECONDS: Final = 0.02
+_MIN_POLL_SECONDS: Final = 0.05
 _MAX_POLL_SECONDS: Final = CLAIM_SECONDS / 3
 #: A request without a reply for this long counts as stalled. A resting relay takes up to 20 s to notice a new table.
 SILENT_SECONDS: Final = 30.0
@@ -241,10 +242,14 @@ class Runner:
         resync = self.resync
         with self._open_table() as (comparer, _):
             keys = comparer.versions.keys_after(resync.swept, self._rows)
-            keepers = self._copies.keepers(comparer.connection, self.copy.topic, comparer.layout.name)
-            unlisted = comparer.versions.below(resync.floor, self._listed.others(keys), keepers.consumers)
+            unlisted = comparer.versions.below(resync.floor, self._listed.others(keys), [self._copies.consumer])
+            needs_facts = bool(unlisted) or resync.swept is None  # the first step's facts are for the report
+            keepers = Keepers([], [])
+            if needs_facts:
+                keepers = self._copies.keepers(comparer.connection, self.copy.topic, comparer.layout.name)
+            unlisted = comparer.versions.below(resync.floor, unlisted, keepers.consumers)
         outboxes = [self.outbox]
-        if unlisted or resync.swept is None:
+        if needs_facts:
             outboxes = self._site.active_outboxes(self.copy.topic)
         refusal = refusal_to_delete(
             resync, shared_with=keepers.shared_with, is_only_outbox=outboxes == [self.outbox], listed=self._listed.count

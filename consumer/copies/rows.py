@@ -56,18 +56,22 @@ def parse_places(text: str | None) -> list[int]:
     return list(map(int, text.split())) if text else []
 
 
+def payloads_of(changes: Sequence[Change]) -> str:
+    """Return a `bound` JSON array. It is large, so it belongs in the outermost string, where it is copied only once."""
+    return bound(f"[{','.join([change.payload for change in changes if change.payload])}]")
+
+
 def compared_rows(layout: Layout, changes: Sequence[Change], fields: Collection[str]) -> str:
     """Return a query for each change's key (k0, k1, …), values (v0, v1, …), place from 0, and ``is_different``.
 
-    That is NULL if the row is missing.
+    That is NULL if the row is missing. The statement must define ``payloads`` as a query for `payloads_of`.
     """
     columns = _columns(layout, fields)
     keys = layout.key_names()
     sources = [layout.key_records([change.key for change in changes])]
     if columns:
-        payloads = bound("[" + ",".join([change.payload for change in changes]) + "]")
         types = [f"{identifier(field)} {each.field_type}" for field, each in layout.copied.items() if field in fields]
-        sources.append(f"json_to_recordset({payloads}::json) AS ({', '.join(types)})")
+        sources.append(f"json_to_recordset((TABLE payloads)) AS ({', '.join(types)})")
     values = [f"{column.value(value)} AS {value}" for value, column in columns.items()]
     stored = ", ".join(f"c.{column.quoted}" for column in columns.values())
     given = ", ".join(f"g.{value}" for value in columns)
@@ -111,7 +115,8 @@ def _save_statement(layout: Layout, changes: Sequence[Change], fields: Collectio
             WHERE g.is_different AND {layout.same_key("c")} RETURNING true"""
     names = ", ".join(column.quoted for column in (*layout.key, *columns.values()))
     return f"""
-        WITH compared AS MATERIALIZED ({compared_rows(layout, changes, fields)}
+        WITH payloads AS (SELECT {payloads_of(changes)}::json
+        ), compared AS MATERIALIZED ({compared_rows(layout, changes, fields)}
         ), updated AS ({updated}
         ), inserted AS (
             INSERT INTO {layout.name} ({names}) OVERRIDING SYSTEM VALUE

@@ -157,10 +157,10 @@ class Unapplied(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Keepers(NamedTuple):
-    """Everyone who keeps a copy in one table.
+    """Everyone else who keeps a copy in one table.
 
     Attributes:
-        consumers: This consumer, followed by any others that keep the same topic, as after a renaming.
+        consumers: Those that keep the same topic, as after a renaming.
         shared_with: Describes each copy of another topic.
     """
 
@@ -323,8 +323,8 @@ class Copies(ConsumerQueries):
         return parse_layout(copy, description), defaultdict(Marks, by_outbox)
 
     def keepers(self, connection: Connection, topic: str, table: str) -> Keepers:
-        """Scans ``consumer_copies`` in each schema that the role can read."""
-        keepers = Keepers([self.consumer], [])
+        """Return the table's other keepers. Scans ``consumer_copies`` in each schema that the role can read."""
+        keepers = Keepers([], [])
         for (schema,) in query(connection, _LEDGER_SCHEMAS):
             statement = f"""
                 SELECT DISTINCT consumer, topic FROM {identifier(schema, "consumer_copies")}
@@ -333,7 +333,7 @@ class Copies(ConsumerQueries):
             for consumer, its_topic in query(connection, statement):
                 if its_topic != topic:
                     keepers.shared_with.append(f"topic {its_topic} of consumer {consumer}")
-                elif consumer not in keepers.consumers:
+                elif consumer != self.consumer:
                     keepers.consumers.append(consumer)
         return keepers
 

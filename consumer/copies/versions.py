@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from consumer.copies.layout import Layout
-from consumer.copies.rows import Change, compared_rows, parse_places
+from consumer.copies.rows import Change, compared_rows, parse_places, payloads_of
 from consumer.copies.statements import identifier, literal, query
 from consumer.ledger.bound_values import bound
 from consumer.ledger.statements import Connection, ConsumerQueries, number_array, text_array
@@ -121,6 +121,7 @@ class CopyVersions:
         layout = self._layout
         stored = self._stored("given.key")
         statement = f"""
+            WITH payloads AS (SELECT {payloads_of(entries)}::json)
             SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, fault, {stored}))
                 FILTER (WHERE fault IS NOT NULL OR version > 0 AND version > {stored})::text
             FROM (
@@ -151,14 +152,16 @@ class CopyVersions:
             if not keys:
                 break
             statement = f"""
+                WITH given AS MATERIALIZED (SELECT {bound(text_array(keys))}::text[] AS keys)
                 SELECT to_json(ARRAY(
-                    SELECT key FROM {self._table}
+                    SELECT unnest(keys) EXCEPT SELECT key FROM {self._table}
                     WHERE (consumer, topic, type) = ({_scope(consumer, self._topic)}) AND version >= {floor}
-                        AND key = ANY ((SELECT {bound(text_array(keys))}::text[])::text[])))::text
+                        AND key = ANY (keys)
+                    ORDER BY 1))::text
+                FROM given
             """
-            [(found,)] = query(self._connection, statement)
-            newer = msgspec.json.decode(found, type=set[str])
-            keys = [key for key in keys if key not in newer]
+            [(older,)] = query(self._connection, statement)
+            keys = msgspec.json.decode(older, type=list[str])
         return keys
 
     def _parsed(self, keys: Sequence[str], versions: Sequence[int]) -> str:

@@ -42,12 +42,12 @@ def test_sentence_that_an_earlier_release_stored_is_shown():
     assert msgspec.convert(stored, Resync).delay == "no relay answers"
 
 
-@pytest.mark.parametrize("expected", [0, 1000])
-def test_listed_keys_are_told_from_the_others(expected):
-    keys = list(map(str, range(2000)))
-    listed = ListedKeys(expected)
+@pytest.mark.parametrize("count", [0, 1, 1000])
+def test_listed_keys_are_told_from_the_others(count):
+    keys = list(map(str, range(2 * count)))
+    listed = ListedKeys(count)
     listed.add(keys[::2])
-    assert (listed.others(keys), listed.count) == (keys[1::2], 1000)
+    assert (listed.others(keys), listed.count) == (keys[1::2], count)
 
 
 def test_bound_value_cannot_become_part_of_the_statement():
