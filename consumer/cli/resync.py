@@ -20,7 +20,6 @@ from outbox import clock
 from outbox.cli.commands import Json, WrongCommandLine, confirm_or_abort, signal_flag, with_progress
 from outbox.errors import DatabaseUnavailable, SettingsError, TransportError
 from outbox.retry import Stop
-from outbox.text.counts import format_count
 from outbox.text.formatting import plain
 from outbox.text.redaction import redact
 from outbox.transport.redis.outboxes import Recording
@@ -52,7 +51,7 @@ def resync(
     The producer's relay must be running, and reads its whole table. Both services can keep writing. Without --yes, the
     command first shows what it would change.
 
-    Exit code 0: the copies were right; 3: some rows were wrong, even if they are now corrected; 1: a table could not be
+    Exit code 0: no row was wrong; 3: some rows were wrong, even if they are now corrected; 1: a table could not be
     compared. The other tables are still compared.
 
     Example: consumer resync myapp.handlers:store prices --check
@@ -115,7 +114,7 @@ class _Command:
                 for other in self._resyncer.cascading_tables(each.copy):
                     typer.echo(plain(f"deleting from {each.table} also changes table {other}, through a foreign key"))
         names = plain(", ".join(tables.values()))
-        question = f"Make {names} equal to the source, and delete {format_count(extra, 'extra row')}?"
+        question = f"Make {names} equal to the source, and delete every row that it lacks ({extra:,} now)?"
         confirm_or_abort(question, yes=False, as_json=False)
         return failures + self.compare(tables, "correct")
 
@@ -156,7 +155,8 @@ class _Command:
     def _print(self, result: Result, mode: _Mode) -> None:
         label = _label(result.table, result.outbox)
         if result.outcome is None:
-            typer.echo(plain(f"error: the resync of {label} has no result: {result.error}"), err=True)
+            work = "check" if mode == "check" else "resync"
+            typer.echo(plain(f"error: the {work} of {label} has no result: {result.error}"), err=True)
         elif not self._as_json:
             counts, *details = result_lines(result, result.outcome, is_check=mode != "correct")
             typer.echo(f"{label}: {counts}")

@@ -67,6 +67,9 @@ class Comparer:
         if not entries:
             return
         superseded, unreached = self.versions.list_entries(entries, self._resync.floor)
+        # A row that exists after its deletion was applied may be the application's own, and is left to the sweep.
+        # During a deployment, however, an old handler may have brought it back with an earlier event.
+        repeats_deletions = self._resync.rollout == "ended"
         late = []
         others = []
         for place, entry in enumerate(entries):
@@ -74,7 +77,7 @@ class Comparer:
                 continue
             if place in unreached and self._can_arrive(entry):
                 late.append(entry)
-            elif entry.payload or place in unreached or self._resync.rollout == "ended":
+            elif entry.payload or place in unreached or repeats_deletions:
                 others.append(entry)
         self._write(late, are_late=True)
         self._write(others)

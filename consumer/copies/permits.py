@@ -1,4 +1,8 @@
-"""Decide whether a resync may write to a copy, and whether it may delete from it. No function here does I/O."""
+"""Decide whether a resync may write to a copy, and whether it may delete the rows that the snapshot lacks.
+
+An entry for a deletion counts as a write, because it only applies an event that the source has recorded.
+No function here does I/O.
+"""
 
 from __future__ import annotations
 

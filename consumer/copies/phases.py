@@ -22,7 +22,7 @@ from outbox.transport.redis.outboxes import Recording
 #: The keys of the rows that a step has found, by field of `Differences`.
 Found = Mapping[str, Sequence[str]]
 
-#: Why a resync waits. `SENTENCES` explains each code.
+#: Why a resync waits, or cannot begin. `SENTENCES` explains each code.
 Wait = Literal["snapshot", "lock", "silence", "refusal", "old_versions", "error", "other_redis", "other_source"]
 SENTENCES: Final[Mapping[str, str]] = {
     "snapshot": "{}",
@@ -38,7 +38,8 @@ SENTENCES: Final[Mapping[str, str]] = {
     ),
     "other_source": (
         "the snapshot comes from another database than the one that filled the copy. Check REDIS_URL, and stop any "
-        "other relay on that Redis. Only if the producer's database was replaced, run `consumer resync --new-source`"
+        "other relay on that Redis. Only if the producer's database was replaced, run "
+        "`consumer resync MODULE:NAME TABLE --new-source`"
     ),
 }
 #: These end by themselves. Any other wait means that the resync is stalled.
@@ -101,7 +102,7 @@ class Resync(msgspec.Struct, frozen=True):
     outboxes: list[str] = []
     shared_with: list[str] = []
     wait: str | None = None
-    detail: str | None = msgspec.field(default=None, name="delay")
+    detail: str | None = msgspec.field(default=None, name="delay")  # where 0.7.0 stores the whole sentence
     is_stalled: bool = False
 
     @property

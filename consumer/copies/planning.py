@@ -103,13 +103,9 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
     return replace(resync, may_delete=is_repair and resync.pure_table == layout.oid)
 
 
-def commanded_resync(
-    state: State, layout: Layout, source: Recording, *, is_deploying: bool, is_new_source: bool
-) -> Resync:
+def commanded_resync(state: State, layout: Layout, source: Recording, *, is_deploying: bool) -> Resync:
     """Return the resync of `consumer resync`, which replaces any that is in progress."""
     resync = _new(state, "command", layout, source, is_deploying)
-    if is_new_source:
-        resync = replace(resync, identity="")
     is_fill = state.outcome is None or bool(state.resync and state.resync.is_fill)
     return replace(resync, is_fill=is_fill, may_delete=True)
 

@@ -56,7 +56,7 @@ _SAMPLE_KEYS: Final = 5
 #: The SQLSTATE classes of errors that rows can cause: cardinality, data, integrity, size limits, and triggers' RAISE.
 _ROW_ERRORS: Final = ("21", "22", "23", "54", "P0")
 #: The timeouts keep a lock or a frozen process from holding up events. These statements are too short to gain from
-#: compilation.
+#: compilation. `Checker` appends to the select list.
 _PREPARE: Final = """
     SELECT set_config('lock_timeout', '500ms', true), set_config('idle_in_transaction_session_timeout', '30s', true),
         set_config('jit', 'off', true)
@@ -72,17 +72,28 @@ class Runner:
 
     Args:
         state: The row before the claim.
+        is_new_source: Accept the first page from any outbox. It is not stored, so that it ends with the command.
 
     Attributes:
         resync: As last stored.
         samples: The first keys that this process has found.
     """
 
-    def __init__(self, copy: KeptCopy, site: Site, transaction: Transaction, state: State, resync: Resync) -> None:
+    def __init__(
+        self,
+        copy: KeptCopy,
+        site: Site,
+        transaction: Transaction,
+        state: State,
+        resync: Resync,
+        *,
+        is_new_source: bool = False,
+    ) -> None:
         self.copy = copy
         self.outbox = state.outbox
         self.resync = resync
         self.samples: dict[str, list[str]] = defaultdict(list)
+        self._is_new_source = is_new_source
         self._site = site
         self._copies = site.copies
         self._lowest_floor = state.floor
@@ -157,7 +168,8 @@ class Runner:
             self._wait(self._without_page(reply))
             return False
         page = reply.page
-        if refusal := refusal_to_write(source=self.resync.identity, sender=page.identity):
+        source = page.identity if self._is_new_source else self.resync.identity
+        if refusal := refusal_to_write(source=source, sender=page.identity):
             self._wait(phases.waiting(self.resync, refusal))
             return False
         if (page.floor, page.total) != (self.resync.floor, self.resync.total):
@@ -185,6 +197,7 @@ class Runner:
             self.resync, floor=page.floor, total=page.total, pending_from=page.pending_from, identity=page.identity
         )
         self._commit(later)
+        self._is_new_source = False
         self._page = None
         self._listed = ListedKeys(page.total)
         for kind in [kind for kind in self.samples if not getattr(later.differences, kind)]:

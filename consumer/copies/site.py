@@ -57,7 +57,8 @@ class Site:
     def is_deploying(self, state: State, layout: Layout, source: Recording) -> bool:
         """Return whether a running worker of this consumer reads the topic, and does not report that it copies it.
 
-        Such a worker deletes the copy's state when it starts and every minute, so a filled copy need not ask.
+        Such a worker deletes the copy's state when it starts and every minute, so that the copy needs a fill.
+        Redis is therefore not asked about a copy that is filled.
         """
         if self._capabilities.workers is None or not (state.awaits_deployment or needs_fill(state, layout, source)):
             return False

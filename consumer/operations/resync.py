@@ -112,12 +112,12 @@ class Resyncer:
             self._query(self._copies.store_fit, copy.topic, outbox, fit)
         state = self._query(self._copies.state, copy.topic, outbox, fit)
         is_deploying = self._site.is_deploying(state, layout, source)
-        resync = commanded_resync(state, layout, source, is_deploying=is_deploying, is_new_source=is_new_source)
+        resync = commanded_resync(state, layout, source, is_deploying=is_deploying)
         if is_check:
-            return Checker(copy, self._site, self._transaction, state, resync)
+            return Checker(copy, self._site, self._transaction, state, resync, is_new_source=is_new_source)
         # It marks no column as complete. Before a worker's first start, nothing retains the events after its snapshot.
         self._query(self._copies.claim, state, resync, force=True)
-        return Runner(copy, self._site, self._transaction, state, resync)
+        return Runner(copy, self._site, self._transaction, state, resync, is_new_source=is_new_source)
 
     def run(self, runner: Runner, stopping: Stop) -> Iterator[Resync]:
         """Yield the resync after each step. The last one has finished.
@@ -141,12 +141,16 @@ class Resyncer:
                     self._query(self._copies.release, runner.copy.topic, runner.outbox, runner.resync.runner)
 
     def require_own_table(self, copy: KeptCopy) -> None:
-        """Raise SettingsError if another topic is kept in the same table. The sweep would refuse only later."""
+        """Raise SettingsError if another topic is kept in the same table.
+
+        `refusal_to_delete` protects its rows in any case. This lets the command fail before it has written anything.
+        """
         table = self.tables[copy]
         if others := self._query(self._copies.keepers, copy.topic, table).shared_with:
             raise SettingsError(
                 f"table {table} also keeps {', '.join(others)}, whose rows a resync would delete. Give each topic its "
-                "own table. Only if that consumer is gone and its rows should go too, run `consumer forget NAME`"
+                "own table. Only if that consumer has been gone for an hour, and its rows should be deleted, run "
+                "`consumer forget` with its name"
             )
 
     def fit(self, copy: KeptCopy, source: Recording) -> tuple[Layout, Fit]:
@@ -169,6 +173,8 @@ class Resyncer:
             delay = runner.step()
         except Superseded:
             raise Unfinished("another resync has replaced it, or the table's primary key has changed") from None
+        if runner.resync.wait == "silence":
+            raise Unfinished(f"{runner.delay}. Check that the producer's relay is running, and read its log")
         if runner.resync.is_stalled:
             raise Unfinished(runner.delay)
         return delay

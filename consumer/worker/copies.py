@@ -231,7 +231,7 @@ def _log_outcome(copy: KeptCopy, resync: Resync) -> None:
         _log.error(text, copy.table, format_count(found.rejected, "row"), found.rejected_key, resync.error, extra=extra)
     if found.undone:
         text = "the copy %s still has %s, because a trigger or rule of the table undid the correction"
-        extra = {"action": "copy_rows_rejected", "topic": copy.topic}
+        extra = {"action": "copy_rows_undone", "topic": copy.topic}
         _log.warning(text, copy.table, format_count(found.undone, "wrong row"), extra=extra)
     if resync.shared_with:
         text = "the copy %s was not searched for extra rows, because the table also keeps %s. Give each its own table"

@@ -67,8 +67,7 @@ def _describe_comparison(last: Comparison) -> str:
 def copy_problems(consumer: ConsumerStatus) -> Iterator[Finding]:
     """Report why a consumer's copies can differ from their sources."""
     for copy in consumer.copies:
-        subject = f"copy {copy.table} of consumer {consumer.name}"
-        for problem in _problems(copy, subject, database_note(consumer)):
+        for problem in _problems(copy, consumer.name, database_note(consumer)):
             yield problem.about(consumer.name, [copy.topic])
 
 
@@ -78,7 +77,7 @@ def _with_rejections(copy: CopySummary) -> Differences | None:
     return next((each.differences for each in resyncs if each.differences.rejected), None)
 
 
-def _doubts(copy: CopySummary, subject: str, where: str) -> Iterator[Finding]:
+def _doubts(copy: CopySummary, consumer: str, subject: str, where: str) -> Iterator[Finding]:
     """Report what the last comparison cannot show."""
     progress = copy.progress
     is_waiting = progress and progress.delay and not progress.is_stalled
@@ -104,13 +103,21 @@ def _doubts(copy: CopySummary, subject: str, where: str) -> Iterator[Finding]:
         yield warning(
             "copy-unsynced",
             f"{subject} can be wrong, because it has {format_count(copy.dead_letters, 'dead letter')}",
-            "Correct the table, and run `consumer dead requeue`. A change that is outdated by then has no effect."
-            + where,
+            f"Correct the table, and run `consumer dead requeue {consumer} --topic {copy.topic}`. A change that is "
+            "outdated by then has no effect." + where,
+        )
+    if copy.last and copy.last.shared_with:
+        yield warning(
+            "copy-unsynced",
+            f"{subject} shares its table with {', '.join(copy.last.shared_with)}, so rows with equal keys overwrite "
+            "each other, and extra rows are not found",
+            "Give each topic its own table. Then run `consumer resync MODULE:NAME`." + where,
         )
 
 
-def _problems(copy: CopySummary, subject: str, where: str) -> Iterator[Finding]:
+def _problems(copy: CopySummary, consumer: str, where: str) -> Iterator[Finding]:
     """Report one copy. `where` ends each remedy that names a `consumer` command."""
+    subject = f"copy {copy.table} of consumer {consumer}"
     if copy.mismatch:
         what = f"{subject} cannot be kept: {copy.mismatch}"
         yield error("copy-unsynced", what, "Correct the table or the call of keep_copy.")
@@ -130,26 +137,26 @@ def _problems(copy: CopySummary, subject: str, where: str) -> Iterator[Finding]:
             "Check that the producer's relay is running, and read its log and the worker's. The resync continues "
             "when the cause is fixed.",
         )
-    yield from _doubts(copy, subject, where)
+    yield from _doubts(copy, consumer, subject, where)
     if found := _with_rejections(copy):
         cause = f": {copy.error}" if copy.error else ""
         yield error(
             "copy-unsynced",
             f"{subject} could not store or delete {format_count(found.rejected, 'row')}, starting with key "
             f"{found.rejected_key!r}{cause}",
-            "Correct the table or the source's row, and run `consumer resync APP`. A worker also tries again to store "
-            "rows, at growing intervals." + where,
+            "Correct the table or the source's row, and run `consumer resync MODULE:NAME`. A worker also tries again "
+            "to store rows, at growing intervals." + where,
         )
     if copy.last and copy.last.differences.kept:
         what = f"{subject} has {format_count(copy.last.differences.kept, 'row')} that its source lacks"
-        yield warning("copy-unsynced", what, "To delete such rows, run `consumer resync APP`." + where)
+        yield warning("copy-unsynced", what, "To delete such rows, run `consumer resync MODULE:NAME`." + where)
     if copy.last and copy.last.differences.undone:
         yield warning(
             "copy-unsynced",
             f"{subject} has {format_count(copy.last.differences.undone, 'wrong row')}, because a trigger or rule of "
             "the table undid the correction",
             "Drop the trigger, or leave the column that it sets out of keep_copy(columns=[…]). Then run "
-            "`consumer resync APP`." + where,
+            "`consumer resync MODULE:NAME`." + where,
         )
     if copy.absent:
         yield warning(

@@ -147,7 +147,7 @@ def test_prompt_follows_what_would_be_deleted(services, resync, relay, monkeypat
         return True
 
     monkeypatch.setattr("outbox.cli.commands.confirmed", confirmed)
-    before, after = resync().stdout.split("delete 1 extra row?")
+    before, after = resync().stdout.split("(1 now)?")
     assert "would delete 1 row: '9'" in before
     assert "also changes table notes" in before
     assert "3 missing, 1 extra" in after

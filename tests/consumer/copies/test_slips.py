@@ -69,6 +69,9 @@ def test_snapshot_of_another_database_needs_the_override(services, staging):
     services.relay(database_url=staging.url)
     services.worker()
     services.until(lambda: (resync := services.states()[0].resync) and resync.wait == "other_source")
+    abandoned = services.resync_steps(is_new_source=True)
+    next(abandoned)
+    abandoned.close()
     with pytest.raises(Unfinished, match="--new-source"):
         services.resync()
     assert not services.differing()

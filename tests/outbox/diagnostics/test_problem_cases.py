@@ -213,6 +213,7 @@ CASES = {
         "kept rows": (copying(found={"kept": 1}), "warning"),
         "undone rows": (copying(found={"undone": 1}), "warning"),
         "dead letter": (copying(dead_letters=1), "warning"),
+        "shared table": (copying(last=replace(kept_copy().last, shared_with=["topic a of consumer b"])), "warning"),
         "emptied": (copying(may_be_emptied=True), "warning"),
         "deployment": (copying(awaits_deployment=True), "warning"),
         "fill waits long": (
