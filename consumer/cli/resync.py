@@ -107,14 +107,13 @@ class _Command:
         tables = {copy: name for copy, name in tables.items() if copy not in failed}
         if not tables:
             return failures
-        extra = 0
-        for each in previews:
-            if each.copy in tables and each.outcome and each.outcome.differences.extra:
-                extra += each.outcome.differences.extra
-                for other in self._resyncer.cascading_tables(each.copy):
-                    typer.echo(plain(f"deleting from {each.table} also changes table {other}, through a foreign key"))
+        deleting = [each for each in previews if each.copy in tables and each.deletions]
+        for each in deleting:
+            for other in self._resyncer.cascading_tables(each.copy):
+                typer.echo(plain(f"deleting from {each.table} also changes table {other}, through a foreign key"))
+        deletions = sum(each.deletions for each in deleting)
         names = plain(", ".join(tables.values()))
-        question = f"Make {names} equal to the source, and delete every row that it lacks ({extra:,} now)?"
+        question = f"Make {names} equal to the source, and delete every row that it lacks ({deletions:,} now)?"
         confirm_or_abort(question, yes=False, as_json=False)
         return failures + self.compare(tables, "correct")
 
@@ -150,7 +149,7 @@ class _Command:
         runner = resyncer.begin(copy, outbox, source, is_check=mode != "correct", is_new_source=self._is_new_source)
         outcome = _show_progress(_label(table, outbox), resyncer.run(runner, self._stopping))
         samples = {kind: keys for kind, keys in sorted(runner.samples.items()) if keys}
-        return Result(copy, table, outbox, outcome, samples, fit.absent)
+        return Result(copy, table, outbox, outcome, samples, fit.absent, runner.pending_deletions)
 
     def _print(self, result: Result, mode: _Mode) -> None:
         label = _label(result.table, result.outbox)

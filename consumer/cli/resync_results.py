@@ -22,7 +22,13 @@ class Result:
     outcome: Resync | None = None
     samples: Found = field(default_factory=dict)
     absent: list[str] = field(default_factory=list)
+    pending_deletions: int = 0
     error: str | None = None
+
+    @property
+    def deletions(self) -> int:
+        """After a check, the number of rows that a resync would delete."""
+        return self.outcome.differences.extra + self.pending_deletions if self.outcome else 0
 
 
 def result_json(result: Result) -> dict[str, Any]:
@@ -56,6 +62,8 @@ def result_lines(result: Result, outcome: Resync, *, is_check: bool) -> Iterator
         yield from _proposed_changes(found, result.samples)
     elif found.behind:
         yield f"{format_count(found.behind, 'row')} brought up to date ahead of events that had not been applied"
+    if result.pending_deletions:
+        yield f"a resync would delete {result.pending_deletions:,} of those rows ahead of their events"
     yield from _uncorrected(outcome, result.samples)
     yield from _not_compared(result, outcome)
 

@@ -35,6 +35,7 @@ class Comparer:
     Attributes:
         found: See `Found`.
         listed: The keys for `ListedKeys`. The rows of all other entries have a version from the floor onwards.
+        pending_deletions: How many of the rows that a check found behind await their deletion.
     """
 
     def __init__(
@@ -47,19 +48,25 @@ class Comparer:
         self._unapplied = unapplied
         self.found: dict[str, list[str]] = defaultdict(list)
         self.listed: list[str] = []
+        self.pending_deletions = 0
 
     def check(self, entries: Sequence[Change]) -> None:
         """Find what `correct` would change. Writes and locks nothing."""
         examined = self.versions.examine(entries, fields_of(entries))
-        self.listed = examined.saved + examined.deleted
+        deleted = set(examined.deleted)
         for suspect in examined.suspects:
             entry = suspect.entry
-            if not suspect.fault or self._is_superseded(suspect):
+            if not suspect.fault:
                 continue
-            if suspect.version < entry.version and self._can_arrive(entry):
+            if self._is_superseded(suspect):
+                deleted.discard(suspect.key)  # the sweep decides whether it is extra
+            elif suspect.version < entry.version and self._can_arrive(entry):
                 self.found["behind"].append(entry.key)
+                if not entry.payload:
+                    self.pending_deletions += 1
             else:
                 self.found[suspect.fault].append(entry.key)
+        self.listed = [*examined.saved, *deleted]
 
     def correct(self, entries: Sequence[Change]) -> None:
         """Make the rows equal to the entries."""

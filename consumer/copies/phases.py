@@ -37,9 +37,9 @@ SENTENCES: Final[Mapping[str, str]] = {
         "database was restored, let the deployed workers run first"
     ),
     "other_source": (
-        "the snapshot comes from another database than the one that filled the copy. Check REDIS_URL, and stop any "
-        "other relay on that Redis. Only if the producer's database was replaced, run "
-        "`consumer resync MODULE:NAME TABLE --new-source`"
+        "the snapshot comes from another database than the one that filled the copy. Check REDIS_URL. If that "
+        "database's relay uses this Redis by mistake, stop it, and run `outbox new-epoch` on the right producer. Only "
+        "if the producer's database was replaced, run `consumer resync MODULE:NAME TABLE --new-source`"
     ),
 }
 #: These end by themselves. Any other wait means that the resync is stalled.

@@ -72,6 +72,14 @@ def listing_key(layout: Layout) -> str:
     return f"listed {layout.key_identity}"
 
 
+def can_learn_identity(state: State, source: Recording) -> bool:
+    """Whether a copy that 0.7.0 filled lacks the identity of its source. The same epoch shows that it is this one."""
+    last = state.outcome
+    if last is None or last.identity:
+        return False
+    return bool(source.identity) and source.epoch == last.source.epoch
+
+
 def needs_fill(state: State, layout: Layout, source: Recording) -> bool:
     """Whether the copy may lack rows, or the values of a column."""
     if state.outcome is None or state.may_be_emptied:

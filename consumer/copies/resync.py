@@ -77,6 +77,7 @@ class Runner:
     Attributes:
         resync: As last stored.
         samples: The first keys that this process has found.
+        pending_deletions: See `Comparer`.
     """
 
     def __init__(
@@ -93,6 +94,7 @@ class Runner:
         self.outbox = state.outbox
         self.resync = resync
         self.samples: dict[str, list[str]] = defaultdict(list)
+        self.pending_deletions = 0
         self._is_new_source = is_new_source
         self._site = site
         self._copies = site.copies
@@ -369,10 +371,12 @@ class Checker(Runner):
 
     def _begin(self, page: SnapshotPage) -> None:
         self.resync = phases.uncounted(self.resync)
+        self.pending_deletions = 0
         super()._begin(page)
 
     def _apply(self, comparer: Comparer, marks: Marks, entries: Sequence[Change]) -> None:
         comparer.check(entries)
+        self.pending_deletions += comparer.pending_deletions
 
     def _list_rejected(self, comparer: Comparer, entry: Change) -> Sequence[str]:
         return comparer.versions.examine([entry], ()).saved

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.planning import needs_fill
 from consumer.copies.state import Copies, State, Unapplied
@@ -37,20 +38,32 @@ class Site:
     def unapplied(self, topic: str) -> Unapplied:
         return self._query(self.copies.unapplied, topic)
 
-    def is_workers_redis(self, topics: Sequence[str]) -> bool:
+    def is_workers_redis(self, tables: Mapping[KeptCopy, str]) -> bool:
         """Return whether Redis has a checkpoint of the worker that last committed one, or no worker has run yet.
 
+        Before this consumer's first start, the workers are those that keep the same copies under another name.
         A worker commits its first checkpoint just before it saves it in Redis, so repeat the call before refusing.
         """
+        topics = [copy.topic for copy in tables]
+        own = self._has_latest_checkpoint(self.copies.consumer, topics)
+        if own is not None:
+            return own
+        others: set[str] = set()
+        for copy, table in tables.items():
+            others.update(self._query(self.copies.keepers, copy.topic, table).consumers)
+        return all(self._has_latest_checkpoint(other, topics) is not False for other in others)
+
+    def _has_latest_checkpoint(self, consumer: str, topics: Sequence[str]) -> bool | None:
+        """Return None if the database has no checkpoint of this consumer."""
         assert self._capabilities.checkpoints is not None
-        checkpoints = Checkpoints(self.copies.consumer, self.copies.schema)
+        checkpoints = Checkpoints(consumer, self.copies.schema)
         writer = self._query(checkpoints.latest_writer)
         if writer is None:
-            return True
+            return None
         streams = {*first_streams(topics), *self._query(checkpoints.load, []).positions}
         for outbox in self._query(self._known.all):
             streams.update(qualified(stream, outbox.name) for stream in first_streams([outbox.topic]))
-        replies = self._capabilities.checkpoints.read(self.copies.consumer, sorted(streams)).values()
+        replies = self._capabilities.checkpoints.read(consumer, sorted(streams)).values()
         readable = [or_raise(reply) for reply in replies if not isinstance(reply, AccessDenied | WrongKeyType)]
         return any(checkpoint.writer == writer for stream in readable for checkpoint in stream.checkpoints)
 

@@ -81,7 +81,7 @@ class State(msgspec.Struct, frozen=True):
 
     @property
     def may_be_emptied(self) -> bool:
-        return self.outcome is not None and self.crash_mark not in (None, self.outcome.crash_mark)
+        return self.outcome is not None and self.crash_mark != self.outcome.crash_mark
 
     @property
     def awaits_deployment(self) -> bool:
@@ -161,7 +161,7 @@ class Keepers(NamedTuple):
 
     Attributes:
         consumers: Those that keep the same topic, as after a renaming.
-        shared_with: Describes each copy of another topic.
+        shared_with: Describes each copy of another topic, or of a topic with the same name from another database.
     """
 
     consumers: list[str]
@@ -256,6 +256,15 @@ class Copies(ConsumerQueries):
         """
         self._transact(connection, statement, topic=topic, outbox=outbox, fit=_encode(fit))
 
+    def store_identity(self, connection: Connection, topic: str, outbox: str, identity: str) -> None:
+        """Give `Resync.identity` to an outcome that lacks it."""
+        statement = """
+            UPDATE {consumer_copies} SET outcome = outcome || jsonb_build_object('identity', %(identity)s::text)
+            WHERE (consumer, topic, outbox) = (%(consumer)s, %(topic)s, %(outbox)s)
+                AND coalesce(outcome ->> 'identity', '') = ''
+        """
+        self._transact(connection, statement, topic=topic, outbox=outbox, identity=identity)
+
     def delete(self, connection: Connection, topic: str, outbox: str) -> None:
         statement = """
             DELETE FROM {consumer_copies} WHERE (consumer, topic, outbox) = (%(consumer)s, %(topic)s, %(outbox)s)
@@ -324,17 +333,23 @@ class Copies(ConsumerQueries):
 
     def keepers(self, connection: Connection, topic: str, table: str) -> Keepers:
         """Return the table's other keepers. Scans ``consumer_copies`` in each schema that the role can read."""
-        keepers = Keepers([], [])
+        identities: dict[tuple[str, str, str], set[str]] = defaultdict(set)  # by schema, consumer and topic
         for (schema,) in query(connection, _LEDGER_SCHEMAS):
             statement = f"""
-                SELECT DISTINCT consumer, topic FROM {identifier(schema, "consumer_copies")}
-                WHERE fit ->> 'table' = {literal(table)} ORDER BY consumer, topic
+                SELECT consumer, topic, coalesce(coalesce(resync, outcome) ->> 'identity', '')
+                FROM {identifier(schema, "consumer_copies")} WHERE fit ->> 'table' = {literal(table)} ORDER BY 1, 2
             """
-            for consumer, its_topic in query(connection, statement):
-                if its_topic != topic:
-                    keepers.shared_with.append(f"topic {its_topic} of consumer {consumer}")
-                elif consumer != self.consumer:
-                    keepers.consumers.append(consumer)
+            for consumer, its_topic, identity in query(connection, statement):
+                identities[schema, consumer, its_topic] |= {identity} - {""}
+        own = identities.pop((self.schema, self.consumer, topic), set())
+        keepers = Keepers([], [])
+        for (_, consumer, its_topic), theirs in identities.items():
+            if its_topic != topic:
+                keepers.shared_with.append(f"topic {its_topic} of consumer {consumer}")
+            elif own and theirs and own.isdisjoint(theirs):
+                keepers.shared_with.append(f"topic {topic} of consumer {consumer} from another database")
+            else:
+                keepers.consumers.append(consumer)
         return keepers
 
     def keep_complete(self, connection: Connection, topic: str, outbox: str, marks: Marks, written: set[str]) -> None:
@@ -356,6 +371,12 @@ class Copies(ConsumerQueries):
 
     def finish(self, connection: Connection, topic: str, outbox: str, earlier: Resync, outcome: Resync) -> bool:
         """Like `advance`, for the last step."""
+        if outcome.shared_with:  # the other copies must not delete these rows, even after this state is gone
+            statement = f"""
+                UPDATE {self._table} SET outcome = outcome - 'pure_table'
+                WHERE fit -> 'table' IN (SELECT fit -> 'table' FROM {self._table} WHERE {self._where(topic)})
+            """
+            query(connection, statement)
         failing_since = "coalesce(failing_since, clock_timestamp())" if outcome.differences.rejected else "NULL"
         assignments = f"""
             resync = NULL, claimed_until = NULL, outcome = {bound_json(outcome)}, compared_at = clock_timestamp(),

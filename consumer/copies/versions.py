@@ -43,11 +43,13 @@ class Suspect(NamedTuple):
     """An entry whose row is not equal, or has not reached the entry's version.
 
     Attributes:
+        key: In the form of `keys_after`.
         fault: ``missing``, ``different`` or ``extra``. None if the row is equal.
         version: That of the row, or 0.
     """
 
     entry: Change
+    key: str
     fault: str | None
     version: int
 
@@ -122,7 +124,7 @@ class CopyVersions:
         stored = self._stored("given.key")
         statement = f"""
             WITH payloads AS (SELECT {payloads_of(entries)}::json)
-            SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, fault, {stored}))
+            SELECT to_json(array_agg(key))::text, json_agg(json_build_array(place, key, fault, {stored}))
                 FILTER (WHERE fault IS NOT NULL OR version > 0 AND version > {stored})::text
             FROM (
                 SELECT {layout.key_text(layout.key_names(), self._schema)} AS key, place, {fault} AS fault,
@@ -131,7 +133,7 @@ class CopyVersions:
         """
         [(keys, suspects)] = query(self._connection, statement)
         found = msgspec.json.decode(suspects or "[]")
-        return msgspec.json.decode(keys), [Suspect(entries[place], kind, version) for place, kind, version in found]
+        return msgspec.json.decode(keys), [Suspect(entries[place], *rest) for place, *rest in found]
 
     def keys_after(self, key: str | None, limit: int) -> list[str]:
         """Return the keys of the copy's next rows, in the order of its primary key."""

@@ -82,7 +82,8 @@ class Retention(ConsumerQueries):
             schedules: The types of its periodic jobs. Other schedules are marked as removed, and deleted once no
                 release has advanced them for a day.
             start_times: Stored with the topics that are new; see `start_times`.
-            copied_topics: Those of its kept copies. Other copies miss events, so their state is deleted.
+            copied_topics: Those of its kept copies. Other copies miss events, so their state is deleted. A topic that
+                only other workers read, as during a deployment, is exempt until they have missed five registrations.
 
         Returns:
             The topics that are new to this consumer.
@@ -96,6 +97,9 @@ class Retention(ConsumerQueries):
                 AND checked_until < clock_timestamp() - interval '1 day'
             ), unkept AS (
                 DELETE FROM {consumer_copies} WHERE consumer = %(consumer)s AND topic <> ALL (%(copied)s::text[])
+                AND topic NOT IN (
+                    SELECT topic FROM {consumer_retention} WHERE consumer = %(consumer)s
+                    AND topic <> ALL (%(topics)s::text[]) AND seen_at > clock_timestamp() - interval '5 minutes')
             ), removed AS (
                 UPDATE {consumer_schedules} SET definition = ''
                 WHERE consumer = %(consumer)s AND type <> ALL (%(schedules)s::text[]) AND definition <> ''

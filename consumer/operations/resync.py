@@ -61,7 +61,6 @@ class Resyncer:
     """
 
     def __init__(self, consumer: Consumer, copies: Copies, processor: Processor, transport: Router) -> None:
-        self._topics = consumer.topics
         self._copies = copies
         self._transaction = processor.transaction
         self._query = processor.gateway.query
@@ -163,7 +162,7 @@ class Resyncer:
 
     def _await_checkpoint(self, stopping: Stop) -> bool:
         for _ in range(_CHECKPOINT_POLLS):
-            if self._site.is_workers_redis(self._topics):
+            if self._site.is_workers_redis(self.tables):
                 return True
             stopping.wait(_POLL_SECONDS)
         return False

@@ -17,7 +17,7 @@ from consumer.copies.catalog import cascading_tables, check_copies, parse_layout
 from consumer.copies.definition import KeptCopy
 from consumer.copies.layout import Layout
 from consumer.copies.phases import Phase, Resync
-from consumer.copies.planning import due_resync, fit_of, resumed
+from consumer.copies.planning import can_learn_identity, due_resync, fit_of, resumed
 from consumer.copies.resync import Runner, Superseded
 from consumer.copies.site import Site
 from consumer.copies.state import Copies, Fit, State
@@ -126,6 +126,8 @@ class CopyKeeper:
                 self._query(self._copies.store_fit, copy.topic, outbox, fit)
                 self._log_fit(fit)
                 state = self._query(self._copies.state, copy.topic, outbox, fit)
+            if source and can_learn_identity(state, source):
+                self._query(self._copies.store_identity, copy.topic, outbox, source.identity)
             if layout and source and not fit.mismatch and (copy.topic, outbox) not in self._runners:
                 state = self._claim_if_due(copy, layout, source, state)
             yield state

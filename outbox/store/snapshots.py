@@ -98,11 +98,11 @@ class Snapshots:
     def __init__(self, schema: str) -> None:
         self._schema = schema
 
-    def describe(self, connection: Connection, epoch: int) -> tuple[dict[str, Recording], bool]:
+    def describe(self, connection: Connection, epoch: int, identity: str) -> tuple[dict[str, Recording], bool]:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
         rows = self._execute(connection, _DESCRIBE).fetchall()
         recordings = {
-            topic: Recording(event_type, key or [], fields or [], epoch, repaired or 0, listed or 0)
+            topic: Recording(event_type, key or [], fields or [], epoch, repaired or 0, listed or 0, identity)
             for _, topic, event_type, key, fields, repaired, listed in rows
             if topic is not None
         }

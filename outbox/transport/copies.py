@@ -106,7 +106,7 @@ class CopySummary:
         is_filled: Whether a resync has finished since a row or a column last needed filling, and rejected no row.
         error: Why the first rejected row could not be stored. It may quote the row, so reports omit it.
         dead_letters: The number of the source's changes that are dead letters.
-        may_be_emptied: The table is unlogged, and PostgreSQL may have crashed or failed over since the last resync.
+        may_be_emptied: Since the last resync, PostgreSQL may have crashed or failed over while the table was unlogged.
         awaits_deployment: It was filled beside workers that do not keep it, and is filled again after they stop.
     """
 

@@ -90,7 +90,7 @@ def _doubts(copy: CopySummary, consumer: str, subject: str, where: str) -> Itera
     if copy.may_be_emptied:
         yield warning(
             "copy-unsynced",
-            f"{subject} is unlogged, and a crash or a failover may have emptied it",
+            f"{subject} may have been emptied by a crash or a failover while it was unlogged",
             "A running worker fills it again. To prevent this, use ALTER TABLE … SET LOGGED.",
         )
     if copy.awaits_deployment:
@@ -104,7 +104,7 @@ def _doubts(copy: CopySummary, consumer: str, subject: str, where: str) -> Itera
             "copy-unsynced",
             f"{subject} can be wrong, because it has {format_count(copy.dead_letters, 'dead letter')}",
             f"Correct the table, and run `consumer dead requeue {consumer} --topic {copy.topic}`. A change that is "
-            "outdated by then has no effect." + where,
+            "outdated by then has no effect. If you discard one instead, resync the copy." + where,
         )
     if copy.last and copy.last.shared_with:
         yield warning(

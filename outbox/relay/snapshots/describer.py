@@ -70,7 +70,7 @@ class Describer:
 
     def _describe(self, registry: OutboxRegistry) -> None:
         connection = self._context.connect()
-        recordings, has_snapshots = self._snapshots.describe(connection, self._epochs.current)
+        recordings, has_snapshots = self._snapshots.describe(connection, self._epochs.current, self._epochs.identity)
         self._streams.recorded_topics = set(recordings)
         is_repeating = self._repetition.is_due()
         for topic in sorted({*recordings, *self._described}):

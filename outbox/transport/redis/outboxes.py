@@ -61,6 +61,7 @@ class Recording(msgspec.Struct, frozen=True):
         epoch: The outbox's epoch, which changes if its database may have lost commits.
         repaired: Increases with each run of `outbox record-rows`.
         listed: Changes whenever the producer adds a field, even one that it had listed before.
+        identity: See `SnapshotPage`.
     """
 
     type: str
@@ -69,6 +70,7 @@ class Recording(msgspec.Struct, frozen=True):
     epoch: int
     repaired: int
     listed: int
+    identity: str = ""
 
 
 class Listing(NamedTuple):

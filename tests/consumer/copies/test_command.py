@@ -141,13 +141,16 @@ def test_prompt_follows_what_would_be_deleted(services, resync, relay, monkeypat
         "INSERT INTO prices VALUES (9); CREATE TABLE notes (id int REFERENCES prices ON DELETE CASCADE)"
     )
 
+    services.catalog.execute("INSERT INTO products VALUES (8); DELETE FROM products WHERE id = 8")
+    services.store.execute("INSERT INTO prices VALUES (8)")
+
     def confirmed(question):
-        assert services.store.execute("SELECT id FROM prices").fetchall() == [(9,)]
+        assert services.store.execute("SELECT id FROM prices").fetchall() == [(9,), (8,)]
         print(question)
         return True
 
     monkeypatch.setattr("outbox.cli.commands.confirmed", confirmed)
-    before, after = resync().stdout.split("(1 now)?")
+    before, after = resync().stdout.split("(2 now)?")
     assert "would delete 1 row: '9'" in before
     assert "also changes table notes" in before
     assert "3 missing, 1 extra" in after

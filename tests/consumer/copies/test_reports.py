@@ -82,6 +82,27 @@ def test_check_does_not_count_changes_since_its_snapshot(services):
     assert outcome.differences == Differences()
 
 
+def test_check_finds_a_deleted_row_each_time_it_returns(services):
+    services.create()
+    services.start()
+    services.catalog.execute("DELETE FROM products WHERE id = 1")
+    _until_acknowledged(services)
+    for _ in range(2):
+        services.store.execute("INSERT INTO prices VALUES (1)")
+        assert services.resync(is_check=True) == services.resync() == Differences(extra=1)
+
+
+def test_worker_that_does_not_read_the_topic_leaves_the_state_while_others_do(services):
+    services.create()
+    services.stop(services.start())
+    old = Consumer("store", topics=["orders"])
+    old.on("order.placed")(lambda event, session: None)
+    services.worker(old).run_once()
+    assert services.summary().is_filled
+    services.store.execute("UPDATE consumer_retention SET seen_at = seen_at - interval '6 minutes'")
+    services.until(lambda: not services.states())
+
+
 def test_check_does_not_take_a_rejected_row_for_an_extra_one(services):
     services.create(copy_shape="(id int PRIMARY KEY, cents int, name varchar(2))")
     services.start()
@@ -188,6 +209,7 @@ def test_unlogged_copy_is_filled_again_after_a_crash(database_url, server, redis
     with Services(database_url, server.url, redis_url, prefix) as services:
         assert services.differing()
         assert (services.summary().is_filled, services.summary().may_be_emptied) == (False, True)
+        services.store.execute("ALTER TABLE prices SET LOGGED")  # as the status advises
         services.start()
         services.until(lambda: services.summary().is_filled)
         assert not services.differing()

@@ -35,15 +35,15 @@ def _stop_all(services):
         services.stop(loop)
 
 
-@pytest.mark.parametrize("is_check", [False, True])
-def test_command_refuses_a_redis_that_the_workers_do_not_use(services, staging, is_check):
+@pytest.mark.parametrize(("name", "is_check"), [("store", False), ("store", True), ("never_started", False)])
+def test_command_refuses_a_redis_that_the_workers_do_not_use(services, staging, name, is_check):
     services.create()
     services.start()
     before = services.store.execute("TABLE consumer_copies").fetchall()
     elsewhere = f"{services.prefix}staging:"
     services.relay(database_url=staging.url, key_prefix=elsewhere).run_once()
     with pytest.raises(Unfinished, match="lacks their latest checkpoint"):
-        services.resync(key_prefix=elsewhere, is_check=is_check, is_new_source=True)
+        services.resync(copying(name=name), key_prefix=elsewhere, is_check=is_check, is_new_source=True)
     assert services.store.execute("TABLE consumer_copies").fetchall() == before
     assert not services.differing()
 
@@ -61,9 +61,13 @@ def test_replaced_redis_is_accepted_once_a_worker_has_used_it(services):
     assert services.resync() == Differences(extra=1)
 
 
-def test_snapshot_of_another_database_needs_the_override(services, staging):
+@pytest.mark.parametrize("is_from_0_7", [False, True])
+def test_snapshot_of_another_database_needs_the_override(services, staging, is_from_0_7):
     services.create()
     services.start()
+    if is_from_0_7:
+        services.store.execute("UPDATE consumer_copies SET outcome = outcome - 'identity'")
+        services.run_for(30, 10)
     _stop_all(services)
     services.prefix += "new:"
     services.relay(database_url=staging.url)
@@ -105,6 +109,30 @@ def test_shared_table_follows_both_topics_and_is_never_swept(services, schema):
     assert services.states()[0].outcome.pure_table is None
     services.catalog.execute("INSERT INTO offers VALUES (51); DELETE FROM products WHERE id = 1")
     services.until(lambda: _ids(services) == [2, 3, 50, 51])
+
+
+def test_topic_of_the_same_name_from_another_database_is_no_renaming(services, staging):
+    services.create()
+    services.start()
+    staging.execute("UPDATE products SET id = 50")
+    staging.execute("DELETE FROM outbox")
+    elsewhere = f"{services.prefix}west:"
+    services.relay(database_url=staging.url, key_prefix=elsewhere)
+    services.worker(copying(name="west"), key_prefix=elsewhere)
+    assert services.until_compared(name="west").shared_with
+    with pytest.raises(SettingsError, match="from another database"):
+        services.resync()
+
+
+def test_rows_of_the_other_topic_outlive_its_state(services):
+    services.create()
+    services.start()
+    _keep_offers_too(services)
+    services.until_compared(name="offers")
+    services.stop(services.loops[-1])
+    services.store.execute("DELETE FROM consumer_copies WHERE consumer = 'offers'")
+    services.catalog.record_rows()
+    assert services.until_compared("record-rows").differences.kept == 1
 
 
 def test_key_that_has_moved_to_the_other_topic_survives_a_resync(services):
