@@ -1,0 +1,185 @@
+"""Copies and resyncs continue when release 0.7.0 and the current code replace each other, and lose no live row."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from consumer.copies.phases import Phase
+from outbox.postgres import schema as schemas
+from outbox.transport.copies import Differences
+from tests.faults.test_upgrade import release as release
+from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.long
+
+ROWS = 20
+#: Rows that only the copy has: one at each end of the sweep.
+EXTRA_KEYS = [0, 99]
+AUDIT = """
+    CREATE TABLE deleted (id int);
+    CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN INSERT INTO deleted VALUES (OLD.id); RETURN NULL; END $$;
+    CREATE TRIGGER noted AFTER DELETE ON prices FOR EACH ROW EXECUTE FUNCTION note()
+"""
+OLD, NEW = "0.7.0", "current"
+
+
+class OldLoop:
+    """A relay or a worker in the process of `stepped_release`."""
+
+    def __init__(self, process, kind):
+        self._process = process
+        self._kind = kind
+        self._call("start")
+
+    def run_once(self):
+        self._call("run_once")
+
+    def close(self):
+        self._call("close")
+
+    def _call(self, method):
+        print(method, self._kind, file=self._process.stdin, flush=True)
+        assert self._process.stdout.readline(), f"the {self._kind} of 0.7.0 has failed"
+
+
+class Site:
+    """Two services whose tables and recording 0.7.0 has created."""
+
+    def __init__(self, services, process):
+        self._services = services
+        self._process = process
+
+    def deploy(self, *, relay, worker):
+        """Replace both processes, after migrating the database of each new one."""
+        services = self._services
+        for loop in list(services.loops):
+            services.stop(loop)
+        services.expire_claims()
+        if relay == NEW:
+            schemas.upgrade(services.catalog.url, "outbox")
+        if worker == NEW:
+            schemas.upgrade(services.store.url, "consumer")
+        for kind, version in {"relay": relay, "worker": worker}.items():
+            if version == NEW:
+                getattr(services, kind)()
+            else:
+                services.loops.append(OldLoop(self._process, kind))
+
+    def fill(self, **versions):
+        self.deploy(**versions)
+        assert self._services.until_compared().differences == Differences(missing=ROWS)
+
+    def follow(self):
+        self._services.catalog.execute("UPDATE products SET cents = cents + 1 WHERE id = 1")
+        self._services.until_equal()
+
+    def request_deleting_resync(self, **versions):
+        """Add the extra rows, and end as `outbox record-rows` does. New processes notice that at once."""
+        self._services.store.execute("INSERT INTO prices SELECT unnest(%s::int[])", (EXTRA_KEYS,))
+        self._services.catalog.execute("UPDATE outbox_recordings SET repaired = _outbox_next_version()")
+        self.deploy(**versions)
+
+    def until_resync(self, condition):
+        def reached():
+            resyncs = [state.resync for state in self._services.states()]
+            return next((resync for resync in resyncs if resync and condition(resync)), None)
+
+        return self._services.until(reached)
+
+    def deleted_keys(self):
+        return self._services.store.value("SELECT ARRAY(SELECT id FROM deleted ORDER BY id)")
+
+
+@pytest.fixture
+def commit():
+    """Release 0.7.0."""
+    return "79d3a988"
+
+
+@pytest.fixture
+def services(empty_databases, new_services):
+    return new_services(catalog_url=empty_databases(), store_url=empty_databases())
+
+
+@pytest.fixture
+def site(services, release, small_steps):
+    arguments = [services.catalog.url, services.store.url, services.redis_url, services.prefix]
+    command = [sys.executable, "-m", "tests.faults.copies.stepped_release", *arguments]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}  # packages in the working directory take precedence
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=release, env=environment, **pipes) as process:
+        try:
+            assert process.stdout.readline().startswith(str(release))
+            services.create(rows=ROWS)
+            services.store.execute(AUDIT)
+            yield Site(services, process)
+        finally:
+            process.kill()
+
+
+def test_filled_copy_needs_no_new_fill_and_learns_its_source(services, site):
+    site.fill(relay=OLD, worker=OLD)
+    site.follow()
+    filled = services.summary()
+
+    site.deploy(relay=NEW, worker=NEW)
+    site.follow()
+    services.run_for(30)
+    assert services.summary() == filled
+    assert services.resync(is_check=True) == Differences()
+
+    site.request_deleting_resync(relay=NEW, worker=NEW)
+    assert services.until_compared("record-rows").differences == Differences(extra=2)
+    assert site.deleted_keys() == EXTRA_KEYS
+    assert services.states()[0].outcome.identity
+
+
+def test_fill_continues_from_the_middle_of_its_comparison(services, site):
+    site.deploy(relay=OLD, worker=OLD)
+    assert site.until_resync(lambda resync: resync.position > 5).phase is Phase.COMPARING
+
+    site.fill(relay=NEW, worker=NEW)
+    site.follow()
+    assert services.summary().is_filled
+    assert site.deleted_keys() == []
+
+
+def test_deleting_resync_continues_from_the_middle_of_its_sweep(services, site):
+    site.fill(relay=OLD, worker=OLD)
+    site.request_deleting_resync(relay=OLD, worker=OLD)
+    begun = site.until_resync(lambda resync: resync.swept)
+    assert site.deleted_keys() == EXTRA_KEYS[:1]
+
+    site.deploy(relay=NEW, worker=NEW)
+    assert services.until_compared("record-rows").differences == Differences(extra=2)
+    assert services.states()[0].outcome.floor == begun.floor
+    assert site.deleted_keys() == EXTRA_KEYS
+    site.follow()
+
+
+@pytest.mark.parametrize(("relay", "worker"), [(OLD, NEW), (NEW, OLD)])
+def test_either_side_can_be_upgraded_first(services, site, relay, worker):
+    site.fill(relay=relay, worker=worker)
+    site.follow()
+    services.store.execute("UPDATE prices SET cents = 0 WHERE id = 2")
+    site.request_deleting_resync(relay=relay, worker=worker)
+    assert services.until_compared("record-rows").differences == Differences(extra=2, different=1)
+    assert site.deleted_keys() == EXTRA_KEYS
+    assert not services.differing()
+
+
+@pytest.mark.parametrize(
+    "phase", [pytest.param(Phase.COMPARING, marks=pytest.mark.extended), Phase.SWEEPING], ids=lambda phase: phase.name
+)
+def test_old_worker_deletes_nothing_for_a_resync_whose_keys_were_in_memory(services, site, phase):
+    site.fill(relay=NEW, worker=NEW)
+    site.request_deleting_resync(relay=NEW, worker=NEW)
+    assert site.until_resync(lambda resync: resync.listed and resync.phase is phase).may_delete
+
+    site.deploy(relay=NEW, worker=OLD)
+    found = services.until_compared("record-rows").differences
+    assert site.deleted_keys() == []
+    assert found == Differences(kept=2)
