@@ -9,7 +9,7 @@ from tests.faults.copies.simulation import Simulation
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 13))]
+SEEDS = [3, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (1, 2, *range(4, 13)))]
 
 _DELETE = "consumer.copies.resync.refusal_to_delete"
 #: For each guard, the episodes that need it, its function, and a replacement that is blind to only that guard's fact.

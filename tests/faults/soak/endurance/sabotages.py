@@ -108,7 +108,7 @@ def _growth(figure, apply, moment=SAMPLES, late=""):
     return Sabotage(f"growth of {figure}", moment, apply, rf"^has grown: .*{late}  {re.escape(figure)}$")
 
 
-#: A resync counts this row as only behind, so only the comparison before it can find the loss.
+#: A resync can count this row as only behind, so only the comparison before it is sure to find the loss.
 _UNDO_EVENT = """
     DELETE FROM kept_products WHERE id = -5;
     DELETE FROM entity_versions WHERE consumer = 'shelf' AND key = '-5'
