@@ -22,6 +22,7 @@ from consumer.copies.statements import bound_json, identifier, literal, query
 from consumer.ledger.statements import Connection, ConsumerQueries, execute
 from outbox.transport.copies import Comparison, CopySummary, Progress
 from outbox.transport.redis.outboxes import Recording
+from outbox.transport.reports import LOST, LOST_APPLIED
 
 #: The time after a runner's last write at which another process may take its resync over.
 CLAIM_SECONDS: Final = 15.0
@@ -179,7 +180,7 @@ def _states(schema: str, condition: str) -> str:
     return f"""(
         WITH dead AS MATERIALIZED (
             SELECT consumer, topic, type, count(*) FROM {identifier(schema, "dead_letters")}
-            WHERE {condition} GROUP BY consumer, topic, type
+            WHERE {condition} AND reason NOT IN ('{LOST}', '{LOST_APPLIED}') GROUP BY consumer, topic, type
         )
         SELECT coalesce(json_agg(state ORDER BY consumer, topic, outbox), '[]')::text FROM (
             SELECT consumer, topic, outbox, fit, complete, floor, resync, outcome,

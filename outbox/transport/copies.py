@@ -105,7 +105,8 @@ class CopySummary:
         mismatch: Why its definition or its table does not fit the source, or None.
         is_filled: Whether a resync has finished since a row or a column last needed filling, and rejected no row.
         error: Why the first rejected row could not be stored. It may quote the row, so reports omit it.
-        dead_letters: The number of the source's changes that are dead letters.
+        dead_letters: The number of the source's changes that are dead letters. Events that the source's database has
+            lost do not count, because the copy is right without them.
         may_be_emptied: Since the last resync, PostgreSQL may have crashed or failed over while the table was unlogged.
         awaits_deployment: It was filled beside workers that do not keep it, and is filled again after they stop.
     """

@@ -51,6 +51,8 @@ def test_copy_follows_a_producer_that_has_lost_commits(services, tmp_path):
     services.relay()
     assert services.until_compared("restore").differences == Differences(missing=1, different=1, kept=1)
     assert services.differing() == {("(99,,)",)}
+    services.until(lambda: services.store.value("SELECT count(*) FROM dead_letters WHERE reason = 'lost_applied'"))
+    assert services.summary().dead_letters == 0
 
     # These events must not be taken for older than those that were lost.
     services.catalog.execute("UPDATE products SET cents = 7; INSERT INTO products VALUES (99, 7)")
