@@ -265,13 +265,15 @@ def metadata(schema: str = "public") -> MetaData:
         meta,
         Column("topic", Text, primary_key=True, doc="the recorded table's topic"),
         Column("name", Text, nullable=False, doc="the table's name"),
-        Column("shape", JSONB, nullable=False, doc="its listed columns, and its partitions that may have rows"),
-        Column("stale", Text, doc="why its copies need `outbox record-rows`"),
+        Column("shape", JSONB, nullable=False, doc="its listed columns and its partitions"),
+        Column("stale", Text, doc="why its events may no longer describe its rows"),
         Column("is_filled", Boolean, nullable=False, server_default=text("true"), doc="every row was recorded"),
         Column("is_repairing", Boolean, nullable=False, server_default=text("false"), doc="a repair has begun"),
-        Column("stopped", Text, doc="identifies the transaction that stopped the recording, and its writes"),
+        Column("stopped", Text, doc="unused"),
         Column("repaired", BigInteger, nullable=False, server_default=text("0"), doc="a version after the last repair"),
         Column("listed", BigInteger, nullable=False, server_default=text("0"), doc="a version from the last new field"),
+        Column("changed", BigInteger, nullable=False, server_default=text("0"), doc="a version after a migration"),
+        Column("slow", Text, doc="why its trigger function could not be renewed"),
         info={"doc": "The last known state of each recorded table, by which stale copies are found."},
     )
     Table(

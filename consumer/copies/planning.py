@@ -101,7 +101,7 @@ def due_resync(state: State, layout: Layout, source: Recording, *, is_deploying:
         cause = "fill"
     elif is_repair:
         cause = "record-rows"
-    elif source.epoch != last.source.epoch:
+    elif source.epoch != last.source.epoch or source.changed > last.source.changed:
         cause = "restore"
     elif last.differences.rejected and is_retry_due(state.compared_seconds, state.failing_seconds):
         cause = "retry"

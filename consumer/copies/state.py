@@ -116,7 +116,15 @@ class State(msgspec.Struct, frozen=True):
         last = self.outcome
         if last is None:
             return None
-        return Comparison(last.cause, self.compared_at, last.differences, last.outboxes, last.is_fill, last.shared_with)
+        return Comparison(
+            cause=last.cause,
+            finished_at=self.compared_at,
+            differences=last.differences,
+            outboxes=last.outboxes,
+            is_fill=last.is_fill,
+            shared_with=last.shared_with,
+            changed=last.source.changed,
+        )
 
     def _progress(self) -> Progress | None:
         resync = self.resync

@@ -95,12 +95,13 @@ def _check_recorded_tables(using: str, plan: Sequence[object] | None = None, **_
     if plan is None or using != configuration.database() or connections[using].vendor != "postgresql":
         return
     from outbox.diagnostics.judge.tables import table_problems
-    from outbox.store.recorded_tables import recorded_tables, renew_recorders
+    from outbox.store.recorded_tables import maintain_visible, recorded_tables
 
     schema = configuration.schema("OUTBOX_SCHEMA")
     tables = recorded_tables(connections[using], schema)
-    if plan and tables:
-        renew_recorders(connections[using], schema)
+    if tables:
+        maintain_visible(connections[using], schema)
+        tables = recorded_tables(connections[using], schema)
     for finding in table_problems(tables, read_topics=()):
         print(f"warning: {finding.what}\n  -> {finding.do}", file=sys.stderr)
 

@@ -157,7 +157,8 @@ class CopyKeeper:
         self._runners[key] = Runner(copy, self._site, self._transaction, state, resync)
         self._step_at[key] = 0.0
         extra = {"action": "resync_begun", "topic": copy.topic, "cause": resync.cause}
-        _log.info("comparing the copy %s with its source (%s)", copy.table, resync.cause, extra=extra)
+        cause = "restore or migration" if resync.cause == "restore" else resync.cause
+        _log.info("comparing the copy %s with its source (%s)", copy.table, cause, extra=extra)
         return replace(state, resync=resync, is_claimed=True, begun_seconds=0.0)
 
     # --- steps ---

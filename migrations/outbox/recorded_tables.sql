@@ -1,8 +1,8 @@
 -- The part of the producer's schema that records a table's changes. It continues schema.sql, whose header applies here.
 --
 -- outbox_record_changes gives a table a trigger function, the recorder, which inserts an event for each changed row.
--- The recorder holds cached statements for the table's columns, and replaces itself when they change. A migration can
--- change rows without firing it, so outbox_recordings keeps each table's last shape, from which that is reported.
+-- A write runs no DDL. The recorder has cached statements for the table's columns, and builds new ones for each write
+-- while those do not fit. _outbox_maintain renews them, and notes the migrations that may have changed rows.
 
 
 -- Definitions ---------------------------------------------------------------------------------------------------------
@@ -15,12 +15,13 @@
 --     topic, type   as in the call
 --     columns       the name and field of each column; the key's columns come first, and have no field
 --     names         the names that the table has had, oldest first
+--     casts         see _outbox_narrow_casts
 --     marker        the prefix of the markers' names
 -- * Markers, which are empty statistics objects. Number 0 marks the table, and number N its Nth entry in columns. A
 --   marker follows a rename, is rebuilt by a change of type, and is dropped with what it marks. A clone's
 --   markers have other names.
 -- * The triggers; see _outbox_add_triggers.
--- * The reader, through which a relay takes snapshots; see _outbox_write_reader.
+-- * The reader and the renewer, through which a relay acts as the same role; see _outbox_write_entry_points.
 --
 -- A field is the column with the listed name, or else the marked column. For the key, the marked column comes first.
 
@@ -30,6 +31,10 @@ $$;
 
 CREATE FUNCTION _outbox_reader_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
     SELECT replace("public"._outbox_recorder_name(p_topic), 'recording', 'reading')
+$$;
+
+CREATE FUNCTION _outbox_renewer_name(p_topic text) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT replace("public"._outbox_recorder_name(p_topic), 'recording', 'renewing')
 $$;
 
 -- Returns the recording of a topic, or all recordings. The relation is NULL if the table was dropped. The definition is
@@ -48,18 +53,14 @@ $$;
 
 -- Returns today's column for each entry of the definition, or NULLs if it was dropped. Takes no lock.
 --
--- marker changes with each ALTER COLUMN TYPE. is_retyped says that this was the column's last change, and that it came
--- after the table was marked or restored.
+-- marker changes with each ALTER COLUMN TYPE. is_retyped is always NULL, and keeps the result type of outbox_0018.
 CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb) RETURNS TABLE (
     place bigint, field text, listed text, name text, attnum smallint, type text, marker oid, is_retyped boolean
 ) LANGUAGE sql STABLE AS $$
     SELECT place, entry ->> 'field', entry ->> 'name', attname, a.attnum,
            replace(format_type(atttypid, NULL), 'character varying', 'text'),
            -- A column that has taken the marked one's name has no marker. A change of type updates its catalog row.
-           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END,
-           a.xmin = s.xmin AND s.xmin <> (
-               SELECT xmin FROM pg_statistic_ext
-               WHERE stxrelid = p_table AND stxname = (p_definition ->> 'marker' || '_0')::name)
+           CASE WHEN a.attnum = refobjsubid THEN s.oid ELSE a.xmin::text::oid END, NULL::boolean
     FROM jsonb_array_elements(p_definition -> 'columns') WITH ORDINALITY AS entries (entry, place)
     LEFT JOIN pg_statistic_ext s ON stxrelid = p_table
         AND stxname = (p_definition ->> 'marker' || '_' || place)::name
@@ -67,6 +68,33 @@ CREATE FUNCTION _outbox_columns(p_table regclass, p_definition jsonb) RETURNS TA
     LEFT JOIN pg_attribute a ON attrelid = p_table AND attgenerated <> 'v' AND a.attnum = coalesce(
         CASE WHEN NOT entry ? 'field' THEN refobjsubid END,
         (SELECT attnum FROM pg_attribute WHERE attrelid = p_table AND attname = (entry ->> 'name')::name), refobjsubid)
+$$;
+
+-- Returns whether to_json would use a cast for a value of this type, or for a part of one. Such a cast can lose data,
+-- as that of PostGIS does. That of hstore is exact.
+CREATE FUNCTION _outbox_has_json_cast(p_type oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF p_type < 16384 THEN  -- built in
+        RETURN false;
+    END IF;
+    RETURN EXISTS (
+        SELECT FROM pg_type t WHERE t.oid = p_type AND CASE
+            WHEN typtype = 'd' OR typelem <> 0 THEN "public"._outbox_has_json_cast(greatest(typbasetype, typelem))
+            WHEN typtype = 'c' THEN (
+                SELECT bool_or("public"._outbox_has_json_cast(atttypid)) FROM pg_attribute WHERE attrelid = typrelid)
+            ELSE (SELECT proname FROM pg_proc WHERE oid = typoutput) <> 'hstore_out' AND EXISTS (
+                SELECT FROM pg_cast WHERE castsource = t.oid AND casttarget = 'json'::regtype AND castmethod = 'f')
+        END);
+END
+$$;
+
+-- Returns the definition with only those names in casts whose types have such a cast. These columns were recorded
+-- before outbox_0021, and keep the cast so that their payloads stay the same. A definition without casts lists all.
+CREATE FUNCTION _outbox_narrow_casts(p_table regclass, p_definition jsonb) RETURNS jsonb LANGUAGE sql STABLE AS $$
+    SELECT jsonb_set(p_definition, '{casts}', coalesce(jsonb_agg(DISTINCT listed), '[]'))
+    FROM "public"._outbox_columns(p_table, p_definition) JOIN pg_attribute USING (attnum)
+    WHERE attrelid = p_table AND (p_definition -> 'casts' ? listed) IS NOT FALSE
+        AND "public"._outbox_has_json_cast(atttypid)
 $$;
 
 -- Returns the table and its partitions. Unlike pg_partition_tree, it takes no lock.
@@ -95,10 +123,22 @@ CREATE FUNCTION outbox_record_changes(p_table regclass, p_topic text, p_type tex
 RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
 DECLARE
     earlier record;
+    casts jsonb;
+    is_continuous boolean;
 BEGIN
     IF num_nulls(p_table, p_topic, p_type, p_columns) > 0 THEN
         RAISE null_value_not_allowed USING MESSAGE = 'the table, topic, type and columns must not be NULL';
     END IF;
+    is_continuous := EXISTS (SELECT FROM "public"._outbox_definitions(p_topic) WHERE relation = p_table);
+    IF is_continuous THEN
+        EXECUTE format('LOCK TABLE %s', p_table);
+        is_continuous := "public"._outbox_fault(p_topic) IS NULL;
+    END IF;
+    -- A repeated call changes no payload. An unconverted recording has used every cast, which NULL stands for.
+    SELECT coalesce(jsonb_agg(coalesce(name, listed)), '[]') INTO casts
+    FROM "public"._outbox_definitions() d, "public"._outbox_columns(relation, definition)
+    WHERE (relation = p_table OR definition ->> 'topic' = p_topic) AND (definition -> 'casts' ? listed) IS NOT FALSE
+    HAVING NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = p_table AND tgfoid::regproc::text ~ '_outbox_changes_');
     PERFORM "public".outbox_stop_recording(p_table);
     -- The topic passes to this table if its own was dropped, or if this one has taken its name.
     SELECT * INTO earlier FROM "public"._outbox_definitions(p_topic);
@@ -106,11 +146,13 @@ BEGIN
         PERFORM "public"._outbox_stop(p_topic);
     END IF;
     PERFORM "public"._outbox_check_table(p_table, p_topic, p_type);
-    PERFORM "public"._outbox_start(p_table, jsonb_build_object(
+    PERFORM "public"._outbox_start(p_table, jsonb_strip_nulls(jsonb_build_object(
         'topic', p_topic,
         'type', p_type,
         'columns', "public"._outbox_list_key(p_table) || "public"._outbox_list_fields(p_table, p_columns),
-        'names', ARRAY[p_table::text]));
+        'names', ARRAY[p_table::text],
+        'casts', casts)));
+    PERFORM "public"._outbox_note_call(p_table, p_topic, is_continuous);
 END
 $$;
 
@@ -268,8 +310,8 @@ BEGIN
             'ALTER STATISTICS "public".%1$I SET STATISTICS 0',
             definition ->> 'marker' || '_' || marked.place, marked.expression, p_table);
     END LOOP;
-    EXECUTE format('SELECT "public"._outbox_write_recorder(NULL::%s, $1, $2, $3)', p_table)
-    USING p_table, definition, ARRAY[pg_relation_filenode(p_table)];
+    definition := "public"._outbox_narrow_casts(p_table, definition);
+    PERFORM "public"._outbox_replace_recorder(definition ->> 'topic', "public"._outbox_body(p_table, definition));
     -- Default privileges may have given it to other roles. Writers need no EXECUTE, but a new partition does.
     FOR grantee IN
         SELECT 'PUBLIC'
@@ -282,8 +324,7 @@ BEGIN
     EXECUTE format(
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
     PERFORM "public"._outbox_add_triggers(p_table, recorder);
-    PERFORM "public"._outbox_write_reader(definition ->> 'topic');
-    PERFORM "public"._outbox_note_start(p_table, definition ->> 'topic');
+    PERFORM "public"._outbox_write_entry_points(definition ->> 'topic');
 END
 $$;
 
@@ -346,7 +387,7 @@ BEGIN
     IF recording.relation IS NOT NULL THEN
         -- Writers lock a table before its partitions. The DROP would take the opposite order.
         EXECUTE format('LOCK TABLE %s', recording.relation);
-        PERFORM "public"._outbox_note_stop(recording.relation, p_topic);
+        PERFORM "public"._outbox_note_shape(p_topic) WHERE "public"._outbox_can_note();
     END IF;
     -- A marker can belong to the role that last changed its column's type.
     FOR marker IN
@@ -357,36 +398,8 @@ BEGIN
         EXECUTE format('DROP STATISTICS "public".%I', marker);
     END LOOP;
     EXECUTE format('DROP FUNCTION %s CASCADE', recording.recorder);  -- with its triggers
-    EXECUTE format('DROP FUNCTION IF EXISTS "public".%I', "public"._outbox_reader_name(p_topic));
-END
-$$;
-
--- Drops the objects of a recording that outbox_0016 made and that outbox_0018 could not convert. Its trigger function
--- survives a CASCADE, and its comment names the table.
-CREATE FUNCTION _outbox_stop_unconverted(p_table regclass) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    recorder regprocedure;
-    owner regrole;
-BEGIN
-    FOR recorder, owner IN
-        SELECT oid, proowner FROM pg_proc p
-        WHERE pronamespace = '"public"'::regnamespace AND proname ~ '^_outbox_changes_' AND coalesce(
-            (SELECT bool_or(tgrelid = p_table AND tgparentid = 0) FROM pg_trigger
-             WHERE tgfoid = p.oid AND tgname IN ('outbox_changes', 'outbox_truncate')),
-            obj_description(oid, 'pg_proc') = p_table::text)
-    LOOP
-        IF NOT pg_has_role(owner, 'USAGE') THEN
-            RAISE insufficient_privilege USING MESSAGE = format(
-                'role %s started recording table %s, so only that role can stop or change it', owner, p_table);
-        END IF;
-        EXECUTE format('LOCK TABLE %s', p_table);
-        EXECUTE format($drop$
-            DROP FUNCTION %1$s CASCADE;
-            DROP FUNCTION IF EXISTS "public"._outbox_current__call_outbox_stop_recording_first(%2$s),
-                "public"._outbox_key__call_outbox_stop_recording_first(%2$s),
-                "public"._outbox_payload__call_outbox_stop_recording_first(%2$s)
-        $drop$, recorder, p_table);
-    END LOOP;
+    EXECUTE format('DROP FUNCTION IF EXISTS "public".%I, "public".%I',
+        "public"._outbox_reader_name(p_topic), "public"._outbox_renewer_name(p_topic));
 END
 $$;
 
@@ -403,7 +416,8 @@ $$;
 
 -- Returns SQL for today's columns of a row r. The key is NULL if one of its columns was dropped.
 --
--- Decimals become strings, because a JSON parser would round them to floats. A dropped field is left out.
+-- Decimals become strings, because a JSON parser would round them to floats. So do the values that a cast could change.
+-- A dropped field is left out.
 CREATE FUNCTION _outbox_expressions(
     p_row anyelement, p_table regclass, p_definition jsonb,
     OUT key text, OUT payload text, OUT same_key text, OUT key_columns text[], OUT columns text[]
@@ -411,6 +425,8 @@ CREATE FUNCTION _outbox_expressions(
 DECLARE
     entry record;
     name text;
+    type regtype;
+    base regtype;
     form record;
     value text;
     key_values text[] := '{}';
@@ -429,11 +445,14 @@ BEGIN
         END IF;
         CONTINUE WHEN name IS NULL;
         -- COALESCE resolves a domain to its base type.
-        EXECUTE format(
-            'SELECT * FROM "public"._outbox_type_form(pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL)))',
-            name)
-        INTO form USING p_row;
+        EXECUTE format('SELECT pg_typeof(($1).%1$I), pg_typeof(coalesce(($1).%1$I, NULL))', name)
+        INTO type, base USING p_row;
+        form := "public"._outbox_type_form(type, base);
         value := format('to_json(r.%I%s)', name, form.json_casts);
+        IF NOT p_definition -> 'casts' ? entry.name AND "public"._outbox_has_json_cast(base) THEN
+            -- concat uses the type's output function, and no cast.
+            value := format('to_json(CASE WHEN num_nulls(r.%1$I) = 0 THEN concat(r.%1$I) END)', name);
+        END IF;
         columns := columns || name;
         IF entry.field IS NULL THEN
             key_columns := key_columns || name;
@@ -657,100 +676,87 @@ BEGIN
                 FROM old_rows old, new_rows new WHERE %s LIMIT 1$choice$, lists.keys_differ, lists.rows_differ),
         'ROW INSERT', new_row_choice,
         'ROW DELETE', $choice$'old row'$choice$,
+        -- The plan holds the columns' types. The constant makes PostgreSQL discard it when the table changes.
         'ROW UPDATE', format(
-            $choice$(CASE WHEN %s THEN 'both rows' WHEN %s THEN %s END)$choice$,
-            lists.keys_differ, lists.rows_differ, new_row_choice));
+            $choice$(CASE WHEN %L::regclass IS NULL THEN NULL WHEN %s THEN 'both rows' WHEN %s THEN %s END)$choice$,
+            p_table, lists.keys_differ, lists.rows_differ, new_row_choice));
 END
 $$;
 
--- Returns a hash of what a recorder's steps and the stored shape depend on: the places and types of the columns with
--- these names, the primary key and its operators, and the markers. A row of NULLs lists the columns. Its binary form
--- has a header of 4 bytes, and then 8 for each column, which begin with the type.
+-- Returns a hash of what the steps depend on: the columns' names and types, the primary key, and the mark. It contains
+-- no OID, so equal schemas have equal recorders. Each new session calls it, so it runs few queries.
 --
 -- IMMUTABLE lets a recorder evaluate this only when it makes a plan. That is safe because its argument is a regclass
 -- constant: PostgreSQL discards such a plan at each change of the table.
-CREATE FUNCTION _outbox_signature(p_table regclass, p_names text[]) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
+CREATE FUNCTION _outbox_digest(p_table regclass, p_definition jsonb) RETURNS bigint LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
+    entry jsonb;
+    name text;
     columns text;
 BEGIN
-    EXECUTE format($columns$
-        SELECT string_agg(concat(place, name, substr(encoded, 8 * place::integer - 3, 4)), ',' ORDER BY place)
-        FROM (SELECT to_json(r.*) AS names, record_send(r.*) AS encoded
-              FROM (SELECT t.* FROM (SELECT) one LEFT JOIN ONLY %s t ON false) r) nulls,
-             json_object_keys(names) WITH ORDINALITY AS columns (name, place)
-        WHERE name = ANY ($1)
-    $columns$, p_table)
-    INTO columns USING p_names;
+    FOR place IN 1..jsonb_array_length(p_definition -> 'columns') LOOP
+        entry := p_definition -> 'columns' -> (place - 1);
+        name := "public"._outbox_column_name(
+            p_table, entry ->> 'name', p_definition ->> 'marker' || '_' || place, NOT entry ? 'field');
+        CONTINUE WHEN name IS NULL;
+        EXECUTE format(
+            'SELECT concat($1, $2, pg_typeof((NULL::%1$s).%2$I), pg_typeof(coalesce((NULL::%1$s).%2$I, NULL)))',
+            p_table, name)
+        INTO columns USING columns, place || name;
+    END LOOP;
     RETURN hashtextextended(concat(
         columns,
-        "public"._outbox_can_insert(),
-        -- OIDs from 16384 are those of types that a user can rename or move.
-        ARRAY(SELECT concat(attnum, CASE WHEN atttypid >= 16384 THEN "public"._outbox_type_form(atttypid, atttypid) END)
-              FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
-              WHERE conrelid = p_table AND contype = 'p' ORDER BY attnum),
-        ARRAY(SELECT oid FROM pg_statistic_ext WHERE stxrelid = p_table ORDER BY oid)), 0);
+        ARRAY(SELECT (pg_identify_object_as_address('pg_class'::regclass, p_table, unnest(conkey))).object_names[3]
+              FROM pg_constraint WHERE conrelid = p_table AND contype = 'p'),
+        "public"._outbox_is_marked(p_table, p_definition),
+        "public"._outbox_can_insert()), 0);
 END
 $$;
 
--- Creates or replaces a recorder, with a copy of the steps for the table as it is now. psql's \sf shows the result.
+-- Returns a recorder's body, with a copy of the steps for the table as it is now. psql's \sf shows a recorder.
 --
--- PostgreSQL caches the plans of that copy. If the table has changed, the recorder executes new steps, which is slower
--- but right, and then replaces itself. It also does that after a write to a file that is not in p_files. Each
--- transaction prepares each expression again, so the usual path has few.
---
--- The settings make keys and payloads independent of the writer's session; `outbox record-rows` copies them. A plan
--- that was cached for one row of an empty table must also suit a bulk load, as index scans and sorts do.
-CREATE FUNCTION _outbox_write_recorder(p_row anyelement, p_table regclass, p_definition jsonb, p_files oid[])
-RETURNS void LANGUAGE plpgsql AS $$
+-- PostgreSQL caches the plans of that copy. If it no longer fits, the recorder executes new steps, which is slower but
+-- right. Each transaction prepares each expression again, so the usual path has few.
+CREATE FUNCTION _outbox_body(p_table regclass, p_definition jsonb) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
+    definition text := replace(p_definition::text, '$', '\u0024');
     row_source text := 'WITH old_rows AS NOT MATERIALIZED (SELECT %s.*), '
         'new_rows AS NOT MATERIALIZED (SELECT %s.*, %s AS ctid) ';
-    steps record := "public"._outbox_steps(p_row, p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid'));
-    names text[];
-    signature bigint;
+    steps record;
+    digest bigint;
     cached text;
 BEGIN
+    EXECUTE format('SELECT * FROM "public"._outbox_steps(NULL::%s, $1, $2, $3)', p_table)
+    INTO steps USING p_table, p_definition, format(row_source, 'OLD', 'NEW', 'NEW.ctid');
     IF steps.can_look_up AND "public"._outbox_can_insert() THEN
-        names := steps.columns || ARRAY(SELECT jsonb_array_elements(p_definition -> 'columns') ->> 'name');
-        EXECUTE 'SELECT "public"._outbox_signature($1, $2)' INTO signature USING p_table, names;
+        EXECUTE 'SELECT "public"._outbox_digest($1, $2)' INTO digest USING p_table, p_definition;
         cached := format($cached$
-    IF root::text = %1$L AND "public"._outbox_can_read(root, %3$L) THEN
-        IF "public"._outbox_signature(%1$L, %7$L) = %2$L AND TG_OP <> 'TRUNCATE' THEN
-            CASE TG_LEVEL || ' ' || TG_OP%4$s
+    IF root::text = %1$L AND "public"._outbox_can_read(root, %2$L) THEN
+        IF "public"._outbox_digest(%1$L, %3$L) = %4$L AND TG_OP <> 'TRUNCATE' THEN
+            CASE TG_LEVEL || ' ' || TG_OP%5$s
             END CASE;
-            CASE choice%5$s
+            CASE choice%6$s
             ELSE
-                RETURN NULL;
             END CASE;
-            IF pg_relation_filenode(TG_RELID) = ANY (%6$L) THEN
-                RETURN NULL;
-            END IF;
-            GET DIAGNOSTICS inserted = ROW_COUNT;
+            RETURN NULL;
         END IF;
     END IF;$cached$,
             p_table,
-            signature,
             (parse_ident(p_table::text))[1],
-            (SELECT string_agg(format(E'\n            WHEN %L THEN choice := %s;', key, value), '' ORDER BY key DESC)
+            definition,
+            digest,
+            (SELECT string_agg(format(E'\n            WHEN %L THEN choice := %s;', key, value), ''
+                               ORDER BY key COLLATE "C" DESC)
              FROM jsonb_each_text(steps.choices)),
             (SELECT string_agg(format(E'\n            WHEN %L THEN %s;', key, value), ''
-                               ORDER BY key <> 'new rows', key DESC)
-             FROM jsonb_each_text(steps.statements)),
-            p_files,
-            names);
+                               ORDER BY key <> 'new rows', key COLLATE "C" DESC)
+             FROM jsonb_each_text(steps.statements)));
     END IF;
-    EXECUTE format($function$
-        CREATE OR REPLACE FUNCTION "public".%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
-        SET extra_float_digits = 1 SET bytea_output = 'hex'
-        SET enable_seqscan = off SET enable_hashjoin = off SET jit = off
-        AS %L
-    $function$, "public"._outbox_recorder_name(p_definition ->> 'topic'), format($body$
+    RETURN format($body$
 #variable_conflict use_column
 DECLARE
     root regclass := coalesce(pg_partition_root(TG_RELID), TG_RELID);
-    choice text;  -- not NULL once an event is recorded
-    inserted bigint;
+    choice text;
 BEGIN
     IF NOT starts_with(current_setting('transaction_isolation'), 'read') THEN
         IF TG_LEVEL = 'STATEMENT' AND TG_OP <> 'TRUNCATE' THEN
@@ -761,38 +767,44 @@ BEGIN
         definition jsonb := $definition$%1$s$definition$;
         steps record;
     BEGIN
-        IF choice IS NULL THEN
-            IF NOT "public"._outbox_is_marked(root, definition) THEN
-                PERFORM "public"._outbox_note_gap(definition) WHERE "public"._outbox_is_marked(TG_RELID, definition);
-                RETURN NULL;
-            END IF;
-            IF TG_OP = 'TRUNCATE' THEN
-                PERFORM "public"._outbox_truncate(NEW, root, definition, TG_RELID);
-                RETURN NULL;
-            END IF;
-            steps := "public"._outbox_steps(NEW, root, definition, %3$L);
-            IF steps.choices IS NOT NULL THEN
-                EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
-                    steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
-                INTO choice USING OLD, NEW;
-            END IF;
-            IF choice IS NOT NULL THEN
-                EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
-                GET DIAGNOSTICS inserted = ROW_COUNT;
-            END IF;
-            IF steps.can_look_up IS NOT TRUE THEN
-                PERFORM "public"._outbox_note_gap(definition) WHERE choice IS NOT NULL OR steps.choices IS NULL;
-                RETURN NULL;
-            END IF;
+        IF NOT "public"._outbox_is_marked(root, definition) THEN
+            PERFORM "public"._outbox_flag(definition, '{gap}') WHERE "public"._outbox_is_marked(TG_RELID, definition);
+            RETURN NULL;
         END IF;
-        PERFORM "public"._outbox_renew(NEW, root, definition, CASE WHEN choice IS NOT NULL THEN TG_RELID END,
-            CASE TG_OP WHEN 'INSERT' THEN inserted END, NEW.ctid)
-        WHERE "public"._outbox_can_insert();
+        IF TG_OP = 'TRUNCATE' THEN
+            PERFORM "public"._outbox_truncate(NEW, root, definition, TG_RELID);
+            RETURN NULL;
+        END IF;
+        steps := "public"._outbox_steps(NEW, root, definition, %3$L);
+        IF steps.choices IS NOT NULL THEN
+            EXECUTE format('SELECT (SELECT %%s) FROM (SELECT ($1).*) old, (SELECT ($2).*) new',
+                steps.choices ->> (TG_LEVEL || ' ' || TG_OP))
+            INTO choice USING OLD, NEW;
+        END IF;
+        IF choice IS NOT NULL THEN
+            EXECUTE steps.statements ->> choice USING OLD, NEW, NEW.ctid;
+        END IF;
+        IF steps.choices IS NULL OR choice IS NOT NULL AND NOT steps.can_look_up THEN
+            PERFORM "public"._outbox_flag(definition, '{gap}');
+        END IF;
     END;
     RETURN NULL;
 END
-$body$,
-        replace(p_definition::text, '$', '\u0024'), cached, format(row_source, '($1)', '($2)', '$3')));
+$body$, definition, cached, format(row_source, '($1)', '($2)', '$3'));
+END
+$$;
+
+-- The settings make keys and payloads independent of the writer's session; `outbox record-rows` copies them. A plan
+-- that was cached for one row of an empty table must also suit a bulk load, as index scans and sorts do.
+CREATE FUNCTION _outbox_replace_recorder(p_topic text, p_body text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format($function$
+        CREATE OR REPLACE FUNCTION "public".%I() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex'
+        SET enable_seqscan = off SET enable_hashjoin = off SET jit = off
+        AS %L
+    $function$, "public"._outbox_recorder_name(p_topic), p_body);
 END
 $$;
 
@@ -802,76 +814,6 @@ CREATE FUNCTION _outbox_is_marked(p_table regclass, p_definition jsonb) RETURNS 
     SELECT (right(marker, length(ending)) = ending) IS TRUE
     FROM pg_get_statisticsobjdef("public"._outbox_find_marker(p_definition ->> 'marker' || '_0')) AS marker,
          concat(' FROM ', p_table) AS ending
-$$;
-
--- Returns whether this transaction may update the recorder and its state. Writers never wait for each other here.
-CREATE FUNCTION _outbox_try_lock(p_topic text) RETURNS boolean LANGUAGE sql AS $$
-    SELECT pg_try_advisory_xact_lock(hashtextextended('"public".outbox_recordings ' || p_topic, 0))
-$$;
-
--- Replaces a recorder and observes its table, at the first write after a change of the table, and at the first write to
--- a new file. That only saves time and informs a report, so it gives way to other transactions and fails no write.
---
--- p_written is the part whose rows the write has changed, if any. For an INSERT, p_inserted is the number of rows, and
--- p_location is the ctid of a row trigger's row.
-CREATE FUNCTION _outbox_renew(
-    p_row anyelement, p_table regclass, p_definition jsonb,
-    p_written regclass DEFAULT NULL, p_inserted bigint DEFAULT NULL, p_location tid DEFAULT NULL
-) RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
-DECLARE
-    topic text := p_definition ->> 'topic';
-    names jsonb := (p_definition -> 'names') - p_table::text || to_jsonb(p_table::text);
-    had_rows boolean := true;
-    files oid[];
-BEGIN
-    IF NOT "public"._outbox_try_lock(topic) THEN
-        RETURN;
-    END IF;
-    IF p_inserted IS NOT NULL THEN
-        had_rows := "public"._outbox_had_rows(p_written, p_inserted, p_location);
-    END IF;
-    IF "public"._outbox_can_note() THEN
-        files := "public"._outbox_observe(topic, array_remove(ARRAY[p_written], NULL), p_written, had_rows);
-    ELSE
-        files := ARRAY(SELECT pg_relation_filenode(member) FROM "public"._outbox_members(p_table) AS member);
-    END IF;
-    PERFORM "public"._outbox_write_recorder(p_row, p_table, jsonb_set(p_definition, '{names}', names), files);
-EXCEPTION WHEN OTHERS THEN
-    RAISE LOG 'cannot renew the trigger function of table %: %', p_table, SQLERRM;
-END
-$$;
-
--- Renews the recorders of the tables in the search path, for use after migrations. Otherwise each test that rolls back
--- would renew them.
-CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    recording record;
-BEGIN
-    FOR recording IN
-        SELECT * FROM "public"._outbox_definitions() WHERE pg_table_is_visible(relation) AND pg_has_role(owner, 'USAGE')
-    LOOP
-        EXECUTE format('SELECT "public"._outbox_renew(NULL::%s, $1, $2)', recording.relation)
-        USING recording.relation, recording.definition;
-    END LOOP;
-END
-$$;
-
--- Returns whether a part had rows before the current INSERT, which has added all its rows by now. See _outbox_renew.
-CREATE FUNCTION _outbox_had_rows(p_part regclass, p_inserted bigint, p_location tid)
-RETURNS boolean LANGUAGE plpgsql AS $$
-DECLARE
-    -- A row trigger fires first for the first row.
-    others text := CASE WHEN p_location IS NULL THEN 'OFFSET $1'
-        ELSE format('WHERE ctid < $2 OR xmin <> (SELECT xmin FROM %s WHERE ctid = $2)', p_part) END;
-    has_others boolean;
-BEGIN
-    -- At SERIALIZABLE, a scan would conflict with other inserts. An empty part's first row has the first location.
-    IF current_setting('transaction_isolation') = 'serializable' OR NOT has_table_privilege(p_part, 'SELECT') THEN
-        RETURN p_location IS DISTINCT FROM '(0,1)';
-    END IF;
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s %s)', p_part, others) INTO has_others USING p_inserted, p_location;
-    RETURN has_others;
-END
 $$;
 
 -- Records the deletion of the rows of p_truncated, and of its partitions that have no TRUNCATE trigger of their own.
@@ -888,7 +830,7 @@ DECLARE
             WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder));
 BEGIN
     IF key IS NULL THEN
-        PERFORM "public"._outbox_note_gap(p_definition);
+        PERFORM "public"._outbox_flag(p_definition, '{gap}');
         RETURN;
     END IF;
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
@@ -906,11 +848,8 @@ BEGIN
         EXECUTE "public"._outbox_insert_events(
             p_table, p_definition, format('SELECT %s AS key FROM ONLY %s r', key, part), 'NULL');
     END LOOP;
-    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
-        -- A partition keeps a file that this transaction has created, so its next write would not be observed.
-        PERFORM "public"._outbox_observe(
-            p_definition ->> 'topic', '{}', p_truncated, pg_relation_size(p_truncated) > 0,
-            p_emptied => ARRAY(SELECT oid FROM pg_class WHERE oid = ANY (parts) AND relispartition AND age(xmin) > 0));
+    IF p_table IN (SELECT partrelid FROM pg_partitioned_table) THEN
+        PERFORM "public"._outbox_flag(p_definition, ARRAY(SELECT 'truncated ' || unnest(parts)));
     END IF;
 END
 $$;
@@ -973,20 +912,25 @@ CREATE UNLOGGED TABLE outbox_snapshots (
 -- The pages are short-lived, so compressing them is not worth the time.
 ALTER TABLE outbox_snapshots ALTER data SET STORAGE EXTERNAL;
 
--- Creates a reader, which returns the key and payload of up to p_limit rows. It runs as the role that started the
--- recording, so that a relay needs no privilege on the table, and sees only the listed columns.
+-- Creates the reader and the renewer. They run as the role that started the recording, so that a relay needs no
+-- privilege on the table. Each checks the role that calls it.
 --
--- It is STABLE, so it shares the calling statement's snapshot. The settings give the recorder's keys and payloads.
-CREATE FUNCTION _outbox_write_reader(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+-- The reader returns the key and payload of up to p_limit rows, of the table or of one partition. It is STABLE, so it
+-- shares the calling statement's snapshot. The settings give the recorder's keys and payloads.
+CREATE FUNCTION _outbox_write_entry_points(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    EXECUTE format($function$
-        CREATE OR REPLACE FUNCTION "public".%1$I(p_limit bigint) RETURNS TABLE (key text, payload text)
-        LANGUAGE plpgsql STABLE SECURITY DEFINER
+    EXECUTE format($functions$
+        DROP FUNCTION IF EXISTS "public".%1$I, "public".%2$I;
+        CREATE FUNCTION "public".%1$I(p_limit bigint, p_partition oid DEFAULT NULL)
+        RETURNS TABLE (key text, payload text) LANGUAGE plpgsql STABLE SECURITY DEFINER
         SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
         SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
-        AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_read_query(%2$L) USING p_limit; END $body$;
-        GRANT EXECUTE ON FUNCTION "public".%1$I TO PUBLIC
-    $function$, "public"._outbox_reader_name(p_topic), p_topic);
+        AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
+        CREATE FUNCTION "public".%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp
+        AS $body$ BEGIN RETURN "public"._outbox_renew_recorder(%3$L); END $body$;
+        GRANT EXECUTE ON FUNCTION "public".%1$I, "public".%2$I TO PUBLIC
+    $functions$, "public"._outbox_reader_name(p_topic), "public"._outbox_renewer_name(p_topic), p_topic);
 END
 $$;
 
@@ -1046,12 +990,13 @@ RETURNS text LANGUAGE sql STABLE AS $$
 $$;
 
 -- Returns a reader's query, if the session's role may take snapshots. Here, current_user is the reader's owner.
-CREATE FUNCTION _outbox_read_query(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
+CREATE FUNCTION _outbox_rows_query(p_topic text, p_partition oid) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
     caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
     recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
     refusal text;
     sql record;
+    filter text;
 BEGIN
     IF recording.relation IS NULL THEN
         RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
@@ -1065,7 +1010,13 @@ BEGIN
     IF sql.key IS NULL THEN
         RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
     END IF;
-    RETURN format('SELECT %s, %s FROM %s r LIMIT $1', sql.key, sql.payload, recording.relation);
+    IF p_partition IS NOT NULL THEN
+        -- The constraint lets the planner skip other partitions. That of another table could run the caller's code.
+        filter := concat_ws(' AND ', 'WHERE r.tableoid = ' || p_partition, (
+            SELECT pg_get_partition_constraintdef(member) FROM "public"._outbox_members(recording.relation) AS member
+            WHERE member = p_partition));
+    END IF;
+    RETURN format('SELECT %s, %s FROM %s r %s LIMIT $1', sql.key, sql.payload, recording.relation, filter);
 END
 $$;
 
@@ -1073,17 +1024,19 @@ $$;
 -- What a copy cannot follow -------------------------------------------------------------------------------------------
 
 -- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
--- a change is found by comparison. No event depends on it: _outbox_observe adds a missing row.
+-- a change is found by comparison. No event depends on it: _outbox_note_shape adds a missing row.
 CREATE TABLE outbox_recordings (
     topic        text    NOT NULL,
     name         text    NOT NULL,                -- the table's
-    shape        jsonb   NOT NULL,                -- see _outbox_shape; without the partitions that have no rows
-    stale        text,                            -- why the copies need `outbox record-rows`
+    shape        jsonb   NOT NULL,                -- see _outbox_shape and _outbox_flag
+    stale        text,                            -- why the events may no longer describe the rows
     is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
     is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
-    stopped      text,                            -- _outbox_activity at the stop, unless there was a fault
+    stopped      text,                            -- unused since outbox_0021
     repaired     bigint  NOT NULL DEFAULT 0,      -- a version from the end of the last `outbox record-rows`
     listed       bigint  NOT NULL DEFAULT 0,      -- a version from the last call that added a field
+    changed      bigint  NOT NULL DEFAULT 0,      -- a version from after the last difference; kept copies then resync
+    slow         text,                            -- why the last renewal has left writes on the slower path
     CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
 );
 
@@ -1091,13 +1044,17 @@ CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
 $$;
 
--- Describes a recorded table, or returns NULL if there is none. Takes no lock. The status calls this for every table,
--- and planning would take most of that time.
+-- Describes a recorded table, or returns NULL if there is none. Waits for no lock. The status calls this for every
+-- table, and planning would take most of that time.
 --
 -- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
--- system    the cluster's identifier, if it is readable, because restores into two new clusters can assign the same OIDs
+-- system    the cluster's identifier, if it is readable, because restores into two new clusters can assign equal OIDs
 -- columns   see _outbox_columns
--- parts     see _outbox_part
+-- parts     the partitions, or else the table itself, which has an empty name
+--   link         changes when a partition is attached again
+--   has_rows     see _outbox_has_pages. Version 0.7.0 omitted it, and stored only the parts that had rows.
+--   is_guarded   whether it has a TRUNCATE trigger
+--   is_counted   whether its statistics show rows. TRUNCATE resets them, and other rewrites count the rows.
 CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -1122,32 +1079,28 @@ BEGIN
             SELECT jsonb_agg(c ORDER BY place)
             FROM "public"._outbox_columns(recording.relation, recording.definition) c),
         'parts', (
-            SELECT coalesce(jsonb_agg("public"._outbox_part(member, member = recording.relation)), '[]')
-            FROM "public"._outbox_members(recording.relation) AS member
-            WHERE (SELECT relkind FROM pg_class WHERE oid = member) = 'r'));
+            SELECT coalesce(jsonb_agg(part ORDER BY relation), '[]') FROM (
+                SELECT oid AS relation, relfilenode AS file, reltuples > 0 AS is_counted,
+                       "public"._outbox_has_pages(oid) AS has_rows,
+                       CASE WHEN oid = recording.relation THEN '' ELSE relname END AS name,
+                       CASE WHEN oid = recording.relation THEN '0'::jsonb ELSE (
+                           SELECT to_jsonb(oid) FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'outbox_changes')
+                       END AS link,
+                       oid = recording.relation OR EXISTS (
+                           SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'outbox_truncate_partition'
+                       ) AS is_guarded
+                FROM pg_class c
+                WHERE oid = ANY (ARRAY(SELECT "public"._outbox_members(recording.relation))) AND relkind = 'r') part));
 END
 $$;
 
--- Describes a part, which is a partition or an unpartitioned table.
---
--- link          changes when a partition is attached again
--- is_attached   whether it can have existed before it became a partition
--- is_guarded    whether it has a TRUNCATE trigger
-CREATE FUNCTION _outbox_part(p_part oid, p_is_root boolean) RETURNS jsonb LANGUAGE sql AS $$
-    SELECT jsonb_build_object('relation', oid, 'file', relfilenode) || CASE
-        WHEN p_is_root THEN '{"name": "", "link": 0}'
-        ELSE jsonb_build_object(
-            'name', relname,
-            'link', (SELECT oid FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_changes'),
-            -- ATTACH updates the catalog row of each column. One that dates from CREATE rules that out.
-            'is_attached', NOT EXISTS (
-                SELECT FROM pg_attribute own JOIN pg_attribute system USING (attrelid)
-                WHERE attrelid = p_part AND own.attinhcount > 0 AND system.attname = 'ctid'
-                    AND own.xmin = system.xmin AND own.cmin = system.cmin),
-            'is_guarded', EXISTS (
-                SELECT FROM pg_trigger WHERE tgrelid = p_part AND tgname = 'outbox_truncate_partition'))
-    END
-    FROM pg_class WHERE oid = p_part
+-- Returns whether a part may have rows, or NULL while another transaction has locked it exclusively.
+CREATE FUNCTION _outbox_has_pages(p_part oid) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '1ms' AS $$
+BEGIN
+    RETURN pg_relation_size(p_part) > 0;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN NULL;
+END
 $$;
 
 -- Returns whether the OIDs of two shapes can be compared.
@@ -1167,149 +1120,106 @@ RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
     USING (id)
 $$;
 
--- Returns whether a part may have had rows before the current write, if any; see _outbox_staleness. The answer is NULL
--- while another transaction is writing or altering the part.
-CREATE FUNCTION _outbox_may_have_rows(p_part jsonb, p_written oid, p_had_rows boolean)
-RETURNS boolean LANGUAGE plpgsql AS $$
-DECLARE
-    part oid := p_part ->> 'relation';
-BEGIN
-    IF part = p_written THEN
-        RETURN p_had_rows;
-    END IF;
-    PERFORM FROM pg_locks
-    WHERE relation = part AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock')
-        AND pid IS DISTINCT FROM pg_backend_pid();
-    RETURN CASE WHEN NOT FOUND THEN pg_relation_size(part) > 0 END;
-END
-$$;
-
--- Returns why copies may differ from a table whose shape has changed, or NULL. During a write, p_written is its part,
--- and p_had_rows says whether that had rows before.
+-- Returns a row for each difference of two shapes that may have changed rows without events. Kept copies resync after
+-- any. It is NULL if no row is known to be concerned, and otherwise a reason for the report.
 --
--- A conversion both rebuilds the marker and rewrites the table. A longer varchar does only the first, and VACUUM FULL
--- only the second. _outbox_renew keeps two such changes from adding up.
-CREATE FUNCTION _outbox_staleness(p_known jsonb, p_shape jsonb, p_written oid, p_had_rows boolean)
-RETURNS text LANGUAGE plpgsql AS $$
-DECLARE
-    is_same_catalog boolean := "public"._outbox_is_same_catalog(p_known, p_shape);
-    pair record;
-    is_rewritten boolean;
-    is_any_rewritten boolean := false;
-    converted text;
-BEGIN
-    FOR pair IN SELECT * FROM "public"._outbox_pair_parts(p_known, p_shape) LOOP
-        -- A restored table's file has the table's number.
-        is_rewritten := pair.part -> 'file' <> pair.earlier -> 'file'
-            AND (is_same_catalog OR pair.part -> 'file' <> pair.part -> 'relation');
-        is_any_rewritten := is_any_rewritten OR is_rewritten;
-        IF pair.part IS NULL THEN
-            RETURN format('its partition %I was detached or dropped', pair.earlier ->> 'name');
-        END IF;
-        -- The current write can have put the first rows into other partitions too.
-        IF pair.earlier IS NULL AND pair.part -> 'is_attached' = 'true'
-            AND (p_written IS NULL OR p_written = (pair.part ->> 'relation')::oid)
-            AND "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
-        THEN
-            RETURN format('its partition %I was attached with rows', pair.part ->> 'name');
-        END IF;
-        IF (is_rewritten AND pair.part -> 'is_guarded' = 'false') IS TRUE
-            AND NOT "public"._outbox_may_have_rows(pair.part, p_written, p_had_rows)
-        THEN
-            RETURN format('its partition %I was emptied, and has no TRUNCATE trigger', pair.part ->> 'name');
-        END IF;
-    END LOOP;
-    SELECT now.name INTO converted
+-- A conversion rebuilds the marker, and changes the type or rewrites the table. A longer varchar does only the first,
+-- and VACUUM FULL only the last. A rewrite that has counted no rows came before the first ones, as in a new database.
+CREATE FUNCTION _outbox_differences(p_known jsonb, p_shape jsonb) RETURNS SETOF text LANGUAGE sql STABLE AS $$
+    WITH parts AS (
+        SELECT earlier, part, earlier ->> 'name' AS name,
+               is_same_catalog AND part -> 'file' <> earlier -> 'file' AS is_rewritten,
+               earlier IS NOT NULL AND earlier -> 'has_rows' IS DISTINCT FROM 'false' AS had_rows,
+               part -> 'has_rows' <> 'false' AS has_rows, part -> 'is_counted' = 'true' AS is_counted,
+               p_known ? ('truncated ' || (earlier ->> 'relation')) AS is_truncated
+        FROM "public"._outbox_pair_parts(p_known, p_shape),
+             "public"._outbox_is_same_catalog(p_known, p_shape) AS is_same_catalog
+    )
+    SELECT 'it was written while its recording had a fault' WHERE p_known ? 'gap'
+    UNION ALL
+    SELECT NULL WHERE NOT "public"._outbox_is_same_catalog(p_known, p_shape)
+    UNION ALL
+    SELECT CASE WHEN had_rows AND NOT is_truncated THEN format('its partition %I was detached or dropped', name) END
+    FROM parts WHERE part IS NULL
+    UNION ALL
+    SELECT CASE WHEN had_rows AND NOT is_truncated AND NOT is_counted THEN
+        format('its partition %I was emptied, and has no TRUNCATE trigger', name) END
+    FROM parts WHERE is_rewritten AND part -> 'is_guarded' = 'false'
+    UNION ALL
+    SELECT (SELECT format('its column %I was converted or replaced', now.name) FROM parts
+            WHERE had_rows OR has_rows AND (is_counted OR is_rewritten IS NOT TRUE) LIMIT 1)
     FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
     JOIN jsonb_to_recordset(p_shape -> 'columns')
-        AS now (place integer, attnum integer, type text, marker oid, name text, is_retyped boolean) USING (place)
+        AS now (place integer, attnum integer, type text, marker oid, name text) USING (place)
     WHERE now.name IS NOT NULL AND CASE
-        WHEN NOT is_same_catalog THEN now.type IS DISTINCT FROM was.type OR now.is_retyped AND is_any_rewritten
+        WHEN NOT "public"._outbox_is_same_catalog(p_known, p_shape) THEN now.type IS DISTINCT FROM was.type
         WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
-        ELSE now.marker <> was.marker AND (now.type <> was.type OR is_any_rewritten)
-    END;
-    IF NOT FOUND THEN
-        RETURN NULL;
-    END IF;
-    PERFORM FROM "public"._outbox_pair_parts(p_known, p_shape)
-    WHERE earlier IS NOT NULL AND "public"._outbox_may_have_rows(part, p_written, p_had_rows) IS NOT FALSE LIMIT 1;
-    RETURN CASE WHEN FOUND THEN format('its column %I was converted or replaced', converted) END;
-END
+        ELSE now.marker <> was.marker AND (now.type <> was.type OR (SELECT bool_or(is_rewritten) FROM parts))
+    END
 $$;
 
--- Stores the table's shape, and what has made its copies stale since the stored one. Returns the files of the parts
--- that may have rows.
+-- Stores the table's shape, and notes its differences from the stored one. Returns false if a part is locked.
 --
--- p_with_rows are parts that have rows now; by default, all that have pages. See _outbox_staleness for the next two.
-CREATE FUNCTION _outbox_observe(
-    p_topic text, p_with_rows oid[] DEFAULT NULL, p_written oid DEFAULT NULL, p_had_rows boolean DEFAULT NULL,
-    p_emptied oid[] DEFAULT '{}'
-) RETURNS oid[] LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+-- The catalog does not show whether a new partition had its rows before it was attached. A caller who has compared
+-- them with the events lists it in p_recorded or p_unrecorded. Until then, it is left out.
+CREATE FUNCTION _outbox_note_shape(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
     present jsonb := "public"._outbox_shape(p_topic);
-    relation regclass := (present ->> 'table')::oid;
-    with_rows oid[] := p_with_rows;
-    reason text;
+    table_name text := (present ->> 'table')::oid::regclass;
+    reasons text[];
     parts jsonb;
+    reason text;
 BEGIN
-    IF present IS NULL THEN
-        RETURN '{}';
+    IF present IS NULL OR present -> 'parts' @> '[{"has_rows": null}]' THEN
+        RETURN present IS NULL;
     END IF;
-    IF with_rows IS NULL OR known IS NULL THEN
-        with_rows := ARRAY(SELECT m FROM "public"._outbox_members(relation) AS m WHERE pg_relation_size(m) > 0);
+    IF known IS NULL THEN
+        INSERT INTO "public".outbox_recordings (topic, name, shape) VALUES (p_topic, table_name, present)
+        ON CONFLICT DO NOTHING;
+        RETURN true;
     END IF;
-    IF known IS NOT NULL THEN
-        reason := "public"._outbox_staleness(known, present, p_written, p_had_rows);
-    END IF;
-    SELECT coalesce(jsonb_agg(part), '[]') INTO parts
-    FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member
-    WHERE (earlier IS NOT NULL OR member = relation OR member = ANY (with_rows)) AND member <> ALL (p_emptied)
-        AND part IS NOT NULL;
-    INSERT INTO "public".outbox_recordings AS r (topic, name, shape)
-    VALUES (p_topic, relation::text, jsonb_set(present, '{parts}', parts))
-    ON CONFLICT (topic) DO UPDATE SET name = excluded.name, shape = excluded.shape,
-        stale = coalesce(reason, r.stale), is_repairing = r.is_repairing AND reason IS NULL;
-    RETURN ARRAY(SELECT pg_relation_filenode((part ->> 'relation')::oid) FROM jsonb_array_elements(parts) AS part);
+    SELECT coalesce(jsonb_agg(part ORDER BY member), '[]'),
+           array_agg(format('its partition %I may have been attached with rows', part ->> 'name'))
+               FILTER (WHERE is_new AND member = ANY (p_unrecorded))
+    INTO parts, reasons
+    FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member,
+         CAST(earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> '' AS boolean) AS is_new
+    WHERE part IS NOT NULL AND (NOT is_new OR member = ANY (p_recorded || p_unrecorded));
+    reasons := reasons || ARRAY(SELECT "public"._outbox_differences(known, present));
+    reason := (array_remove(reasons, NULL))[1];
+    present := jsonb_set(present, '{parts}', parts);
+    UPDATE "public".outbox_recordings
+    SET name = table_name, shape = present,
+        stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL,
+        changed = CASE WHEN cardinality(reasons) > 0 THEN "public"._outbox_next_version() ELSE changed END
+    WHERE topic = p_topic AND (name, shape) <> (table_name, present);
+    RETURN true;
 END
 $$;
 
--- Notes a write that was not recorded reliably, because the fault that caused it may be undone before it is reported.
-CREATE FUNCTION _outbox_note_gap(p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
+-- Adds flags to the stored shape, for the next comparison. They are the only state that a write changes, and it never
+-- waits to do so.
+--
+-- gap              a write was not recorded reliably, and the fault may be undone before anyone sees it
+-- truncated OID    the partition's rows were recorded as deleted, so it can be dropped
+CREATE FUNCTION _outbox_flag(p_definition jsonb, p_flags text[]) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    IF "public"._outbox_can_note() AND "public"._outbox_try_lock(p_definition ->> 'topic') THEN
-        UPDATE "public".outbox_recordings
-        SET stale = 'it was written while its recording had a fault', is_repairing = false
-        WHERE topic = p_definition ->> 'topic' AND (stale IS NULL OR is_repairing);
+    IF "public"._outbox_can_note() THEN
+        UPDATE "public".outbox_recordings SET shape = shape || jsonb_object(p_flags, p_flags)
+        WHERE topic = (
+            SELECT topic FROM "public".outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& p_flags
+            FOR UPDATE SKIP LOCKED);
     END IF;
 EXCEPTION WHEN serialization_failure THEN
     RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
 END
 $$;
 
--- Returns a text that stays the same until the transaction ends, or changes or rewrites the table's rows.
-CREATE FUNCTION _outbox_activity(p_table regclass) RETURNS text LANGUAGE sql AS $$
-    SELECT pg_current_xact_id() || string_agg(concat_ws(' ', '', member, pg_relation_filenode(member),
-        pg_stat_get_xact_tuples_inserted(member), pg_stat_get_xact_tuples_updated(member),
-        pg_stat_get_xact_tuples_deleted(member)), '' ORDER BY member)
-    FROM "public"._outbox_members(p_table) AS member WHERE current_setting('track_counts')::boolean
-$$;
-
-CREATE FUNCTION _outbox_note_stop(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    IF "public"._outbox_can_note() THEN
-        PERFORM "public"._outbox_observe(
-            p_topic, p_emptied => ARRAY(SELECT p_table WHERE pg_relation_size(p_table) = 0));
-        UPDATE "public".outbox_recordings
-        SET stopped = CASE WHEN "public"._outbox_fault(p_topic) IS NULL THEN "public"._outbox_activity(p_table) END
-        WHERE topic = p_topic;
-    END IF;
-END
-$$;
-
--- Compares a new recording with the topic's earlier one. The copies stay right if that one was whole, this transaction
--- has stopped it, and no row has changed since.
-CREATE FUNCTION _outbox_note_start(p_table regclass, p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+-- Compares a new recording with the topic's earlier one. p_is_continuous says that it replaces one without a fault.
+CREATE FUNCTION _outbox_note_call(p_table regclass, p_topic text, p_is_continuous boolean)
+RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     earlier record;
     present jsonb := "public"._outbox_shape(p_topic);
@@ -1336,14 +1246,20 @@ BEGIN
            bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
     INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
     reason := CASE
-        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape -> 'parts' <> '[]') THEN NULL
-        WHEN (earlier.stopped = "public"._outbox_activity(p_table)) IS NOT TRUE THEN
-            'it can have changed while it was not recorded'
+        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape @? '$.parts[*] ? (!(@.has_rows == false))') THEN
+            NULL
+        WHEN NOT p_is_continuous THEN 'it can have changed while it was not recorded'
         WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
     END;
-    PERFORM "public"._outbox_observe(p_topic, CASE WHEN NOT has_rows THEN '{}'::oid[] END);
+    PERFORM "public"._outbox_note_shape(p_topic);
     UPDATE "public".outbox_recordings
     SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
+        changed = CASE WHEN reason IS NULL THEN coalesce(earlier.changed, 0) ELSE "public"._outbox_next_version() END,
+        -- A new partition is still left out.
+        shape = jsonb_set(shape, '{parts}', (
+            SELECT coalesce(jsonb_agg(part), '[]') FROM jsonb_array_elements(shape -> 'parts') AS part
+            WHERE earlier.topic IS NULL OR part -> 'has_rows' = 'false' OR part ->> 'name' = ''
+                OR earlier.shape -> 'parts' @> jsonb_build_array(jsonb_build_object('name', part -> 'name')))),
         listed = CASE WHEN has_new_field THEN "public"._outbox_next_version() ELSE coalesce(earlier.listed, 0) END,
         is_filled = NOT has_rows
             OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
@@ -1392,16 +1308,91 @@ END
 $$;
 
 
+-- Maintenance ---------------------------------------------------------------------------------------------------------
+
+-- Replaces a recorder that does not fit its table. Returns why writes still take the slower path, or NULL. Here,
+-- current_user is the renewer's owner.
+CREATE FUNCTION _outbox_renew_recorder(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
+    name text;
+    body text;
+BEGIN
+    IF NOT has_table_privilege(caller, '"public".outbox_recordings', 'SELECT')
+        AND NOT pg_has_role(caller, recording.owner, 'USAGE')
+    THEN
+        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot read outbox_recordings', caller);
+    END IF;
+    IF recording.relation IS NULL THEN
+        RETURN NULL;
+    END IF;
+    -- This blocks no write. It keeps a concurrent call from being overwritten with its earlier definition.
+    EXECUTE format('LOCK TABLE ONLY %s IN ACCESS SHARE MODE', recording.relation);
+    IF NOT EXISTS (SELECT FROM "public"._outbox_definitions(p_topic) d WHERE d = recording) THEN
+        RAISE lock_not_available;
+    END IF;
+    name := recording.relation;
+    body := "public"._outbox_body(recording.relation, jsonb_set(
+        recording.definition, '{names}', (recording.definition -> 'names') - name || to_jsonb(name)));
+    IF body <> (SELECT prosrc FROM pg_proc WHERE oid = recording.recorder) THEN
+        -- The lock for creating the outbox's partitions, which an operator takes to suspend DDL.
+        IF NOT pg_try_advisory_xact_lock(hashtextextended(format('make %s outbox', (parse_ident('"public"'))[1]), 0))
+        THEN
+            RETURN 'another session holds the lock that suspends DDL';
+        END IF;
+        PERFORM "public"._outbox_replace_recorder(p_topic, body);
+    END IF;
+    RETURN CASE WHEN row_security_active(recording.relation) THEN 'row-level security hides rows from its role' END;
+END
+$$;
+
+-- Renews a recorder and notes its table's shape. Returns false, without effect, if that would wait for a lock.
+CREATE FUNCTION _outbox_maintain(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
+DECLARE
+    renewer regproc := to_regproc('"public".' || "public"._outbox_renewer_name(p_topic));
+    obstacle text;
+BEGIN
+    BEGIN
+        IF renewer IS NOT NULL THEN  -- outbox_0021 may have been unable to create it
+            EXECUTE format('SELECT %s()', renewer) INTO obstacle;
+        END IF;
+    EXCEPTION
+        WHEN lock_not_available THEN
+            RAISE;
+        WHEN OTHERS THEN  -- as when an event trigger refuses DDL
+            obstacle := SQLERRM;
+    END;
+    IF "public"._outbox_can_note() THEN
+        IF NOT "public"._outbox_note_shape(p_topic, p_recorded, p_unrecorded) THEN
+            RAISE lock_not_available;
+        END IF;
+        UPDATE "public".outbox_recordings SET slow = obstacle WHERE topic = p_topic AND slow IS DISTINCT FROM obstacle;
+    END IF;
+    RETURN true;
+EXCEPTION WHEN lock_not_available OR read_only_sql_transaction THEN
+    RETURN false;
+END
+$$;
+
+-- Maintains the tables in the search path, for Django's migrate, which can run once for each tenant's schema.
+CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE sql AS $$
+    SELECT "public"._outbox_maintain(definition ->> 'topic') FROM "public"._outbox_definitions()
+    WHERE pg_table_is_visible(relation)
+$$;
+
+
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
-    _outbox_recorder_name, _outbox_reader_name, _outbox_definitions, _outbox_columns, _outbox_members,
-    _outbox_is_subscribed, _outbox_check_table, _outbox_list_key, _outbox_list_fields, _outbox_start,
-    _outbox_add_triggers, _outbox_stop, _outbox_stop_unconverted, _outbox_expressions, _outbox_column_name,
-    _outbox_find_marker, _outbox_type_form, _outbox_can_read, _outbox_can_insert, _outbox_payload_limit, _outbox_refuse,
-    _outbox_insert_events, _outbox_steps, _outbox_signature, _outbox_write_recorder, _outbox_is_marked,
-    _outbox_try_lock, _outbox_renew, _outbox_renew_visible, _outbox_had_rows, _outbox_truncate, _outbox_next_version,
-    _outbox_new_id, _outbox_write_reader, _outbox_read_query, _outbox_can_note, _outbox_shape, _outbox_part,
-    _outbox_pair_parts, _outbox_may_have_rows, _outbox_staleness, _outbox_observe, _outbox_note_gap, _outbox_activity,
-    _outbox_note_stop, _outbox_note_start, _outbox_fault, _outbox_is_same_catalog, _outbox_reads_all_rows,
-    _outbox_may_take_snapshot, _outbox_implicit_grantees, _outbox_snapshot_refusal
+    _outbox_recorder_name, _outbox_reader_name, _outbox_renewer_name, _outbox_definitions, _outbox_columns,
+    _outbox_has_json_cast, _outbox_narrow_casts, _outbox_members, _outbox_is_subscribed, _outbox_check_table,
+    _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop, _outbox_expressions,
+    _outbox_column_name, _outbox_find_marker, _outbox_type_form, _outbox_can_read, _outbox_can_insert,
+    _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps, _outbox_digest, _outbox_body,
+    _outbox_replace_recorder, _outbox_is_marked, _outbox_truncate, _outbox_next_version, _outbox_new_id,
+    _outbox_write_entry_points, _outbox_reads_all_rows, _outbox_may_take_snapshot, _outbox_implicit_grantees,
+    _outbox_snapshot_refusal, _outbox_rows_query, _outbox_can_note, _outbox_shape, _outbox_has_pages,
+    _outbox_is_same_catalog, _outbox_pair_parts, _outbox_differences, _outbox_note_shape, _outbox_flag,
+    _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain, _outbox_renew_visible
 TO PUBLIC;

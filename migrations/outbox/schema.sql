@@ -6,7 +6,7 @@
 -- Producers insert events into outbox, in their own transactions. The relay seals the committed events into batches,
 -- publishes them to Redis, and tracks each consumer group's progress, which decides what retention may remove.
 -- There are no foreign keys, because batches can outlive the partitions that they refer to.
--- No role is granted a table here; see docs/operations/roles.md. recorded_tables.sql continues this file.
+-- No role is granted a table here; see docs/operations/roles.md. recorded_tables.sql and upgrades.sql continue this file.
 
 
 -- Events --------------------------------------------------------------------------------------------------------------
@@ -301,4 +301,4 @@ CREATE TABLE outbox_schema_version (
     CONSTRAINT outbox_schema_version_pkc PRIMARY KEY (version_num)
 );
 
-INSERT INTO outbox_schema_version VALUES ('outbox_0020');
+INSERT INTO outbox_schema_version VALUES ('outbox_0021');

@@ -232,6 +232,7 @@ def run_migrate(
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
     from outbox.settings import database_url_from_environment
+    from outbox.store.recording_maintenance import RecordingMaintenance
 
     configured = option or os.environ.get(f"{branch.upper()}_SCHEMA")
     schema = check_schema(configured or "public")
@@ -242,6 +243,8 @@ def run_migrate(
         url = database_url_from_environment()
         revision = schemas.upgrade(url, branch, schema=schema)
         with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
+            if branch == "outbox":
+                RecordingMaintenance(schema).maintain_all(connection)
             findings = list(check_grants(connection, branch, schema, roles))
             findings += check_search_path(connection, branch, is_schema_set=bool(configured))
     for finding in findings:

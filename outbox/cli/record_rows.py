@@ -47,7 +47,7 @@ def record_rows(
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     schema: Schema = None,
 ) -> None:
-    """Record each existing row of a table with a new version, to fill or repair the copies of it.
+    """Record each existing row of a table with a new version, to fill or repair what handlers derive from it.
 
     Every kept copy then resyncs; see docs/reference/kept-copies.md for the rows that this deletes.
 

@@ -21,6 +21,8 @@ def migrate(
 ) -> None:
     """Create or upgrade the outbox tables. Safe to run at any time, including concurrently.
 
+    It also adapts the trigger functions of recorded tables to your own migrations, as a running relay does.
+
     Example: outbox migrate
 
     Example: for review by a DBA: outbox migrate --sql > outbox.sql

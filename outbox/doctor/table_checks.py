@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from outbox.diagnostics.findings import Finding, ok, warning
-from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
+from outbox.diagnostics.judge.tables import cast_problem, table_problems
 from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store
@@ -14,17 +14,21 @@ from outbox.store.recorded_tables import RecordedTable, recorded_tables
 from outbox.store.snapshots import Snapshots
 from outbox.text.counts import format_count
 from outbox.transport import Router, topic_of
+from outbox.transport.readers import readers_by_topic
+from outbox.transport.reports import ConsumerStatus
 
 
 def check_recorded_tables(connection: Connection, store: Store, router: Router) -> Iterator[Finding]:
     """Check that the copies of each recorded table can follow it."""
     tables = recorded_tables(connection, store.schema)
-    readers = {(topic_of(group.stream), group.name) for group in store.groups.all(connection)}
-    self_filling = set[str]()
-    if router.reports and not all(table.is_filled for table in tables):
+    groups = [(group.stream, group.name) for group in store.groups.all(connection)]
+    consumers: list[ConsumerStatus] = []
+    if router.reports and any(table.stale or not table.is_filled for table in tables):
         with suppress(TransportError):  # the checks of Redis report it
-            self_filling = self_filling_topics(readers, router.reports.read().values())
-    problems = list(table_problems(tables, {topic for topic, _ in readers}, self_filling))
+            consumers += router.reports.read().values()
+    read_topics = {topic_of(stream) for stream, _ in groups}
+    problems = list(table_problems(tables, read_topics, readers_by_topic(groups, consumers)))
+    problems += [cast_problem(table) for table in tables if table.cast_columns]
     yield from problems
     for table in tables:
         if table.new_partitions and not table.fault:
@@ -45,7 +49,7 @@ def _check_snapshot_rights(connection: Connection, schema: str, tables: Sequence
     if missing := missing_privileges(connection, schema, SNAPSHOTS):
         yield warning(
             "snapshot-rights",
-            f"this role lacks {', '.join(missing)}: as a relay, it cannot fill or resync kept copies",
+            f"this role lacks {', '.join(missing)}: as a relay, it cannot fill kept copies or notice migrations",
             f"Grant it these privileges in schema {schema}, and INSERT (data) on outbox_snapshots, "
             "which lets it read the listed columns of all recorded tables.",
         )

@@ -43,10 +43,13 @@ MAINTENANCE: Final[Privileges] = {
     "outbox_stream": "DELETE",
     "outbox_group": "DELETE",
 }
-#: For the report of stale copies, which the relay's metrics include.
+#: For the report of stale copies.
 _REPORTING: Final[Privileges] = {"outbox_recordings": "SELECT"}
 #: Additional privileges for kept copies. See also `_outbox_may_take_snapshot` in ``recorded_tables.sql``.
-SNAPSHOTS: Final[Privileges] = {**_REPORTING, "outbox_snapshots": "SELECT, INSERT, UPDATE, DELETE"}
+SNAPSHOTS: Final[Privileges] = {
+    "outbox_recordings": "SELECT, INSERT, UPDATE",
+    "outbox_snapshots": "SELECT, INSERT, UPDATE, DELETE",
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -181,6 +181,7 @@ class Relay:
         """Close the connections."""
         self._seal_thread.shutdown(wait=True)
         self._snapshots.scanner.close()
+        self._describer.close()
         self._sleeper.close()
         self._context.disconnect()
         self._context.transport.close()

@@ -77,10 +77,15 @@ _UNCONVERTED_EXPRESSIONS: Final = """
     FROM {schema}._outbox_definition({name}::regclass)
 """
 
-#: Observing the table ends a repair if a migration has made the copies stale since it began. The table is locked before
-#: its row in outbox_recordings, because a TRUNCATE takes them in that order.
-_OBSERVE: Final = "LOCK TABLE {table} IN ACCESS SHARE MODE; SELECT {schema}._outbox_observe({topic});"
-_SET_REPAIRING: Final = "UPDATE {schema}.outbox_recordings SET is_repairing = {is_repairing} WHERE topic = {topic}"
+#: Noting the table's shape ends a repair if a migration has made the copies stale since it began. The table is locked
+#: before its row in outbox_recordings, as in outbox_record_changes.
+_NOTE_SHAPE: Final = "LOCK TABLE {table} IN ACCESS SHARE MODE; SELECT {schema}._outbox_note_shape({topic});"
+#: The repair covers the new partitions, so a relay must not report them while it runs.
+_BEGIN_REPAIR: Final = """
+    SELECT {schema}._outbox_note_shape({topic}, p_unrecorded => ARRAY(SELECT {schema}._outbox_members({name})));
+    UPDATE {schema}.outbox_recordings SET is_repairing = true WHERE topic = {topic}
+"""
+_ABANDON_REPAIR: Final = "UPDATE {schema}.outbox_recordings SET is_repairing = false WHERE topic = {topic}"
 _END_REPAIR: Final = """
     UPDATE {schema}.outbox_recordings SET stale = NULL, is_filled = true, is_repairing = false
     WHERE topic = {topic} AND is_repairing;
@@ -219,11 +224,11 @@ class ExistingRows:
 
     def begin_repair(self) -> None:
         """Note that every row is about to be recorded."""
-        self._note_repair(_SET_REPAIRING, is_repairing=True)
+        self._note_repair(_BEGIN_REPAIR)
 
     def abandon_repair(self) -> None:
         """Note that a row could not be recorded, so the copies stay stale."""
-        self._note_repair(_SET_REPAIRING, is_repairing=False)
+        self._note_repair(_ABANDON_REPAIR)
 
     def end_repair(self) -> None:
         """Make kept copies resync, and clear the report unless a migration has made copies stale during the repair."""
@@ -233,9 +238,9 @@ class ExistingRows:
         """Return whether the role may write ``outbox_recordings``. Otherwise, the three methods above do nothing."""
         return bool(self._execute("SELECT WHERE {schema}._outbox_can_note()"))
 
-    def _note_repair(self, statement: LiteralString, **values: Any) -> None:
+    def _note_repair(self, statement: LiteralString) -> None:
         if self.can_note_repair():
-            self._execute(_GIVE_WAY + _OBSERVE + statement, **values)
+            self._execute(_GIVE_WAY + _NOTE_SHAPE + statement)
 
     def _record(self, statement: LiteralString, **values: Any) -> list[Any]:
         """Execute a statement with today's SQL for an event's key and payload, which a migration may change."""

@@ -46,14 +46,20 @@ _DEFINED: Final = """
               WHERE member <> relation AND NOT EXISTS (
                   SELECT FROM pg_catalog.pg_trigger
                   WHERE tgrelid = member AND tgname = 'outbox_truncate_partition' AND tgfoid = recorder)
-              ORDER BY 1)
+              ORDER BY 1),
+        ARRAY(SELECT name FROM {schema}._outbox_columns(relation, definition)
+              WHERE name IS NOT NULL AND definition -> 'casts' IS DISTINCT FROM '[]'
+                  AND {schema}._outbox_narrow_casts(relation, definition) -> 'casts' ? listed
+              ORDER BY place),
+        definition ? 'casts'
     FROM recordings
 """
 
 _REMEMBERED: Final = """
-    SELECT topic, name, is_filled, coalesce(stale, (
-        SELECT {schema}._outbox_staleness(shape, present, NULL, NULL)
-        FROM {schema}._outbox_shape(topic) AS present WHERE present IS NOT NULL))
+    SELECT topic, name, is_filled, slow, stale, changed, (
+        SELECT min(reason) FROM {schema}._outbox_shape(topic) AS present,
+            {schema}._outbox_differences(shape, present) AS reason
+        WHERE present IS NOT NULL)
     FROM {schema}.outbox_recordings
 """
 
@@ -100,10 +106,14 @@ class RecordedTable:
         members: The OIDs of the table and its partitions.
         fault: Why its changes are not reliably recorded, or None.
         dropped: A listed column that was dropped, if that is the fault.
-        stale: Why its copies can differ from it until `outbox record-rows` has finished, or None.
+        stale: Why its events may no longer describe its rows, or None.
+        changed: The `Recording.changed` that covers `stale`. None until a relay or a migration has noted that reason.
+        slow: Why its trigger function could not be renewed, or None.
         is_filled: False while some rows were never recorded with all of today's fields.
-        is_state_hidden: The role cannot read ``outbox_recordings``, so `stale` and `is_filled` are unknown.
+        is_state_hidden: The role cannot read ``outbox_recordings``, so the four attributes above are unknown.
         new_partitions: The partitions that have no TRUNCATE trigger, because they were created after the call.
+        cast_columns: The columns whose values a cast to json may change, because 0.7.0 or earlier recorded them.
+        is_renewable: False if the migration ``outbox_0021`` could not convert it.
     """
 
     name: str
@@ -116,9 +126,13 @@ class RecordedTable:
     fault: str | None = None
     dropped: str | None = None
     stale: str | None = None
+    changed: int | None = None
+    slow: str | None = None
     is_filled: bool = True
     is_state_hidden: bool = False
     new_partitions: Sequence[str] = ()
+    cast_columns: Sequence[str] = ()
+    is_renewable: bool = True
 
     @property
     def is_recorded(self) -> bool:
@@ -128,8 +142,16 @@ class RecordedTable:
     @property
     def reader(self) -> str:
         """The qualified name of the function through which a relay reads the table. Requires `recorder`."""
+        return self._function("reading")
+
+    @property
+    def renewer(self) -> str:
+        """The same for the function through which it renews the trigger function."""
+        return self._function("renewing")
+
+    def _function(self, purpose: str) -> str:
         schema, _, topic_hash = (self.recorder or "").rpartition("._outbox_recording_")
-        return f"{schema}._outbox_reading_{topic_hash}"
+        return f"{schema}._outbox_{purpose}_{topic_hash}"
 
     @property
     def is_unconverted(self) -> bool:
@@ -160,7 +182,7 @@ def recorded_topics(connection: Any, schema: str) -> set[str]:
 
 
 def table_of_topic(connection: Any, schema: str, topic: str) -> RecordedTable | None:
-    """Return the table that records into a topic, without `stale` and `is_filled`. Inspects no other converted one."""
+    """Return the table that records into a topic, without its stored state. Inspects no other converted one."""
     for table in _defined(_rows(connection, schema, _DEFINED, topic)):
         if table.is_recorded:
             return table
@@ -173,8 +195,8 @@ def open_writers(connection: Any, table: RecordedTable) -> set[str]:
     return {xid for (xid,) in connection.execute(_WRITERS, (table.members,))}
 
 
-def renew_recorders(connection: Any, schema: str) -> None:
-    """Adapt the trigger functions of the tables in the search path to their columns, as their next write would."""
+def maintain_visible(connection: Any, schema: str) -> None:
+    """Renew the trigger functions of the tables in the search path, and note their migrations."""
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}._outbox_renew_visible()").format(sql.Identifier(schema)).as_string(None))
 
@@ -187,7 +209,8 @@ def _rows(connection: Any, schema: str, query: LiteralString, topic: str | None 
 
 
 def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
-    for topic, event_type, oid, recorder, name, successor, fault, fields, members, new_partitions in rows:
+    for topic, event_type, oid, recorder, name, successor, fault, fields, *details in rows:
+        members, new_partitions, cast_columns, is_renewable = details
         dropped = None
         if successor and oid is None:
             fault = "it was dropped and created again"
@@ -207,6 +230,8 @@ def _defined(rows: list[Any]) -> Iterator[RecordedTable]:
             fault=fault,
             dropped=dropped,
             new_partitions=new_partitions,
+            cast_columns=cast_columns,
+            is_renewable=is_renewable,
         )
 
 
@@ -225,6 +250,9 @@ def _remembered(rows: list[Any], tables: list[RecordedTable]) -> Iterator[Record
     topics = {row[0] for row in rows}
     yield from (table for table in tables if table.topic not in topics)
     by_topic = {table.topic: table for table in tables}
-    for topic, name, is_filled, stale in rows:
-        table = by_topic.get(topic) or RecordedTable(name, topic)
-        yield replace(table, is_filled=is_filled, stale=stale)
+    for topic, name, is_filled, slow, stale, changed, unnoted in rows:
+        table = replace(by_topic.get(topic) or RecordedTable(name, topic), is_filled=is_filled, slow=slow)
+        if unnoted:
+            yield replace(table, stale=unnoted)
+        else:
+            yield replace(table, stale=stale, changed=changed)

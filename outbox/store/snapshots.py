@@ -28,7 +28,7 @@ _PAGE_BYTES: Final = 1 << 19
 _KEPT_SNAPSHOTS: Final = 3
 
 _DESCRIBE: Final = """
-    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed
+    SELECT EXISTS (SELECT FROM {schema}.outbox_snapshots), topic, type, key, fields, repaired, listed, changed
     FROM (SELECT) one_row LEFT JOIN (
         SELECT definition ->> 'topic' AS topic, definition ->> 'type' AS type, named.*
         FROM {schema}._outbox_definitions(), LATERAL (
@@ -101,11 +101,12 @@ class Snapshots:
     def describe(self, connection: Connection, epoch: int, identity: str) -> tuple[dict[str, Recording], bool]:
         """Return the recorded tables by topic, and whether any snapshot is stored. Takes no lock on those tables."""
         rows = self._execute(connection, _DESCRIBE).fetchall()
-        recordings = {
-            topic: Recording(event_type, key or [], fields or [], epoch, repaired or 0, listed or 0, identity)
-            for _, topic, event_type, key, fields, repaired, listed in rows
-            if topic is not None
-        }
+        recordings = {}
+        for _, topic, event_type, key, fields, repaired, listed, changed in rows:
+            if topic is not None:
+                recordings[topic] = Recording(
+                    event_type, key or [], fields or [], epoch, repaired or 0, listed or 0, identity, changed or 0
+                )
         return recordings, rows[0][0]
 
     def has_recordings(self, connection: Connection) -> bool:

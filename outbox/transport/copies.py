@@ -8,7 +8,8 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 #: Why a resync runs: the copy is new or has gained a column; `consumer resync`; `outbox record-rows`; the source's
-#: database was restored or failed over; or the previous resync could not store a row.
+#: database was restored, failed over or migrated; or the previous resync could not store a row. Version 0.7.0 cannot
+#: decode a state or report with any other value.
 Cause = Literal["fill", "command", "record-rows", "restore", "retry"]
 
 
@@ -49,6 +50,7 @@ class Comparison:
         outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
         is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
         shared_with: The copies of other topics in the same table. Extra rows were then not looked for either.
+        changed: The `Recording.changed` with which it began. None if a worker of 0.7.0 reports it.
     """
 
     cause: Cause
@@ -57,6 +59,7 @@ class Comparison:
     outboxes: list[str] = field(default_factory=list)
     is_fill: bool = False
     shared_with: list[str] = field(default_factory=list)
+    changed: int | None = None
 
     @property
     def wrong_rows(self) -> dict[str, int]:

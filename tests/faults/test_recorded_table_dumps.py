@@ -113,8 +113,8 @@ def test_restored_tables_are_still_recorded(restore, stack, empty_databases, own
     assert "table-unrecorded" not in catalog.problems()
 
 
-@pytest.mark.parametrize(("change", "is_reported"), [("varchar(20)", False), ("varchar(9) USING upper(name)", True)])
-def test_change_of_type_before_the_first_write_after_a_restore(
+@pytest.mark.parametrize(("change", "is_reported"), [("varchar(20)", False), ("int USING length(name)", True)])
+def test_change_of_type_before_the_first_maintenance_after_a_restore(
     change, is_reported, stack, empty_databases, own_valkey, tmp_path
 ):
     redis_url = own_valkey().url
@@ -128,7 +128,9 @@ def test_change_of_type_before_the_first_write_after_a_restore(
     programs = client_programs(original.db)
     restore_plain(SingleDatabase(original, programs, tmp_path), SingleDatabase(catalog, programs, tmp_path))
     catalog.db.execute(f"ALTER TABLE products ALTER name TYPE {change}")
+    catalog.run("outbox", "migrate")
     assert ("table-unrecorded" in catalog.problems()) == is_reported
+    assert catalog.one("SELECT changed FROM outbox_recordings") > 0  # kept copies check in either case
 
 
 def test_restore_into_another_cluster_that_assigns_the_same_oids(stack, database_url):
@@ -151,8 +153,10 @@ def test_restore_into_another_cluster_that_assigns_the_same_oids(stack, database
     first = move(database_url)
     for statement in (write, "VACUUM FULL products", write, "ALTER TABLE products ALTER name TYPE varchar(20)", write):
         first.execute(statement)
+        first.maintain()
     second = move(first.url)
     second.execute(write)
+    second.maintain()
     oids = "SELECT shape -> 'catalog' FROM outbox_recordings"
     assert first.value(oids) == second.value(oids)
     assert second.problems() == []

@@ -52,7 +52,7 @@ def shared_tables() -> str:
 
 def schema_file(branch: Branch) -> str:
     """Return ``schema.sql`` and the files that continue it."""
-    files = sorted((ROOT / "migrations" / branch).glob("*.sql"), key=lambda file: file.name != "schema.sql")
+    files = sorted((ROOT / "migrations" / branch).glob("*.sql"), key=lambda file: (file.name != "schema.sql", file))
     return "\n".join(file.read_text() for file in files)
 
 

@@ -20,7 +20,7 @@ from outbox.diagnostics.judge.losses import loss_problems
 from outbox.diagnostics.judge.schedules import schedule_problems
 from outbox.diagnostics.judge.states import RESTART_SECONDS, Delay, consumer_states, delays
 from outbox.diagnostics.judge.stream_problems import stream_problems
-from outbox.diagnostics.judge.tables import self_filling_topics, table_problems
+from outbox.diagnostics.judge.tables import table_problems
 from outbox.diagnostics.judge.verdicts import (
     group_missing,
     relay_problem,
@@ -34,6 +34,7 @@ from outbox.envelope import QUEUE_PREFIX, is_queue
 from outbox.text.counts import format_count
 from outbox.text.formatting import format_duration
 from outbox.transport import queue_of, topic_of
+from outbox.transport.readers import readers_by_topic
 from outbox.transport.reports import ConsumerStatus
 
 #: Problem codes, most harmful first. ``CODE:warning`` ranks a code's warnings separately from its errors.
@@ -323,10 +324,9 @@ def _unread_topics(found: Overview, _: Thresholds) -> Iterator[Finding]:
 
 def _unrecorded_tables(found: Overview, _: Thresholds) -> Iterator[Finding]:
     status = found.status
-    readers = {(topic_of(stream.stream), group.name) for stream in status.streams for group in stream.groups}
-    readers.update((topic, consumer.name) for consumer in status.consumers for topic in consumer.topics)
-    self_filling = self_filling_topics(readers, status.consumers)
-    return table_problems(found.facts.outbox.tables, _subscribed_topics(found), self_filling)
+    groups = [(stream.stream, group.name) for stream in status.streams for group in stream.groups]
+    readers = readers_by_topic(groups, status.consumers)
+    return table_problems(found.facts.outbox.tables, _subscribed_topics(found), readers)
 
 
 def _transactions(found: Overview, _: Thresholds) -> Iterator[Finding]:

@@ -3,36 +3,40 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from outbox.diagnostics.findings import Finding, error, warning
 from outbox.store.recorded_tables import RecordedTable
-from outbox.transport.reports import ConsumerStatus
+from outbox.transport.readers import Readers
 
 _REMOVE_CONSUMERS: Final = "remove any consumers of the topic (docs/how-to/services.md)"
 
 
 def table_problems(
-    tables: Iterable[RecordedTable], read_topics: Collection[str], self_filling: Collection[str] = ()
+    tables: Iterable[RecordedTable], read_topics: Collection[str], readers: Mapping[str, Readers] | None = None
 ) -> Iterator[Finding]:
-    """Report the most urgent problem of each table, given the topics that have a consumer and `self_filling_topics`."""
+    """Report the most urgent problem of each table, given the topics that have a consumer and their known readers."""
     for table in tables:
-        if finding := _problem(table, table.topic in read_topics, table.topic in self_filling):
+        is_read = table.topic in read_topics
+        known = (readers or {}).get(table.topic, Readers())
+        if finding := _fault(table, is_read) or _wrong_copies(table, is_read, known) or _impairment(table):
             yield finding
 
 
-def self_filling_topics(readers: set[tuple[str, str]], consumers: Iterable[ConsumerStatus]) -> set[str]:
-    """Return the topics of which every reader keeps a copy, which needs no events of the existing rows.
+def cast_problem(table: RecordedTable) -> Finding:
+    """Report `RecordedTable.cast_columns`. Only the doctor does, because handlers may rely on such payloads."""
+    stop = f"SELECT outbox_stop_recording({_literal(table.name)}); "
+    return warning(
+        "table-unrecorded",
+        f"events of table {table.name} can have inexact values of {', '.join(table.cast_columns)}, because they use "
+        "the type's own cast to json",
+        f"Once any handlers accept the type's text form, restart the recording in one transaction{_call(table, stop)}. "
+        f"{_repair(table)}.",
+    )
 
-    Args:
-        readers: Pairs of a topic and the name of a consumer that reads it.
-    """
-    keepers = {(copy.topic, consumer.name) for consumer in consumers for copy in consumer.copies}
-    return {topic for topic, _ in keepers} - {topic for topic, _ in readers - keepers}
 
-
-def _problem(table: RecordedTable, is_read: bool, is_self_filling: bool) -> Finding | None:
+def _fault(table: RecordedTable, is_read: bool) -> Finding | None:
     if table.dropped:
         return error(
             "table-unrecorded",
@@ -44,17 +48,60 @@ def _problem(table: RecordedTable, is_read: bool, is_self_filling: bool) -> Find
         return error(
             "table-unrecorded",
             f"changes of table {table.name} can go unrecorded, because {table.fault}",
-            f"Record it again in a migration{_call(table)}. Then {_repair(table)}. "
+            f"Record it again in a migration{_call(table)}. {_repair(table)}. "
             "If it has no copies, call outbox_stop_recording.",
         )
     if not table.is_recorded:
         return _ended(table, is_read)
+    return None
+
+
+def _wrong_copies(table: RecordedTable, is_read: bool, readers: Readers) -> Finding | None:
+    if not table.is_recorded:
+        return None
     if table.stale:
-        what = f"copies of table {table.name} can be wrong, because {table.stale}"
-        return error("table-unrecorded", what, f"To repair them, {_repair(table)}.")
-    if is_read and not (table.is_filled or is_self_filling):
-        what = f"copies of table {table.name} are incomplete, because its existing rows were not recorded"
-        return warning("table-unrecorded", f"{what} with all its listed columns", f"Run `{_record_rows(table)}`.")
+        return _stale(table, readers)
+    if table.is_filled or not is_read or (readers.copies and not readers.others):
+        return None
+    return warning(
+        "table-unrecorded",
+        f"the existing rows of table {table.name} were not recorded as they are now, so they have not reached "
+        f"{_consumers(readers.others)}",
+        f"Run `{_record_rows(table)}`. Kept copies do not need that.",
+    )
+
+
+def _stale(table: RecordedTable, readers: Readers) -> Finding | None:
+    """Report a change of rows that has no events. It is an error unless the repair needs nobody's help."""
+    because = f"because {table.stale}"
+    if readers.others:
+        what = f"{_consumers(readers.others)} can have wrong data from table {table.name}, {because}"
+        return error("table-unrecorded", what, f"{_repair(table)}.")
+    what = f"copies of table {table.name} can be wrong, {because}"
+    if not readers.copies:
+        return error("table-unrecorded", what, f"{_repair(table)}.")
+    if readers.outdated:
+        remedy = f"Upgrade {_consumers(readers.outdated)} from 0.7.0, or run `{_record_rows(table)}`."
+        return error("table-unrecorded", what, remedy)
+    if table.changed is None:
+        remedy = "They resync once a relay has noted the change. If this lasts, run `outbox doctor` as its role."
+        return error("table-unrecorded", what, remedy)
+    if awaiting := readers.awaiting(table.changed):
+        return warning("table-unrecorded", what, f"Wait for the automatic resync of {_consumers(awaiting)}.")
+    if readers.unswept:
+        return warning(
+            "table-unrecorded",
+            f"{_consumers(readers.unswept)} can have extra rows of table {table.name}, {because}",
+            "A resync cannot find them, because several outboxes publish the topic. Delete any such rows yourself, and "
+            f"then run `{_record_rows(table)}`.",
+        )
+    return None
+
+
+def _impairment(table: RecordedTable) -> Finding | None:
+    """Report what makes no copy wrong."""
+    if not table.is_recorded:
+        return None
     if table.is_state_hidden:
         what = f"copies of table {table.name} were not checked, because this role cannot read outbox_recordings"
         return warning("table-unrecorded", what, "Apply the output of `outbox roles`, or grant SELECT on that table.")
@@ -62,6 +109,18 @@ def _problem(table: RecordedTable, is_read: bool, is_self_filling: bool) -> Find
         what = f"table {table.name} still has the triggers of 0.6.0, which refuse changes to its listed columns"
         return warning(
             "table-unrecorded", what, "Call outbox_record_changes for it again, as the role that recorded it."
+        )
+    if not table.is_renewable:
+        return warning(
+            "table-unrecorded",
+            f"table {table.name} still has the trigger function of 0.7.0, which is not renewed after a migration",
+            f"As the role that recorded it, record it again{_call(table)}.",
+        )
+    if table.slow:
+        return warning(
+            "table-unrecorded",
+            f"writes to table {table.name} are slower, because its trigger function cannot be renewed: {table.slow}",
+            "No event is lost. A relay tries again every minute, or you can run `outbox migrate`.",
         )
     return None
 
@@ -75,28 +134,38 @@ def _ended(table: RecordedTable, is_read: bool) -> Finding | None:
             f"recorded table {table.name} was dropped, and any copies keep its rows",
             f"If another table replaces it, call outbox_record_changes for that one with topic {table.topic}. "
             f"Otherwise, {_REMOVE_CONSUMERS}, and run this in a migration: "
-            f"DROP FUNCTION {table.recorder}, {table.reader}",
+            f"DROP FUNCTION IF EXISTS {table.recorder}, {table.reader}, {table.renewer}",
         )
     if is_read:
         return error(
             "table-unrecorded",
             f"the recording of table {table.name} was stopped, but topic {table.topic} has a consumer",
-            f"Call outbox_record_changes with this topic again. Then {_repair(table)}. "
+            f"Call outbox_record_changes with this topic again. {_repair(table)}. "
             f"If the copies are not needed, {_REMOVE_CONSUMERS}.",
         )
     return None
 
 
-def _call(table: RecordedTable) -> str:
+def _call(table: RecordedTable, before: str = "") -> str:
     if table.columns is None:
         return " with outbox_record_changes"
     arguments = ", ".join(map(_literal, (table.name, table.topic, table.type)))
     columns = f"ARRAY[{', '.join(map(_literal, table.columns))}]" if table.columns else "'{}'"
-    return f": `SELECT outbox_record_changes({arguments}, {columns})`"
+    return f": `{before}SELECT outbox_record_changes({arguments}, {columns})`"
+
+
+def _consumers(names: Sequence[str]) -> str:
+    if not names:
+        return "its consumers"
+    noun = "consumer" if len(names) == 1 else "consumers"
+    return f"{noun} {', '.join(names)}"
 
 
 def _repair(table: RecordedTable) -> str:
-    return f"run `{_record_rows(table)}`; tables that handlers derive keep missed deletions (docs/how-to/rebuild.md)"
+    return (
+        f"Kept copies resync by themselves. If handlers read the topic, run `{_record_rows(table)}`; tables that they "
+        "derive keep missed deletions (docs/how-to/rebuild.md)"
+    )
 
 
 def _record_rows(table: RecordedTable) -> str:

@@ -10,6 +10,7 @@ from outbox.errors import NodeUnavailable, TransportError, TransportUnavailable
 from outbox.loggers import Logger
 from outbox.relay.context import RelayContext
 from outbox.relay.epochs import EpochTracker
+from outbox.relay.snapshots.maintainer import Maintainer
 from outbox.relay.snapshots.server import SnapshotServer
 from outbox.relay.streams import Streams
 from outbox.scheduler import Timer
@@ -37,6 +38,7 @@ class Describer:
         self._epochs = epochs
         self._server = server
         self._snapshots = Snapshots(context.store.schema)
+        self._maintainer = Maintainer(context)
         self._timer = context.pace.timer(3)
         self._repetition = Timer()
         self._described: dict[str, Recording] = {}
@@ -53,24 +55,30 @@ class Describer:
         self._timer.trigger()
         self._repetition.trigger()
 
+    def close(self) -> None:
+        self._maintainer.close()
+
     def run_due(self) -> None:
-        """Store the descriptions that have changed. A failure here does not hold up publishing."""
+        """Store the descriptions that have changed, and maintain the tables. A failure does not hold up publishing."""
         if not self._timer.is_due():
             return
         self._timer.reset(_READ_SECONDS)
         capabilities = capabilities_of(self._context.transport)
-        if not (capabilities.snapshots and capabilities.outboxes):
-            return
         try:
-            self._describe(capabilities.outboxes)
+            connection = self._context.connect()
+            recordings, has_snapshots = self._snapshots.describe(
+                connection, self._epochs.current, self._epochs.identity
+            )
+            if capabilities.snapshots and capabilities.outboxes:
+                self._describe(capabilities.outboxes, recordings, has_snapshots)
+            if recordings:
+                self._maintainer.poll()
         except psycopg.ProgrammingError as error:
             self._timer.reset(_REPEAT_SECONDS)
             if self._snapshots.has_recordings(self._context.connect()):
                 self._log_failure(error)
 
-    def _describe(self, registry: OutboxRegistry) -> None:
-        connection = self._context.connect()
-        recordings, has_snapshots = self._snapshots.describe(connection, self._epochs.current, self._epochs.identity)
+    def _describe(self, registry: OutboxRegistry, recordings: dict[str, Recording], has_snapshots: bool) -> None:
         self._streams.recorded_topics = set(recordings)
         is_repeating = self._repetition.is_due()
         for topic in sorted({*recordings, *self._described}):

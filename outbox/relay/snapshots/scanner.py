@@ -6,19 +6,16 @@ request, a relay therefore scans for at most a fifth of the time.
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 import psycopg
 
 from outbox import clock
 from outbox.loggers import Logger
-from outbox.postgres import connections, watchdog
 from outbox.relay.context import RelayContext
+from outbox.relay.snapshots.background import Background
 from outbox.scheduler import Timer
-from outbox.store import Connection
 from outbox.store.recorded_tables import RecordedTable
 from outbox.store.snapshots import Snapshots, Unreadable
 from outbox.text.exceptions import SafeError
@@ -28,7 +25,6 @@ _log = Logger("outbox.relay")
 REST_FACTOR: Final = 4
 #: A snapshot is deleted when no copy has read it for this long.
 _UNREAD_SECONDS: Final = 600.0
-_CANCEL_SECONDS: Final = 2.0
 
 
 class Scanner:
@@ -40,16 +36,14 @@ class Scanner:
 
     def __init__(self, context: RelayContext) -> None:
         self._context = context
-        self._thread: threading.Thread | None = None
-        self._connection: Connection | None = None
+        self._background = Background(context, "snapshot")
         self._rest = Timer()
-        self._is_closed = False
         self._failed_topics: set[str] = set()  # those whose last scan failed
         self.failures: dict[str, str] = {}
 
     @property
     def is_scanning(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
+        return self._background.is_running
 
     @property
     def is_ready(self) -> bool:
@@ -57,23 +51,16 @@ class Scanner:
 
     def start(self, table: RecordedTable, floor: int) -> None:
         """Begin a scan. Requires `is_ready`."""
-        self._thread = threading.Thread(target=self._scan, args=(table, floor), name="outbox-snapshot", daemon=True)
-        self._thread.start()
+        self._background.start(partial(self._scan, table, floor))
 
     def delete_unread(self) -> None:
         """Begin to delete the snapshots that nobody reads, unless a scan is running."""
         if not self.is_scanning:
-            self._thread = threading.Thread(target=self._delete_unread, name="outbox-snapshot", daemon=True)
-            self._thread.start()
+            self._background.start(self._delete_unread)
 
     def close(self) -> None:
         """Cancel any scan. Its snapshot is rolled back."""
-        self._is_closed = True
-        if self._thread and self.is_scanning:
-            if connection := self._connection:
-                with suppress(psycopg.Error):
-                    connection.cancel_safe(timeout=_CANCEL_SECONDS)
-            self._thread.join(_CANCEL_SECONDS)
+        self._background.close()
 
     def _scan(self, table: RecordedTable, floor: int) -> None:
         started = clock.monotonic()
@@ -94,12 +81,12 @@ class Scanner:
             self._rest.reset(REST_FACTOR * (clock.monotonic() - started))
 
     def _take(self, table: RecordedTable, floor: int) -> int | None:
-        with self._connect() as connection:
+        with self._background.connect() as connection:
             return Snapshots(self._context.store.schema).take(connection, table, floor)
 
     def _delete_unread(self) -> None:
         try:
-            with self._connect() as connection:
+            with self._background.connect() as connection:
                 Snapshots(self._context.store.schema).delete_unread(connection, _UNREAD_SECONDS)
         except psycopg.OperationalError as error:
             _log.debug("could not delete unread snapshots, which is tried again: %s", SafeError(error).summary())
@@ -107,21 +94,13 @@ class Scanner:
             extra = {"action": "snapshot_failed"}
             _log.warning("cannot delete unread snapshots: %s", SafeError(error).summary(), extra=extra)
 
-    @contextmanager
-    def _connect(self) -> Iterator[Connection]:
-        url = self._context.settings.database_url.get_secret_value()
-        with connections.connect(url, "outbox snapshot", autocommit=True) as connection:
-            self._connection = connection
-            watchdog.watch(connection, url=url)
-            yield connection
-
     def _record_failure(self, table: RecordedTable, error: Exception) -> None:
         reason = str(error) if isinstance(error, Unreadable) else SafeError(error).summary()
         if table.topic not in self._failed_topics:
             self._failed_topics.add(table.topic)
             _log.debug("could not take a snapshot of table %s, which is tried again: %s", table.name, reason)
             return
-        if reason != self.failures.get(table.topic) and not self._is_closed:
+        if reason != self.failures.get(table.topic) and not self._background.is_closed:
             extra = {"action": "snapshot_failed", "topic": table.topic}
             _log.warning("cannot take a snapshot of table %s: %s", table.name, reason, extra=extra)
         self.failures[table.topic] = reason

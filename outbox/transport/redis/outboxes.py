@@ -62,6 +62,7 @@ class Recording(msgspec.Struct, frozen=True):
         repaired: Increases with each run of `outbox record-rows`.
         listed: Changes whenever the producer adds a field, even one that it had listed before.
         identity: See `SnapshotPage`.
+        changed: Increases after each migration that may have changed rows without events. A relay of 0.7.0 sends 0.
     """
 
     type: str
@@ -71,6 +72,7 @@ class Recording(msgspec.Struct, frozen=True):
     repaired: int
     listed: int
     identity: str = ""
+    changed: int = 0
 
 
 class Listing(NamedTuple):

@@ -120,6 +120,40 @@ def site(services, release, small_steps):
             process.kill()
 
 
+def test_conversion_is_repaired_once_beside_an_earlier_relay(services, site, release):
+    site.fill(relay=OLD, worker=OLD)
+    site.deploy(relay=OLD, worker=NEW)
+    schemas.upgrade(services.catalog.url, "outbox")
+    site.follow()
+    services.catalog.execute("ALTER TABLE products ALTER cents TYPE bigint USING cents * 100")
+    services.catalog.execute("UPDATE products SET cents = 0 WHERE id = 1")
+    services.until(lambda: services.store.value("SELECT cents = 0 FROM prices WHERE id = 1"))
+    status = run_released(release, services, "status")
+    assert "column cents was converted" in status.stdout
+
+    services.catalog.maintain()
+    services.relay()
+    assert services.until_compared("restore").differences == Differences(different=ROWS - 1)
+    compared = services.summary().last
+    services.run_for(180, step_seconds=10)
+    assert services.summary().last == compared
+    assert "table-unrecorded" not in run_released(release, services, "status").stdout
+
+    site.deploy(relay=OLD, worker=OLD)
+    site.follow()
+    assert run_released(release, services, "record-rows", "products", "--yes", "--rate=0").returncode == 0
+
+
+def run_released(release, services, *arguments):
+    settings = {
+        "DATABASE_URL": services.catalog.url,
+        "REDIS_URL": services.redis_url,
+        "OUTBOX_KEY_PREFIX": services.prefix,
+    }
+    command = [sys.executable, "-m", "outbox", *arguments]
+    return subprocess.run(command, cwd=release, env=os.environ | settings, capture_output=True, text=True, check=False)
+
+
 def test_filled_copy_needs_no_new_fill_and_learns_its_source(services, site):
     site.fill(relay=OLD, worker=OLD)
     site.follow()

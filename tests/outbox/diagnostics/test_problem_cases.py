@@ -14,7 +14,7 @@ from outbox.errors import AccessDenied
 from outbox.store import StoredPause
 from outbox.store.recorded_tables import RecordedTable
 from outbox.transport import GroupState, StreamState
-from outbox.transport.copies import Progress
+from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
 from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, ReuseSummary, ScheduleSummary
 from outbox.transport.workers import WorkerReport
@@ -79,6 +79,18 @@ def recorded_table(topic="prices", consumers=(), **fields):
 def unfilled(*consumers):
     """Return a producer that has not recorded the existing rows of the table on `TOPIC`."""
     return recorded_table(TOPIC, consumers, is_filled=False)
+
+
+def converted(*consumers, changed=7):
+    """Return a producer whose table on `TOPIC` was converted."""
+    return recorded_table(TOPIC, consumers, stale="its column cents was converted", changed=changed)
+
+
+def compared(changed, **fields):
+    """Return the report of a kept copy whose last resync followed this change."""
+    return report(
+        copies=[replace(kept_copy(), last=Comparison("restore", 0, Differences(), changed=changed, **fields))]
+    )
 
 
 def copying(**fields):
@@ -201,6 +213,15 @@ CASES = {
         "existing rows, for handlers": (unfilled(), "warning"),
         "existing rows, for a kept copy": (unfilled(KEEPER), None),
         "existing rows, for both": (unfilled(KEEPER, report("search")), "warning"),
+        "conversion, for handlers": (converted(), "error"),
+        "conversion, for a resynced copy": (converted(compared(7)), None),
+        "conversion, for both": (converted(compared(7), report("search")), "error"),
+        "conversion that no relay has noted": (converted(compared(6), changed=None), "error"),
+        "conversion before the resync": (converted(compared(6)), "warning"),
+        "conversion, for a worker of 0.7.0": (converted(compared(None)), "error"),
+        "conversion in one of several outboxes": (converted(compared(7, outboxes=["eu", "us"])), "warning"),
+        "refused renewal": (recorded_table(slow="the schema is frozen"), "warning"),
+        "trigger function of 0.7.0": (recorded_table(is_renewable=False), "warning"),
     },
     "copy-unsynced": {
         "equal": (copying(), None),

@@ -11,6 +11,7 @@ from outbox.operations.record_rows import RowRecorder, open_table
 from outbox.retry import Stop
 from outbox.store import Store
 from outbox.store.recorded_tables import recorded_tables
+from outbox.store.recording_maintenance import RecordingMaintenance
 
 PRODUCTS = "CREATE TABLE products (id int PRIMARY KEY, cents int, note text)"
 PARTITIONED = """
@@ -19,6 +20,24 @@ PARTITIONED = """
     CREATE TABLE high (note text, dropped int, cents int, id int NOT NULL);
     ALTER TABLE high DROP dropped;
     ALTER TABLE products ATTACH PARTITION high FOR VALUES FROM (10) TO (20)
+"""
+#: For `Database.take_ddl`. It logs to a sequence too, which no rollback undoes.
+LOG_DDL = """
+    CREATE TABLE public.ddl (tag text);
+    CREATE SEQUENCE public.ddl_count;
+    CREATE FUNCTION public.log_ddl() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
+        BEGIN PERFORM nextval('public.ddl_count'); INSERT INTO public.ddl VALUES (tg_tag); END $$;
+    CREATE EVENT TRIGGER log_ddl ON ddl_command_start EXECUTE FUNCTION public.log_ddl()
+"""
+#: A type whose casts lose its value, and two types that contain it.
+LOSSY_TYPE = """
+    CREATE TYPE spot AS ENUM ('exact');
+    CREATE FUNCTION as_json(spot) RETURNS json LANGUAGE sql STRICT RETURN to_json('rounded'::text);
+    CREATE FUNCTION as_text(spot) RETURNS text LANGUAGE sql STRICT RETURN 'rounded';
+    CREATE CAST (spot AS json) WITH FUNCTION as_json;
+    CREATE CAST (spot AS text) WITH FUNCTION as_text;
+    CREATE DOMAIN named_spot AS spot;
+    CREATE TYPE stop AS (place spot, number int)
 """
 
 
@@ -39,6 +58,10 @@ class Database(psycopg.Connection):
         )
         return [(type.rpartition(".")[2], key, json.loads(data)) for type, key, data in rows]
 
+    def take_ddl(self):
+        """Return and delete the tags that `LOG_DDL` has logged."""
+        return [tag for (tag,) in self.execute("DELETE FROM ddl RETURNING tag")]
+
     def copy_of(self, field="cents"):
         """Return what a consumer with Order.LATEST would hold."""
         rows = self.execute("SELECT DISTINCT ON (key) key, type, data FROM outbox ORDER BY key, version DESC")
@@ -50,6 +73,12 @@ class Database(psycopg.Connection):
     def problems(self, read_topics=()):
         """Return the findings of the status and the doctor, if these topics have a consumer."""
         return list(table_problems(recorded_tables(self, "public"), read_topics))
+
+    def maintain(self):
+        """Do what a relay does every few seconds."""
+        statements = RecordingMaintenance("public")
+        for topic in statements.survey(self):
+            statements.maintain(self, topic)
 
     def record_rows(self, table="products", after=None):
         with connect(self.url, autocommit=True) as connection:

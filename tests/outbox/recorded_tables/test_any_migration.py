@@ -1,7 +1,8 @@
 """Random histories of migrations and writes.
 
-Each statement also runs in a twin database that records nothing, and must have the same outcome there. After each step,
-the copy that the events give equals the table, or the table is reported. A failure prints the history as SQL.
+Each statement also runs in a twin database that records nothing, and must have the same outcome there. No write may run
+DDL. A relay's maintenance follows each step, after which the copy that the events give equals the table, or the table
+is reported. A failure prints the history as SQL.
 """
 
 # ruff: noqa: S608 - the statements are composed of constants
@@ -25,7 +26,7 @@ import pytest
 from outbox.cli import app
 from outbox.diagnostics.judge.tables import table_problems
 from outbox.store.recorded_tables import recorded_tables
-from tests.outbox.recorded_tables.database import connect
+from tests.outbox.recorded_tables.database import LOG_DDL, connect
 from tests.support import cached_cli
 
 pytestmark = pytest.mark.long
@@ -66,6 +67,9 @@ PARTITIONS = """
     FROM pg_inherits JOIN pg_class ON oid = inhrelid WHERE inhparent = %s::regclass ORDER BY 2
 """
 ALL_PARTITIONS = "SELECT inhrelid::regclass::text FROM pg_inherits"
+#: A commit fires the triggers of a deferrable key.
+WRITES = "INSERT", "UPDATE", "DELETE", "MERGE", "COPY", "TRUNCATE", "COMMIT"
+DDL_COUNT = "SELECT last_value + is_called::int FROM ddl_count"
 
 
 class Column(NamedTuple):
@@ -96,7 +100,7 @@ class Model:
     Attributes:
         table: The table that the application uses.
         names: The names that it has had since the last call of `outbox_record_changes`.
-        is_name_known: Whether a call or an insert has used its current name.
+        is_name_known: Whether a call or a maintenance has seen its current name.
         is_replaced: Whether it has replaced the recorded table since that call.
         removed_fields: The fields that a call has removed. Copies keep them until the rows are recorded again.
         leftovers: Replaced tables and detached partitions.
@@ -137,9 +141,10 @@ def encode_key(values):
 class Session:
     """One connection to each database."""
 
-    def __init__(self, name, urls, role, trace):
+    def __init__(self, name, urls, role, trace, observer):
         self.name = name
         self.trace = trace
+        self._observer = observer
         self.recorded, self.twin = (connect(url, autocommit=True, options=f"-c role={role}") for url in urls)
 
     def close(self):
@@ -149,7 +154,10 @@ class Session:
     def run(self, statement):
         self.trace.append(f"/* {self.name} */ {statement};")
         expected = self._outcome(self.twin, statement)
+        commands = self._observer.value(DDL_COUNT)
         outcome = self._outcome(self.recorded, statement)
+        if statement.startswith(WRITES):
+            assert self._observer.value(DDL_COUNT) == commands, "a write has run DDL"
         assert type(outcome) is type(expected), f"the statement gave {outcome}, but {expected} in the twin"
         if isinstance(expected, psycopg.Error):
             self.trace[-1] += f"  -- refused: {expected.diag.message_primary}"
@@ -163,7 +171,12 @@ class Session:
 
     @staticmethod
     def _outcome(connection, statement):
+        command, _, rows = statement.partition("\n")
         try:
+            if command.startswith("COPY"):
+                with connection.cursor() as cursor, cursor.copy(command) as copy:
+                    copy.write(rows)
+                return None
             return connection.execute(statement).statusmessage
         except psycopg.Error as error:
             return error
@@ -191,7 +204,7 @@ class History:
         self.session = self.migrator
 
     def open(self, name):
-        session = Session(name, self._urls, self._role, self.trace)
+        session = Session(name, self._urls, self._role, self.trace, self.observer)
         self._stack.callback(session.close)
         return session
 
@@ -303,7 +316,23 @@ class History:
 
     def insert(self):
         self.run(f"INSERT INTO {self.table} {self.rows(self.columns())}")
-        self.model.is_name_known = True
+
+    def copy_in(self):
+        columns, _, rows = self.rows(self.columns()).partition(" VALUES ")
+        with self.observer.cursor() as cursor, cursor.copy(f"COPY (VALUES {rows}) TO STDOUT") as copy:
+            text = b"".join(copy).decode()
+        self.run(f"COPY {self.table} {columns} FROM STDIN\n{text}")
+
+    def merge(self):
+        """PostgreSQL 14 refuses it in both databases."""
+        key = self.pick(self.key())
+        columns, _, rows = self.rows(self.columns()).partition(" VALUES ")
+        values = ", ".join(f"given.{each.name}::{each.type}" for each in self.columns())
+        self.run(
+            f"MERGE INTO {self.table} t USING (VALUES {rows}) given {columns} "
+            f"ON t.{key.name}::text = given.{key.name}::text "
+            f"WHEN MATCHED THEN DELETE WHEN NOT MATCHED THEN INSERT {columns} VALUES ({values})"
+        )
 
     def upsert(self):
         if self.shape == "deferrable key":  # ON CONFLICT does not support it
@@ -336,7 +365,8 @@ class History:
         self.run(f"{self.pick(['DELETE FROM', 'TRUNCATE'])} {self.pick(self.model.leftovers)}")
 
     def write(self):
-        self.pick([self.insert, self.insert, self.upsert, self.update, self.update, self.update_key, self.delete])()
+        inserts = [self.insert, self.copy_in, self.upsert, self.merge]
+        self.pick([*inserts, self.update, self.update, self.update_key, self.delete])()
 
     # Harmless changes
 
@@ -379,9 +409,9 @@ class History:
         self.run(f"CREATE TABLE shop.{self.new_name('p')} PARTITION OF {self.table} {self.free_range()[1]}")
 
     def attach_empty_partition(self):
-        """Give it a row at once, because it would be reported if its first insert were rolled back."""
         bound = self.attach_partition(has_rows=False)
-        self.run(f"INSERT INTO {self.table} {self.rows(self.columns(), [bound])}")
+        if self.chance(0.7):
+            self.run(f"INSERT INTO {self.table} {self.rows(self.columns(), [bound])}")
 
     # Other changes
 
@@ -451,7 +481,7 @@ class History:
     def replace_table(self):
         """Replace the table with a new one, by renaming both or by dropping the old one."""
         if not self.model.is_name_known:
-            raise Refused  # nothing can know a name that came and went between two writes
+            raise Refused  # nothing can know a name that came and went between two maintenances
         schema, _, name = self.table.partition(".")
         new = f"{schema}.{self.new_name('t')}"
         partitioning = "".join(f" PARTITION BY RANGE ({each.name})" for each in self.columns() if each.is_partition_key)
@@ -583,13 +613,8 @@ class History:
         end = "ROLLBACK" if self.chance(0.1) else "COMMIT"
         if self.has_old_snapshot and self.chance(0.6):
             self.has_old_snapshot = False
-            empty = self.empty_parts()
             with self.transaction(self.old, begin=None, end=end):
                 self.write()
-            self.check()
-            if self.shape == "partitioned":
-                # An old snapshot may be unable to store that a partition has its first rows. The next write does that.
-                self.fill({name: bound for name, bound in empty.items() if self.count(name)})
             return
         is_new = self.chance(0.15)
         session = self.open("new") if is_new else self.pick(self.writers)
@@ -688,7 +713,13 @@ class History:
         assert table.name in self.model.names, f"the wrong table is reported: {table}"
         return table
 
+    def maintain(self):
+        self.trace.append("-- maintenance")
+        self.observer.maintain()
+        self.model.is_name_known = True
+
     def check(self, is_healthy=False):
+        self.maintain()
         self.consume()
         if table := self.reported():
             self.trace.append(f"-- reported: {table.fault or table.stale or 'it or some rows are not recorded'}")
@@ -727,6 +758,7 @@ def history(seed, role, database_url, empty_database_url, monkeypatch):
             if url == database_url:
                 db.execute(f"GRANT INSERT, SELECT (event_id) ON outbox TO {role}")
                 db.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_recordings TO {role}")
+                db.execute(LOG_DDL)
     with ExitStack() as stack:
         history = History(seed, urls, role, stack)
         yield history
@@ -747,6 +779,8 @@ def test_no_statement_fails_and_a_wrong_copy_is_reported(history, steps):
     history.check(is_healthy=True)
     for _ in range(steps):
         history.migrate(history.all_changes(), count=history.pick([1, 1, 1, 2, 3]))
+        if history.chance(0.5):  # the trigger function is not renewed yet
+            history.write_somewhere()
         history.check()
         for _ in range(history.pick([0, 1, 1, 2])):
             history.write_somewhere()
@@ -760,6 +794,8 @@ def test_harmless_changes_are_never_reported(history, steps):
     history.create()
     for _ in range(steps // 2):
         history.migrate(history.harmless_changes(), count=1)
+        if history.chance(0.5):
+            history.write_somewhere()
         history.check(is_healthy=True)
         history.write_somewhere()
         history.check(is_healthy=True)

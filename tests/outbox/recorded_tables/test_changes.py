@@ -293,15 +293,16 @@ def test_bulk_statement_records_its_rows_with_one_insert(db, statement, events):
 @pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
 def test_update_of_an_unlisted_column_encodes_nothing(db, table):
     db.execute(f"""
-        CREATE TYPE secret AS ENUM ('a');
-        CREATE FUNCTION refuse(secret) RETURNS json LANGUAGE plpgsql AS 'BEGIN RAISE ''encoded''; END';
-        CREATE CAST (secret AS json) WITH FUNCTION refuse;
+        CREATE TYPE secret;
+        CREATE FUNCTION accept(cstring) RETURNS secret LANGUAGE internal STRICT AS 'int4in';
+        CREATE FUNCTION refuse(secret) RETURNS cstring LANGUAGE internal STRICT AS 'trigger_out';
+        CREATE TYPE secret (INPUT = accept, OUTPUT = refuse, LIKE = int);
         {table.replace("cents int", "cents secret")};
-        INSERT INTO products VALUES (1, 'a'), (2, 'a')
+        INSERT INTO products VALUES (1, '1'), (2, '1')
     """)
     db.record()
     db.execute("UPDATE products SET note = 'b'; UPDATE products SET note = 'c' WHERE id = 1")
-    with pytest.raises(psycopg.errors.RaiseException, match="encoded"):
+    with pytest.raises(psycopg.errors.FeatureNotSupported):
         db.execute("UPDATE products SET id = 3 WHERE id = 1")
 
 

@@ -100,15 +100,15 @@ BROKEN = {
 }
 
 
-def install_release(url):
-    """Run the migrations up to the revision of 0.6.0."""
+def install_release(url, revision=RELEASED_REVISION):
+    """Run the migrations up to a revision, by default that of 0.6.0."""
     statements = schema.upgrade_statements("outbox")
-    later = schema.upgrade_statements("outbox", since=RELEASED_REVISION)
+    later = schema.upgrade_statements("outbox", since=revision)
     assert statements[-len(later) :] == later
     with connect(url) as db:
         for statement in statements[: -len(later)]:
             db.execute(statement)
-        assert db.value("TABLE outbox_schema_version") == RELEASED_REVISION
+        assert db.value("TABLE outbox_schema_version") == revision
 
 
 def create(db, topic, case, owner):
@@ -252,7 +252,8 @@ def test_table_of_another_role_keeps_working_until_that_role_converts_it(new_rol
         assert db.take_events() == [saved(1, 100), deleted(1)]
 
 
-def test_no_write_fails_or_is_missed_during_the_upgrade(empty_database_url):
+@pytest.mark.parametrize("revision", [RELEASED_REVISION, "outbox_0018"], ids=["0.6.0", "0.7.0"])
+def test_no_write_fails_or_is_missed_during_the_upgrade(empty_database_url, revision):
     topics = "plain", "partitioned", "deferrable_key"
     commits = dict.fromkeys(topics, 0)
     done = threading.Event()
@@ -269,7 +270,7 @@ def test_no_write_fails_or_is_missed_during_the_upgrade(empty_database_url):
         wanted = {topic: count + 10 for topic, count in commits.items()}
         eventually(lambda: all(writers[topic].done() or commits[topic] >= wanted[topic] for topic in topics))
 
-    install_release(empty_database_url)
+    install_release(empty_database_url, revision)
     with connect(empty_database_url, autocommit=True) as db, ThreadPoolExecutor(len(topics)) as pool:
         for topic in topics:
             create(db, topic, HEALTHY[topic], db.info.user)

@@ -13,7 +13,6 @@ from outbox.errors import SchemaError
 from outbox.migrate import migrate
 from outbox.postgres import schema
 from outbox.postgres.caller_migration import upgrade_step
-from outbox.store.recorded_tables import recorded_tables
 from tests.migrations.definitions import read_definitions
 from tests.outbox.recorded_tables.database import connect
 from tests.outbox.recorded_tables.test_conversion import RELEASED_REVISION, install_release
@@ -75,7 +74,11 @@ def shop(empty_database_url):
 
 
 def unconverted(db):
-    return [table.name for table in recorded_tables(db, "public") if table.is_unconverted]
+    return db.value("""
+        SELECT ARRAY(
+            SELECT 'public.' || tgrelid::regclass FROM pg_trigger
+            WHERE tgname = 'outbox_changes' AND tgfoid::regproc::text ~ '^_outbox_changes_' ORDER BY 1)
+    """)
 
 
 @contextmanager
@@ -152,12 +155,9 @@ def test_timeout_names_the_table_and_the_next_run_finishes(shop, upgrade, empty_
 
 
 def without_state(db):
-    """Describe the schema, without the rows and the cached statements, which contain OIDs."""
+    """Describe the schema, without the rows."""
     definitions = read_definitions(db, "public")
-    return {
-        name: [] if name.startswith("_outbox_recording_") else [line for line in lines if not line.startswith("row")]
-        for name, lines in definitions.items()
-    }
+    return {name: [line for line in lines if not line.startswith("row")] for name, lines in definitions.items()}
 
 
 def test_timeout_in_the_callers_transaction_names_the_table(shop):

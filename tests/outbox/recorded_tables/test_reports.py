@@ -4,7 +4,6 @@
 
 import re
 import shlex
-from contextlib import closing
 
 import psycopg
 import pytest
@@ -40,6 +39,7 @@ def recorded(db, table=PRODUCTS, columns=("cents",)):
     db.execute(table)
     db.record(columns=columns)
     db.execute("INSERT INTO products VALUES (1, 1), (11, 11)")
+    db.maintain()
 
 
 def reports(db, read_topics=("products",)):
@@ -67,66 +67,10 @@ def test_writes_are_recorded_after_each_migration(db, table):
         ("ALTER cents TYPE text", {"cents": "5", "note": 7}),
     ]:
         db.execute(f"DELETE FROM outbox; ALTER TABLE products {change}")
-        for _ in range(2):  # before and after the trigger function has renewed itself
+        for _ in range(2):  # before and after the trigger function is renewed
             db.execute("INSERT INTO products VALUES (2, 5); DELETE FROM products WHERE id = 2")
             assert db.take_events() == [("saved", "2", payload), deleted(2)], change
-
-
-def test_trigger_function_is_renewed_once_per_change(db):
-    db.execute(f"{PRODUCTS}; {START}")
-    versions = set()
-    for statement in [
-        "ALTER TABLE products ADD other int",
-        "INSERT INTO products VALUES (1, 1)",
-        "DELETE FROM products WHERE false",
-        "ALTER TABLE products RENAME TO items",
-    ]:
-        db.execute(statement)
-        versions.add(db.value("SELECT p.ctid FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"))
-    assert len(versions) == 1
-    for cents in range(3):
-        db.execute("UPDATE items SET cents = %s", (cents,))
-        versions.add(db.value("SELECT p.ctid FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"))
-    assert len(versions) == 2
-
-
-def test_writers_do_not_wait_for_a_renewal_and_survive_its_rollback(own_db):
-    recorded(own_db)
-    own_db.execute("DELETE FROM outbox; ALTER TABLE products RENAME cents TO price; SET lock_timeout = '5s'")
-    with connect(own_db.url) as first:
-        first.execute("UPDATE products SET price = 2 WHERE id = 1")
-        own_db.execute("UPDATE products SET price = 12 WHERE id = 11")
-        first.rollback()
-        first.execute("UPDATE products SET price = 3 WHERE id = 1")
-    assert own_db.take_events() == [saved(11, 12), saved(1, 3)]
-
-
-def test_session_killed_during_a_renewal_loses_neither_later_writes_nor_the_report(own_db):
-    recorded(own_db)
-    own_db.record_rows()
-    own_db.execute(f"DELETE FROM outbox; {CONVERT}")
-    version = "SELECT p.xmin::text FROM pg_proc p JOIN _outbox_definitions() ON oid = recorder"
-    before = own_db.value(version)
-    with closing(connect(own_db.url)) as killed:
-        killed.execute("UPDATE products SET cents = 7 WHERE id = 1")
-        assert killed.value(version) != before
-        assert own_db.value("SELECT pg_terminate_backend(%s, 20000)", (killed.info.backend_pid,))
-    [report] = reports(own_db)
-    assert "column cents was converted" in report
-
-    own_db.execute("UPDATE products SET cents = 8 WHERE id = 1")
-    assert own_db.take_events() == [saved(1, 8)]
-    assert own_db.value(version) != before
-    assert reports(own_db) == [report]
-
-
-def test_write_does_not_wait_for_a_grant_on_the_trigger_function(own_db):
-    recorded(own_db)
-    own_db.execute("DELETE FROM outbox; ALTER TABLE products RENAME cents TO price; SET statement_timeout = '20s'")
-    with connect(own_db.url) as administrator:
-        administrator.execute("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO pg_monitor")
-        own_db.execute("UPDATE products SET price = 2 WHERE id = 1")
-    assert own_db.take_events() == [saved(1, 2)]
+            db.maintain()
 
 
 def test_key_stays_its_column_when_another_takes_the_name(db):
@@ -150,14 +94,6 @@ def test_old_snapshot_sees_a_new_decimal_type(own_db):
     assert own_db.take_events() == [saved(2, "2.10")]
 
 
-def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
-    db.execute(f"SET ROLE {roles[0]}")
-    recorded(db)
-    db.execute(f"RESET ROLE; DELETE FROM outbox; REVOKE CREATE ON SCHEMA public FROM {roles[0]}, PUBLIC")
-    db.execute("ALTER TABLE products RENAME cents TO price; UPDATE products SET price = 2 WHERE id = 1")
-    assert db.take_events() == [saved(1, 2)]
-
-
 @pytest.mark.parametrize(
     ("table", "steps", "reason"),
     [
@@ -169,9 +105,10 @@ def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
         (PRODUCTS, [f"DROP TABLE products; {PRODUCTS}"], "dropped and created again"),
         (PRODUCTS, [SWAP], "earlier name of the recorded table public.products_old"),
         (PRODUCTS, [STOP, START], "while it was not recorded"),
+        (PRODUCTS, [f"{STOP}; {START}"], "while it was not recorded"),
         (PRODUCTS, [f"{STOP}; {WRITE}; {START}"], "while it was not recorded"),
         (PRODUCTS, [f"{STOP}; {CONVERT}; {START}"], "while it was not recorded"),
-        (PRODUCTS, [START.replace("{cents}", "{cents,note}")], "existing rows were not recorded"),
+        (PRODUCTS, [START.replace("{cents}", "{cents,note}")], "were not recorded as they are now"),
         (PRODUCTS, ["ALTER TABLE products DISABLE TRIGGER USER"], "disabled"),
         (PRODUCTS, [f"{DROP_KEY}; {DUPLICATE}; ALTER TABLE products ADD PRIMARY KEY (id)"], "had a fault"),
         (PRODUCTS, [f"{PARENT}; {WRITE}; ALTER TABLE parent DETACH PARTITION products"], "had a fault"),
@@ -187,16 +124,25 @@ def test_write_is_recorded_if_the_function_cannot_be_renewed(db, roles):
         (PARTITIONED, [CONVERT], "column cents was converted"),
         (PARTITIONED, ["DROP TABLE low"], "partition low was detached or dropped"),
         (PARTITIONED, [LATER, FILL, "ALTER TABLE products DETACH PARTITION later"], "later was detached"),
-        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}"], "later was attached with rows"),
-        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; INSERT INTO products VALUES (23)"], "later was attached"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}"], "later may have been attached with rows"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; INSERT INTO products VALUES (23)"], "been attached"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; UPDATE products SET note = ''"], "been attached"),
+        (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; {START}"], "been attached"),
+        (
+            PARTITIONED,
+            [LATER, FILL, f"TRUNCATE products; DROP TABLE later; {STANDALONE}; {FILL}; {ATTACH}"],
+            "attached",
+        ),
         (PARTITIONED, [LATER, FILL, "TRUNCATE later"], "later was emptied"),
         (PARTITIONED, [LATER, FILL, "TRUNCATE later", FILL], "later was emptied"),
+        (PARTITIONED, [LATER, FILL, f"TRUNCATE later; {FILL}"], "later was emptied"),
     ],
 )
 def test_change_is_reported_until_its_remedy_is_done(own_db, table, steps, reason):
     recorded(own_db, table)
     for step in steps:
         own_db.execute(step)
+        own_db.maintain()
     [problem] = own_db.problems(["products"])
     assert "table public.products " in problem.what
     assert reason in problem.what
@@ -204,6 +150,7 @@ def test_change_is_reported_until_its_remedy_is_done(own_db, table, steps, reaso
         own_db.execute(re.search("`(SELECT .*?)`", problem.do)[1])
     else:
         follow(own_db, problem)
+    own_db.maintain()
     assert reports(own_db) == []
     own_db.execute("DELETE FROM outbox; INSERT INTO products VALUES (12, '12')")
     assert [(action, key) for action, key, _ in own_db.take_events()] == [("saved", "12")]
@@ -219,7 +166,7 @@ def test_harmless_changes_are_not_reported(own_db, table):
         "ALTER TABLE products ALTER note TYPE text",
         "ALTER TABLE products ADD other float DEFAULT random()",
         "ALTER TABLE products ALTER other TYPE int",
-        f"{STOP}; ALTER TABLE products ALTER note TYPE varchar; {start}",
+        f"ALTER TABLE products ALTER note TYPE varchar; {start}",
         start,
         "ALTER TABLE products RENAME note TO remark",
     ]
@@ -232,10 +179,12 @@ def test_harmless_changes_are_not_reported(own_db, table):
             "TRUNCATE products; DROP TABLE later",
         ]
         steps += [STANDALONE, ATTACH, FILL, "TRUNCATE products"]
+        steps += ["DROP TABLE later", f"{STANDALONE}; {ATTACH}; {FILL}; {START}"]
     for step in steps:
         own_db.execute(step)
         assert reports(own_db) == [], step
         own_db.execute(WRITE)
+        own_db.maintain()
         assert reports(own_db) == [], step
 
 
@@ -247,12 +196,43 @@ def test_migrations_of_a_new_database_are_not_reported(own_db):
     assert reports(own_db) == []
 
 
-def test_first_write_to_an_attached_partition_is_not_reported_while_it_is_open(own_db):
+@pytest.mark.parametrize("later_events", [0, 1], ids=["among the newest events", "after many others"])
+def test_first_writes_to_an_attached_partition_are_not_reported(own_db, monkeypatch, later_events):
+    monkeypatch.setattr("outbox.store.recording_maintenance._RECENT_EVENTS", 2 - later_events)
     recorded(own_db, PARTITIONED)
     own_db.execute(f"{STANDALONE}; {ATTACH}")
     with connect(own_db.url) as writer:
-        writer.execute(FILL)
-        assert reports(own_db) == []
+        writer.execute("INSERT INTO products VALUES (23)")
+        own_db.execute(FILL)
+        writer.rollback()
+    assert reports(own_db) == []
+    own_db.maintain()
+    assert reports(own_db) == []
+    assert own_db.value("SELECT changed FROM outbox_recordings") == 0
+
+
+def test_repair_directly_after_an_attachment_covers_it(own_db):
+    recorded(own_db, PARTITIONED)
+    own_db.execute(f"{STANDALONE}; {FILL}; {ATTACH}")
+    run = RowRecorder(Store(), own_db, open_table(own_db, "public", "products"), 3, Stop()).run(None)
+    next(run)
+    own_db.maintain()
+    list(run)
+    assert reports(own_db) == []
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [["TRUNCATE low; DROP TABLE low"], [LATER, f"{FILL}; DROP TABLE later"], [LATER, FILL, "VACUUM FULL later"]],
+)
+def test_change_that_is_probably_harmless_makes_only_kept_copies_check(own_db, steps):
+    recorded(own_db, PARTITIONED)
+    for step in steps:
+        assert own_db.value("SELECT changed FROM outbox_recordings") == 0
+        own_db.execute(step)
+        own_db.maintain()
+    assert own_db.value("SELECT changed FROM outbox_recordings") > 0
+    assert reports(own_db) == []
 
 
 @pytest.mark.parametrize("table", [PRODUCTS, PARTITIONED], ids=["plain", "partitioned"])
@@ -339,8 +319,8 @@ def test_lost_state_is_harmless_and_returns(own_db):
     recorded(own_db)
     own_db.execute("TRUNCATE outbox_recordings")
     assert reports(own_db) == []
-    own_db.execute("VACUUM FULL products")
     own_db.execute(WRITE)
+    own_db.maintain()
     assert own_db.copy_of() == {"1": 2, "11": 12}
     own_db.execute(CONVERT)
     assert reports(own_db)

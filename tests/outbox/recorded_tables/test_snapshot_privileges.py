@@ -79,7 +79,7 @@ def test_remedy_for_a_refused_relay_works(db, roles):
     refusal = db.value("SELECT _outbox_snapshot_refusal(%s, 'patients')", (relay,))
     db.execute(refusal.partition("; run ")[2])
     assert rows_from_reader(db, relay) == 50
-    db.execute(f"GRANT SELECT ON outbox_recordings, outbox_group TO {relay}; SET ROLE {relay}")
+    db.execute(f"GRANT SELECT, INSERT, UPDATE ON outbox_recordings, outbox_group TO {relay}; SET ROLE {relay}")
     assert doctor_warnings(db) == []
 
 

@@ -35,7 +35,7 @@ def test_scans_take_at_most_a_fifth_of_the_time(requests):
             assert is_rested
             scanner._take = take
             scanner.start(RecordedTable("products", "products"), 1)
-            scanner._thread.join()
+            scanner._background._thread.join()
             scanned += seconds
             loop_clock.advance(pause)
             assert scanner.is_ready == (pause >= 4 * seconds)

@@ -128,7 +128,7 @@ def test_locked_table_delays_the_snapshot_without_a_refusal(services, ask):
     migration.execute("LOCK products")
     floor = ask().floor
     scanner = services.loops[0]._snapshots.scanner
-    scanner._thread.join()
+    scanner._background._thread.join()
     assert not ask(floor).is_refused
     migration.commit()
     assert _page(services, ask, floor).total == 3
@@ -253,7 +253,7 @@ def test_snapshot_that_cannot_be_deleted_is_reported(services, ask, caplog):
         CREATE TRIGGER refuse BEFORE DELETE ON outbox_snapshots FOR EACH ROW EXECUTE FUNCTION refuse()
     """)
     scanner = services.loops[0]._snapshots.scanner
-    scanner._thread.join()
+    scanner._background._thread.join()
     services.run_for(60, step_seconds=60)
-    scanner._thread.join()
+    scanner._background._thread.join()
     assert [each for each in caplog.records if each.levelname == "WARNING" and "unread snapshots" in each.message]

@@ -1,0 +1,109 @@
+"""The upgrade converts the tables that release 0.7.0 has recorded."""
+
+# ruff: noqa: S608 - the statements are composed of constants
+
+import re
+import secrets
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from outbox.postgres import schema
+from tests.outbox.recorded_tables.database import LOG_DDL, PRODUCTS, connect, deleted, saved
+from tests.outbox.recorded_tables.test_conversion import HEALTHY, create, install_release, written_events
+from tests.outbox.recorded_tables.test_renewal import BODY, RENAME, is_write_slow
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+RELEASED_REVISION = "outbox_0018"
+
+
+@pytest.fixture
+def db(empty_database_url):
+    install_release(empty_database_url, RELEASED_REVISION)
+    with connect(empty_database_url, autocommit=True) as db:
+        yield db
+
+
+def test_events_keep_their_bytes(db):
+    for topic, case in HEALTHY.items():
+        create(db, topic, case, db.info.user)
+    before = {topic: written_events(db, topic, case) for topic, case in HEALTHY.items()}
+    schema.upgrade(db.url, "outbox")
+    assert {topic: written_events(db, topic, case) for topic, case in HEALTHY.items()} == before
+    assert db.problems(HEALTHY) == []
+
+
+def test_converted_function_equals_a_new_one_and_an_earlier_report_makes_copies_resync(db):
+    db.execute(PRODUCTS)
+    db.record()
+    db.execute("INSERT INTO products VALUES (1, 1); ALTER TABLE products ALTER cents TYPE bigint")
+    db.execute("UPDATE products SET cents = 2")
+    schema.upgrade(db.url, "outbox")
+    converted = db.value(BODY)
+    assert db.value("SELECT changed FROM outbox_recordings WHERE stale IS NOT NULL") > 0
+    db.record()
+    assert db.value(BODY) == converted
+
+
+def test_write_that_overlaps_the_upgrade_neither_delays_it_nor_fails(db):
+    """The write has entered the earlier trigger function, and will try to renew it."""
+    db.execute(f"{PRODUCTS}; INSERT INTO products VALUES (1, 1)")
+    db.record()
+    db.execute(RENAME)
+    db.execute("ALTER TABLE outbox ADD CHECK (pg_advisory_xact_lock_shared(7) IS NOT NULL)")
+    with connect(db.url, autocommit=True) as writer, ThreadPoolExecutor(1) as pool:
+        db.execute("SELECT pg_advisory_lock(7)")
+        write = pool.submit(writer.execute, "UPDATE products SET price = 2")
+        try:
+            eventually(db.is_blocking)
+            schema.upgrade(db.url, "outbox", wait_seconds=0)
+            converted = db.value(BODY)
+        finally:
+            db.execute("SELECT pg_advisory_unlock(7)")
+        write.result()
+    assert db.take_events() == [saved(1, 2)]
+    assert db.value(BODY) == converted
+
+
+def test_table_that_cannot_be_converted_records_as_fast_and_without_ddl(empty_database_url):
+    migrator, owner = (f"{name}_{secrets.token_hex(4)}" for name in ("migrator", "owner"))
+    as_migrator = make_conninfo(empty_database_url, user=migrator)
+    with connect(empty_database_url, autocommit=True) as db:
+        db.execute(f"CREATE ROLE {migrator} LOGIN; CREATE ROLE {owner}; GRANT ALL ON SCHEMA public TO PUBLIC")
+        install_release(as_migrator, RELEASED_REVISION)
+        db.execute(f"GRANT ALL ON outbox, outbox_recordings TO {owner}; SET ROLE {owner}; {PRODUCTS}")
+        db.record()
+        db.execute("RESET ROLE")
+        schema.upgrade(as_migrator, "outbox")
+        assert not is_write_slow(db, "INSERT INTO products VALUES (1, 1)")
+
+        db.execute(f"{RENAME}; {LOG_DDL}")
+        db.execute("INSERT INTO products VALUES (1, 1); TRUNCATE products")
+        db.maintain()
+        assert db.take_events() == [saved(1, 1), deleted(1)]
+        assert db.take_ddl() == []
+        [problem] = db.problems()
+        db.execute(re.search("`(SELECT .*?)`", problem.do)[1])
+        assert db.problems() == []
+        assert not is_write_slow(db, "INSERT INTO products VALUES (1, 1)")
+
+
+def test_relay_with_the_earlier_privileges_can_note_a_migration(db):
+    relay, monitor = (f"{name}_{secrets.token_hex(4)}" for name in ("relay", "monitor"))
+    db.execute(f"""
+        CREATE ROLE {relay};
+        CREATE ROLE {monitor};
+        GRANT SELECT ON outbox_recordings, outbox_batch TO {relay}, {monitor};
+        GRANT INSERT ON outbox_batch TO {relay};
+        {PRODUCTS};
+        INSERT INTO products VALUES (1, 1)
+    """)
+    db.record()
+    schema.upgrade(db.url, "outbox")
+    assert not db.value("SELECT has_table_privilege(%s, 'outbox_recordings', 'UPDATE')", (monitor,))
+    db.execute(f"ALTER TABLE products ALTER cents TYPE bigint; SET ROLE {relay}")
+    db.maintain()
+    assert db.value("SELECT changed FROM outbox_recordings") > 0
