@@ -165,21 +165,19 @@ def test_django_migrations_pass_in_both_directions_and_warn_of_a_dropped_column(
     assert payloads == [TEA[2], {"name": "coffee"}, {"name": "coffee", "cents": 0}]
 
 
-def test_django_tests_do_not_renew_the_trigger_function_after_a_migration(site):
+def test_django_migrate_renews_the_trigger_function(site):
     site.write(
-        "apps/shop/migrations/0003_longer.py",
+        "apps/shop/migrations/0003_rename.py",
         """
         from django.db import migrations, models
         class Migration(migrations.Migration):
             dependencies = [("shop", "0002_record")]
-            operations = [migrations.AlterField("product", "name", models.CharField(max_length=40))]
+            operations = [migrations.RenameField("product", "name", "title")]
         """,
     )
     site.manage("migrate")
-    function = "SELECT xmin FROM pg_proc WHERE proname ~ '^_outbox_recording_'"
-    migrated = site.sql(function)
-    site.sql("INSERT INTO shop_product (name, cents) VALUES ('tea', 300)")
-    assert site.sql(function) == migrated
+    [(body,)] = site.sql("SELECT prosrc FROM pg_proc WHERE proname ~ '^_outbox_recording_'")
+    assert "r.title" in body
 
 
 def test_django_order_outlives_its_customer(site):
