@@ -697,6 +697,7 @@ $$
 (p_known jsonb, p_shape jsonb) RETURNS SETOF text LANGUAGE sql STABLE AS $$
     WITH parts AS (
         SELECT earlier, part, earlier ->> 'name' AS name,
+               CASE WHEN is_same_catalog THEN (earlier ->> 'relation')::oid END AS relation,
                is_same_catalog AND part -> 'file' <> earlier -> 'file' AS is_rewritten,
                earlier IS NOT NULL AND earlier -> 'has_rows' IS DISTINCT FROM 'false' AS had_rows,
                part -> 'has_rows' <> 'false' AS has_rows, part -> 'is_counted' = 'true' AS is_counted,
@@ -708,7 +709,8 @@ $$
     UNION ALL
     SELECT NULL WHERE NOT {s}._outbox_is_same_catalog(p_known, p_shape)
     UNION ALL
-    SELECT CASE WHEN had_rows AND NOT is_truncated THEN format('its partition %I was detached or dropped', name) END
+    SELECT CASE WHEN had_rows AND NOT is_truncated OR {s}._outbox_has_pages(relation) THEN
+        format('its partition %I was detached or dropped', name) END
     FROM parts WHERE part IS NULL
     UNION ALL
     SELECT CASE WHEN had_rows AND NOT is_truncated AND NOT is_counted THEN

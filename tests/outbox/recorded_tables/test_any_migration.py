@@ -158,6 +158,8 @@ class Session:
         outcome = self._outcome(self.recorded, statement)
         if statement.startswith(WRITES):
             assert self._observer.value(DDL_COUNT) == commands, "a write has run DDL"
+        if isinstance(expected, psycopg.errors.SerializationFailure):  # it depends on the plans, which can differ
+            raise Refused
         assert type(outcome) is type(expected), f"the statement gave {outcome}, but {expected} in the twin"
         if isinstance(expected, psycopg.Error):
             self.trace[-1] += f"  -- refused: {expected.diag.message_primary}"

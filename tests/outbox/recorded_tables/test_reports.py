@@ -124,6 +124,7 @@ def test_old_snapshot_sees_a_new_decimal_type(own_db):
         (PARTITIONED, [CONVERT], "column cents was converted"),
         (PARTITIONED, ["DROP TABLE low"], "partition low was detached or dropped"),
         (PARTITIONED, [LATER, FILL, "ALTER TABLE products DETACH PARTITION later"], "later was detached"),
+        (PARTITIONED, [LATER, f"{FILL}; ALTER TABLE products DETACH PARTITION later"], "later was detached"),
         (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}"], "later may have been attached with rows"),
         (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; INSERT INTO products VALUES (23)"], "been attached"),
         (PARTITIONED, [f"{STANDALONE}; {FILL}; {ATTACH}; UPDATE products SET note = ''"], "been attached"),
