@@ -151,7 +151,7 @@ def _statement_table(variants: list[dict[str, Any]]) -> list[list[str]]:
     """Return one row per statement. Each variant of the trigger follows its baseline."""
     rows = [["", "CPU time per row", "baseline", "CPU time ÷ baseline"]]
     for baseline, trigger in zip(variants[::2], variants[1::2], strict=True):
-        statement, _, baseline_name = baseline["what"].partition(": ")
+        statement, _, baseline_name = baseline["what"].partition(": ")[0].partition(" against ")
         microseconds = 1e6 / trigger["events_per_second"]["median"]
         cost_ratio = spread([1 / ratio for ratio in trigger["ratio"]["rounds"]])
         rows.append([statement, f"{microseconds:,.0f} µs", baseline_name, _headline_ratio(cost_ratio)])

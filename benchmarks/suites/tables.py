@@ -5,6 +5,8 @@
   No relay runs during these writes.
 * Single statements are compared with a baseline while a relay runs; see `_COMPARISONS`. Their duration is the CPU time
   of their PostgreSQL backend, which depends less on the machine's load than the elapsed time does.
+* Two writes that cannot use cached plans are compared with 0.7.0 in the same way: a connection's first, and one after a
+  migration. No relay runs, because it would renew the trigger function.
 * The seed runs ``outbox record-rows`` through a relay and a worker into another database, and ends when the copy has
   the last row. It has no baseline and takes longer than the rest, so only the first round includes it.
 
@@ -51,12 +53,20 @@ _STATEMENTS = {
 _NAMED_PARAMETERS = {name: f":{name}" for name in ("id", "name", "cents")}
 _CHECKSUM = "SELECT ARRAY[count(*), sum(hashtext((id, name, cents)::text))] FROM products"
 
-#: The schema revision of version 0.6.0.
-_OLD_REVISION = "outbox_0016"
+#: The schema revision of version 0.7.0.
+_OLD_REVISION = "outbox_0018"
+#: What today's relay needs to list the recorded tables in that schema. No write calls these functions.
+_OLD_SCHEMA_STUBS = """
+    ALTER TABLE outbox_recordings ADD changed bigint NOT NULL DEFAULT 0, ADD slow text;
+    CREATE FUNCTION _outbox_narrow_casts(regclass, jsonb) RETURNS jsonb RETURN $2;
+    CREATE FUNCTION _outbox_differences(jsonb, jsonb) RETURNS text RETURN NULL
+"""
 _BULK_SLICES = 2
 _PARTITIONS = 4
 _BULK_UPDATE = "UPDATE {table} SET cents = cents + 1"
 _BULK_UNLISTED = "UPDATE {table} SET views = views + 1"
+_UNCACHED_UPDATE = "UPDATE recorded SET cents = cents + 1 WHERE id = 1"
+_UNCACHED_WRITES_PER_SLICE = 3
 #: The least work that records the same events: one INSERT, with a constant version and IDs that need no random bytes.
 _DIRECT_INSERT = """
     WITH changed AS (UPDATE {table} SET cents = cents + 1 RETURNING tableoid AS part, *)
@@ -90,24 +100,27 @@ class _Comparison:
 
     Attributes:
         statement: A one-row statement has the key as its parameter.
-        baseline: ``0.6.0`` runs the statement with that version's triggers, ``no event`` runs it on a table without
+        baseline: ``0.7.0`` runs the statement with that version's triggers, ``no event`` runs it on a table without
             triggers, and ``direct insert`` runs `_DIRECT_INSERT` there.
         events_per_row: How many events the trigger must record.
     """
 
     name: str
     statement: str
-    baseline: Literal["0.6.0", "no event", "direct insert"]
+    baseline: Literal["0.7.0", "no event", "direct insert"]
     is_partitioned: bool = False
     events_per_row: int = 1
 
 
 _COMPARISONS = (
-    _Comparison("one-row UPDATE", f"{_BULK_UPDATE} WHERE id = %s", "0.6.0"),
-    _Comparison("one-row INSERT", "INSERT INTO {table} VALUES (-%s::bigint, repeat('x', 170), 0)", "0.6.0"),
-    _Comparison("one-row DELETE", "DELETE FROM {table} WHERE id = -%s::bigint", "0.6.0"),
-    _Comparison("one-row UPDATE of an unlisted column", f"{_BULK_UNLISTED} WHERE id = %s", "0.6.0", events_per_row=0),
-    _Comparison("one-row UPDATE, partitioned", f"{_BULK_UPDATE} WHERE id = %s", "0.6.0", is_partitioned=True),
+    _Comparison("one-row UPDATE", f"{_BULK_UPDATE} WHERE id = %s", "0.7.0"),
+    _Comparison("one-row INSERT", "INSERT INTO {table} VALUES (-%s::bigint, repeat('x', 170), 0)", "0.7.0"),
+    _Comparison("one-row DELETE", "DELETE FROM {table} WHERE id = -%s::bigint", "0.7.0"),
+    _Comparison("one-row UPDATE of an unlisted column", f"{_BULK_UNLISTED} WHERE id = %s", "0.7.0", events_per_row=0),
+    _Comparison("one-row UPDATE, partitioned", f"{_BULK_UPDATE} WHERE id = %s", "0.7.0", is_partitioned=True),
+    _Comparison("bulk UPDATE", _BULK_UPDATE, "0.7.0"),
+    _Comparison("bulk UPDATE of an unlisted column", _BULK_UNLISTED, "0.7.0", events_per_row=0),
+    _Comparison("bulk UPDATE, partitioned", _BULK_UPDATE, "0.7.0", is_partitioned=True),
     _Comparison("bulk UPDATE", _BULK_UPDATE, "direct insert"),
     _Comparison("bulk UPDATE of an unlisted column", _BULK_UNLISTED, "no event", events_per_row=0),
     _Comparison("bulk UPDATE, partitioned", _BULK_UPDATE, "direct insert", is_partitioned=True),
@@ -130,6 +143,7 @@ def run(bench: Bench) -> None:
         if recorded != {_RECORD.table: writes, _TRIGGER.table: writes}:
             raise Unavailable(f"expected one event per written row, found {recorded}")
     _measure_statements(bench)
+    _measure_uncached_writes(bench)
     if bench.round == 0:
         _measure_seed(bench, rows=10 * bench.events)
 
@@ -151,12 +165,13 @@ def _database(
 
 
 def _migrate_to_old_revision(url: str, branch: schema.Branch) -> None:
-    """Install the schema of 0.6.0. Label it as current, because the relay refuses an older revision."""
+    """Install the schema of 0.7.0. Label it as current, because the relay refuses an older revision."""
     engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=lambda: psycopg.connect(url))
     config = schema._config(branch, "public")
     with engine.begin() as connection:
         config.attributes["connection"] = connection
         alembic.command.upgrade(config, _OLD_REVISION)
+        connection.exec_driver_sql(_OLD_SCHEMA_STUBS)
         connection.exec_driver_sql("UPDATE outbox_schema_version SET version_num = %s", (schema.head(branch),))
     engine.dispose()
 
@@ -275,6 +290,43 @@ class _Side:
     events_per_row: int
 
 
+def _label(statement: str, baseline: str, role: str) -> str:
+    """Return a side's label. It includes the baseline, because a statement can have several."""
+    return f"{statement} against {baseline}: {role or 'trigger'}"
+
+
+def _measure_uncached_writes(bench: Bench) -> None:
+    with (
+        _database(bench, "current", "outbox") as current,
+        _database(bench, "old", "outbox", _migrate_to_old_revision) as old,
+    ):
+        sides = bench.order([("baseline", *old), ("", *current)])
+        turns = sides * _SLICES * _UNCACHED_WRITES_PER_SLICE
+        for _, _, db in sides:
+            _create_table(db, "recorded", bench.events)
+            _record_changes(db, "recorded")
+        for role, url, _ in turns:
+            with psycopg.connect(url, autocommit=True) as db:
+                _measure_uncached_write(bench, "one-row UPDATE, a connection's first", role, db)
+        for _, _, db in sides:
+            db.execute("ALTER TABLE recorded RENAME name TO title")
+            with db.transaction(force_rollback=True):
+                db.execute(_UNCACHED_UPDATE)  # warms up the connection
+        for role, _, db in turns:
+            with db.transaction(force_rollback=True):
+                _measure_uncached_write(bench, "one-row UPDATE after a migration, rolled back", role, db)
+
+
+def _measure_uncached_write(bench: Bench, name: str, role: str, db: _Connection) -> None:
+    label = _label(name, "0.7.0", role)
+    with _measure_backend(bench, label, role, db, flush=False) as measurement:
+        measurement.events = db.execute(_UNCACHED_UPDATE).rowcount
+    # Counting the events beforehand would fill a new connection's caches.
+    latest = "SELECT (convert_from(data, 'UTF8')::json ->> 'cents')::int FROM outbox ORDER BY version DESC LIMIT 1"
+    if db.execute(latest).fetchone() != db.execute("SELECT cents FROM recorded WHERE id = 1").fetchone():
+        raise Unavailable(f"{label} recorded no event")
+
+
 def _measure_statements(bench: Bench) -> None:
     with (
         _database_with_relay(bench, "current", schema.upgrade) as current,
@@ -312,9 +364,10 @@ def _sides(comparison: _Comparison, current: _Probe, old: _Probe) -> tuple[_Side
     """Return the baseline and the trigger."""
     suffix = "_partitioned" if comparison.is_partitioned else ""
     statement = comparison.statement.format(table=f"recorded{suffix}")
-    trigger = _Side(f"{comparison.name}: trigger", "", current, statement, comparison.events_per_row)
-    baseline = replace(trigger, label=f"{comparison.name}: {comparison.baseline}", role="baseline")
-    if comparison.baseline == "0.6.0":
+    label = partial(_label, comparison.name, comparison.baseline)
+    trigger = _Side(label(""), "", current, statement, comparison.events_per_row)
+    baseline = replace(trigger, label=label("baseline"), role="baseline")
+    if comparison.baseline == "0.7.0":
         return replace(baseline, probe=old), trigger
     if comparison.baseline == "direct insert":
         return replace(baseline, statement=_DIRECT_INSERT.format(table=f"plain{suffix}")), trigger
@@ -329,7 +382,7 @@ def _compare_one_row(bench: Bench, sides: list[_Side]) -> None:
             for key in itertools.islice(keys[side.label], _WARMUP_TRANSACTIONS):
                 side.probe.db.execute(side.statement, (key,))
         for side in sides * _SLICES:
-            with _measure_backend(bench, side, flush=False) as measurement:
+            with _measure_backend(bench, side.label, side.role, side.probe.db, flush=False) as measurement:
                 for key in itertools.islice(keys[side.label], count):
                     measurement.events += side.probe.db.execute(side.statement, (key,)).rowcount
 
@@ -338,14 +391,17 @@ def _compare_bulk(bench: Bench, sides: list[_Side]) -> None:
     for side in sides * _BULK_SLICES:
         side.probe.send()  # waits until the relay has published the previous statement's events
         side.probe.db.execute("VACUUM ANALYZE")  # so that autovacuum does not run during the measurement
-        with _checking_events([side], rows=bench.events), _measure_backend(bench, side, flush=True) as measurement:
+        with (
+            _checking_events([side], rows=bench.events),
+            _measure_backend(bench, side.label, side.role, side.probe.db, flush=True) as measurement,
+        ):
             measurement.events = side.probe.db.execute(side.statement).rowcount
 
 
 @contextmanager
-def _measure_backend(bench: Bench, side: _Side, *, flush: bool) -> Iterator[Measurement]:
-    backend = side.probe.db.info.backend_pid
-    with bench.measure(side.label, role=side.role, flush=flush) as measurement:
+def _measure_backend(bench: Bench, label: str, role: str, db: _Connection, *, flush: bool) -> Iterator[Measurement]:
+    backend = db.info.backend_pid
+    with bench.measure(label, role=role, flush=flush) as measurement:
         before = cpu_seconds(backend)
         yield measurement
         measurement.seconds = cpu_seconds(backend) - before
