@@ -1,6 +1,6 @@
 """Keep DDL out of the writes to recorded tables, and let kept copies notice migrations.
 
-``recorded_tables.sql`` explains the functions. The existing recordings are converted without blocking a write, and keep
+The ``.sql`` files explain the functions. The existing recordings are converted without blocking a write, and keep
 their payloads. One that cannot be converted keeps its recorder, which no longer replaces itself.
 """
 
@@ -111,6 +111,7 @@ DROPPED_FUNCTIONS = (
     "_outbox_had_rows",
     "_outbox_write_reader",
     "_outbox_part",
+    "_outbox_pair_parts",
     "_outbox_may_have_rows",
     "_outbox_activity",
     "_outbox_note_stop",
@@ -120,18 +121,19 @@ NEW_FUNCTIONS = (
     "_outbox_renewer_name",
     "_outbox_has_json_cast",
     "_outbox_narrow_casts",
+    "_outbox_write_entry_points",
     "_outbox_digest",
     "_outbox_body",
     "_outbox_replace_recorder",
-    "_outbox_write_entry_points",
-    "_outbox_rows_query",
     "_outbox_has_pages",
+    "_outbox_pairs",
     "_outbox_differences",
     "_outbox_note_shape",
     "_outbox_flag",
     "_outbox_note_call",
     "_outbox_renew_recorder",
     "_outbox_maintain",
+    "_outbox_rows_query",
 )
 
 #: Each function's statement, from its parameters onwards.
@@ -166,7 +168,8 @@ BEGIN
     END IF;
     RETURN EXISTS (
         SELECT FROM pg_type t WHERE t.oid = p_type AND CASE
-            WHEN typtype = 'd' OR typelem <> 0 THEN {s}._outbox_has_json_cast(greatest(typbasetype, typelem))
+            WHEN typtype = 'd' THEN {s}._outbox_has_json_cast(typbasetype)
+            WHEN typelem <> 0 THEN {s}._outbox_has_json_cast(typelem)
             WHEN typtype = 'c' THEN (
                 SELECT bool_or({s}._outbox_has_json_cast(atttypid)) FROM pg_attribute WHERE attrelid = typrelid)
             ELSE (SELECT proname FROM pg_proc WHERE oid = typoutput) <> 'hstore_out' AND EXISTS (
@@ -221,6 +224,38 @@ BEGIN
 END
 $$
 """,
+    "_outbox_list_fields": r"""
+(p_table regclass, p_columns text[]) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    listed text;
+    parts text[];
+    generated "char";
+    entries jsonb := '[]';
+BEGIN
+    FOREACH listed IN ARRAY p_columns LOOP
+        parts := regexp_match(listed, '^(.+) [Aa][Ss] (.+)$');
+        IF parts IS NULL OR EXISTS (SELECT FROM pg_attribute WHERE attrelid = p_table AND attname = listed) THEN
+            parts := ARRAY[listed, listed];
+        END IF;
+        SELECT attgenerated INTO generated FROM pg_attribute
+        WHERE attrelid = p_table AND attname = parts[1] AND attnum > 0 AND NOT attisdropped;
+        IF NOT FOUND THEN
+            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]),
+                HINT = 'To keep the field of a renamed column, list it as ''COLUMN AS FIELD''.';
+        END IF;
+        IF generated = 'v' THEN
+            RAISE feature_not_supported USING MESSAGE = format(
+                'cannot record the virtual column %L, which triggers cannot read; make it STORED', parts[1]);
+        END IF;
+        IF entries @> jsonb_build_array(jsonb_build_object('field', parts[2])) THEN
+            RAISE duplicate_column USING MESSAGE = format('the field %L is listed twice', parts[2]);
+        END IF;
+        entries := entries || jsonb_build_object('name', parts[1], 'field', parts[2]);
+    END LOOP;
+    RETURN entries;
+END
+$$
+""",
     "_outbox_start": r"""
 (p_table regclass, p_definition jsonb) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -261,6 +296,24 @@ BEGIN
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
     PERFORM {s}._outbox_add_triggers(p_table, recorder);
     PERFORM {s}._outbox_write_entry_points(definition ->> 'topic');
+END
+$$
+""",
+    "_outbox_write_entry_points": r"""
+(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format($functions$
+        DROP FUNCTION IF EXISTS {s}.%1$I, {s}.%2$I;
+        CREATE FUNCTION {s}.%1$I(p_limit bigint, p_partition oid DEFAULT NULL)
+        RETURNS TABLE (key text, payload text) LANGUAGE plpgsql STABLE SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
+        AS $body$ BEGIN RETURN QUERY EXECUTE {s}._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
+        CREATE FUNCTION {s}.%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp
+        AS $body$ BEGIN RETURN {s}._outbox_renew_recorder(%3$L); END $body$;
+        GRANT EXECUTE ON FUNCTION {s}.%1$I, {s}.%2$I TO PUBLIC
+    $functions$, {s}._outbox_reader_name(p_topic), {s}._outbox_renewer_name(p_topic), p_topic);
 END
 $$
 """,
@@ -595,55 +648,6 @@ BEGIN
 END
 $$
 """,
-    "_outbox_write_entry_points": r"""
-(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    EXECUTE format($functions$
-        DROP FUNCTION IF EXISTS {s}.%1$I, {s}.%2$I;
-        CREATE FUNCTION {s}.%1$I(p_limit bigint, p_partition oid DEFAULT NULL)
-        RETURNS TABLE (key text, payload text) LANGUAGE plpgsql STABLE SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
-        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
-        AS $body$ BEGIN RETURN QUERY EXECUTE {s}._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
-        CREATE FUNCTION {s}.%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp
-        AS $body$ BEGIN RETURN {s}._outbox_renew_recorder(%3$L); END $body$;
-        GRANT EXECUTE ON FUNCTION {s}.%1$I, {s}.%2$I TO PUBLIC
-    $functions$, {s}._outbox_reader_name(p_topic), {s}._outbox_renewer_name(p_topic), p_topic);
-END
-$$
-""",
-    "_outbox_rows_query": r"""
-(p_topic text, p_partition oid) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE
-    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
-    recording record := (SELECT d FROM {s}._outbox_definitions(p_topic) d);
-    refusal text;
-    sql record;
-    filter text;
-BEGIN
-    IF recording.relation IS NULL THEN
-        RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
-    END IF;
-    refusal := {s}._outbox_snapshot_refusal(caller, recording.relation);
-    IF refusal IS NOT NULL THEN
-        RAISE insufficient_privilege USING MESSAGE = refusal;
-    END IF;
-    EXECUTE format('SELECT * FROM {s}._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
-    INTO sql USING recording.relation, recording.definition;
-    IF sql.key IS NULL THEN
-        RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
-    END IF;
-    IF p_partition IS NOT NULL THEN
-        -- The constraint lets the planner skip other partitions. That of another table could run the caller's code.
-        filter := concat_ws(' AND ', 'WHERE r.tableoid = ' || p_partition, (
-            SELECT pg_get_partition_constraintdef(member) FROM {s}._outbox_members(recording.relation) AS member
-            WHERE member = p_partition));
-    END IF;
-    RETURN format('SELECT %s, %s FROM %s r %s LIMIT $1', sql.key, sql.payload, recording.relation, filter);
-END
-$$
-""",
     "_outbox_shape": r"""
 (p_topic text) RETURNS jsonb
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
@@ -670,7 +674,7 @@ BEGIN
             FROM {s}._outbox_columns(recording.relation, recording.definition) c),
         'parts', (
             SELECT coalesce(jsonb_agg(part ORDER BY relation), '[]') FROM (
-                SELECT oid AS relation, relfilenode AS file, reltuples > 0 AS is_counted,
+                SELECT oid AS relation, relfilenode AS file, reltuples >= 0 AS is_counted,
                        {s}._outbox_has_pages(oid) AS has_rows,
                        CASE WHEN oid = recording.relation THEN '' ELSE relname END AS name,
                        CASE WHEN oid = recording.relation THEN '0'::jsonb ELSE (
@@ -693,6 +697,19 @@ EXCEPTION WHEN lock_not_available THEN
 END
 $$
 """,
+    "_outbox_pairs": r"""
+(p_known jsonb, p_shape jsonb)
+RETURNS TABLE (earlier jsonb, part jsonb, is_new boolean) LANGUAGE sql IMMUTABLE AS $$
+    WITH identity (attribute) AS (
+        SELECT CASE WHEN {s}._outbox_is_same_catalog(p_known, p_shape) THEN 'link' ELSE 'name' END
+    )
+    SELECT earlier, part,
+           p_known IS NOT NULL AND earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> ''
+    FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
+    FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
+    USING (id)
+$$
+""",
     "_outbox_differences": r"""
 (p_known jsonb, p_shape jsonb) RETURNS SETOF text LANGUAGE sql STABLE AS $$
     WITH parts AS (
@@ -702,7 +719,7 @@ $$
                earlier IS NOT NULL AND earlier -> 'has_rows' IS DISTINCT FROM 'false' AS had_rows,
                part -> 'has_rows' <> 'false' AS has_rows, part -> 'is_counted' = 'true' AS is_counted,
                p_known ? ('truncated ' || (earlier ->> 'relation')) AS is_truncated
-        FROM {s}._outbox_pair_parts(p_known, p_shape),
+        FROM {s}._outbox_pairs(p_known, p_shape),
              {s}._outbox_is_same_catalog(p_known, p_shape) AS is_same_catalog
     )
     SELECT 'it was written while its recording had a fault' WHERE p_known ? 'gap'
@@ -752,8 +769,7 @@ BEGIN
            array_agg(format('its partition %I may have been attached with rows', part ->> 'name'))
                FILTER (WHERE is_new AND member = ANY (p_unrecorded))
     INTO parts, reasons
-    FROM {s}._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member,
-         CAST(earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> '' AS boolean) AS is_new
+    FROM {s}._outbox_pairs(known, present), CAST(part ->> 'relation' AS oid) AS member
     WHERE part IS NOT NULL AND (NOT is_new OR member = ANY (p_recorded || p_unrecorded));
     reasons := reasons || ARRAY(SELECT {s}._outbox_differences(known, present));
     reason := (array_remove(reasons, NULL))[1];
@@ -777,7 +793,7 @@ BEGIN
             FOR UPDATE SKIP LOCKED);
     END IF;
 EXCEPTION WHEN serialization_failure THEN
-    RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
+    RAISE LOG 'cannot flag topic %: %', p_definition ->> 'topic', SQLERRM;
 END
 $$
 """,
@@ -785,7 +801,7 @@ $$
 (p_table regclass, p_topic text, p_is_continuous boolean)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    earlier record;
+    known record;
     present jsonb := {s}._outbox_shape(p_topic);
     has_rows boolean;
     has_same_columns boolean;
@@ -797,10 +813,10 @@ BEGIN
             current_user, p_table USING HINT = 'Grant it the role outbox_writer; see `outbox roles`.';
         RETURN;
     END IF;
-    DELETE FROM {s}.outbox_recordings WHERE topic = p_topic RETURNING * INTO earlier;
+    DELETE FROM {s}.outbox_recordings WHERE topic = p_topic RETURNING * INTO known;
     EXECUTE format('SELECT EXISTS (SELECT FROM %s)', p_table) INTO has_rows;
     WITH was AS (
-        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(earlier.shape -> 'columns')
+        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(known.shape -> 'columns')
             AS c (place integer, field text, attnum integer, type text)
     ), now AS (
         SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(present -> 'columns')
@@ -810,24 +826,56 @@ BEGIN
            bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
     INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
     reason := CASE
-        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape @? '$.parts[*] ? (!(@.has_rows == false))') THEN
+        WHEN known.topic IS NULL OR NOT (has_rows OR known.shape @? '$.parts[*] ? (!(@.has_rows == false))') THEN
             NULL
         WHEN NOT p_is_continuous THEN 'it can have changed while it was not recorded'
         WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
     END;
-    PERFORM {s}._outbox_note_shape(p_topic);
-    UPDATE {s}.outbox_recordings
-    SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
-        changed = CASE WHEN reason IS NULL THEN coalesce(earlier.changed, 0) ELSE {s}._outbox_next_version() END,
-        -- A new partition is still left out.
-        shape = jsonb_set(shape, '{parts}', (
-            SELECT coalesce(jsonb_agg(part), '[]') FROM jsonb_array_elements(shape -> 'parts') AS part
-            WHERE earlier.topic IS NULL OR part -> 'has_rows' = 'false' OR part ->> 'name' = ''
-                OR earlier.shape -> 'parts' @> jsonb_build_array(jsonb_build_object('name', part -> 'name')))),
-        listed = CASE WHEN has_new_field THEN {s}._outbox_next_version() ELSE coalesce(earlier.listed, 0) END,
-        is_filled = NOT has_rows
-            OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
-    WHERE topic = p_topic;
+    -- A new partition is still left out; see _outbox_note_shape.
+    SELECT jsonb_set(present, '{parts}', coalesce(jsonb_agg(part), '[]')) INTO present
+    FROM {s}._outbox_pairs(known.shape, present) WHERE part IS NOT NULL AND NOT is_new;
+    INSERT INTO {s}.outbox_recordings (topic, name, shape, stale, repaired, changed, listed, is_filled) VALUES (
+        p_topic, p_table, present, coalesce(reason, known.stale), coalesce(known.repaired, 0),
+        CASE WHEN reason IS NULL THEN coalesce(known.changed, 0) ELSE {s}._outbox_next_version() END,
+        CASE WHEN has_new_field THEN {s}._outbox_next_version() ELSE coalesce(known.listed, 0) END,
+        NOT has_rows
+            OR (known.is_filled AND NOT has_new_field AND known.shape -> 'type' = present -> 'type') IS TRUE);
+END
+$$
+""",
+    "_outbox_fault": r"""
+(p_topic text) RETURNS text
+LANGUAGE plpgsql STABLE SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    recording record := (SELECT d FROM {s}._outbox_definitions(p_topic) d);
+    root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
+    key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
+    row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
+    has_statement_triggers boolean := row_trigger.tgqual IS NOT NULL;
+    triggers record;
+BEGIN
+    SELECT count(*) FILTER (WHERE tgrelid = root.oid AND tgname <> 'outbox_truncate_partition') AS on_root,
+           bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
+           bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
+    INTO triggers FROM pg_trigger
+    WHERE tgfoid = recording.recorder AND tgrelid = ANY (ARRAY(SELECT {s}._outbox_members(root.oid)));
+    RETURN CASE
+        WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
+            'one of its triggers was dropped'
+        WHEN triggers.is_disabled THEN 'its trigger is disabled'
+        WHEN key.condeferrable > row_trigger.tgdeferrable OR key.conkey IS DISTINCT FROM ARRAY(
+            SELECT attnum FROM {s}._outbox_columns(root.oid, recording.definition)
+            WHERE field IS NULL ORDER BY place)
+        THEN 'its primary key has changed'
+        WHEN NOT {s}._outbox_reads_all_rows(recording.owner, root.oid) THEN
+            'the role that records it cannot read all its rows'
+        WHEN root.relpersistence <> 'p' THEN 'it is unlogged, so its rows can vanish in a crash'
+        WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
+            'it has become a partition or child of another table'
+        WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
+        WHEN (has_statement_triggers OR NOT triggers.is_always) AND {s}._outbox_is_subscribed(root.oid) THEN
+            'a subscription writes to it'
+    END;
 END
 $$
 """,
@@ -863,6 +911,7 @@ BEGIN
         END IF;
         PERFORM {s}._outbox_replace_recorder(p_topic, body);
     END IF;
+    -- No change of the table marks the end of this obstacle, so a relay must keep trying.
     RETURN CASE WHEN row_security_active(recording.relation) THEN 'row-level security hides rows from its role' END;
 END
 $$
@@ -900,6 +949,37 @@ $$
 () RETURNS void LANGUAGE sql AS $$
     SELECT {s}._outbox_maintain(definition ->> 'topic') FROM {s}._outbox_definitions()
     WHERE pg_table_is_visible(relation)
+$$
+""",
+    "_outbox_rows_query": r"""
+(p_topic text, p_partition oid) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
+    recording record := (SELECT d FROM {s}._outbox_definitions(p_topic) d);
+    refusal text;
+    sql record;
+    filter text;
+BEGIN
+    IF recording.relation IS NULL THEN
+        RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
+    END IF;
+    refusal := {s}._outbox_snapshot_refusal(caller, recording.relation);
+    IF refusal IS NOT NULL THEN
+        RAISE insufficient_privilege USING MESSAGE = refusal;
+    END IF;
+    EXECUTE format('SELECT * FROM {s}._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
+    INTO sql USING recording.relation, recording.definition;
+    IF sql.key IS NULL THEN
+        RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
+    END IF;
+    IF p_partition IS NOT NULL THEN
+        -- The constraint lets the planner skip other partitions. That of another table could run the caller's code.
+        filter := concat_ws(' AND ', 'WHERE r.tableoid = ' || p_partition, (
+            SELECT pg_get_partition_constraintdef(member) FROM {s}._outbox_members(recording.relation) AS member
+            WHERE member = p_partition));
+    END IF;
+    RETURN format('SELECT %s, %s FROM %s r %s LIMIT $1', sql.key, sql.payload, recording.relation, filter);
+END
 $$
 """,
     "_outbox_renew": r"""

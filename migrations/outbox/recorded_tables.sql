@@ -2,7 +2,7 @@
 --
 -- outbox_record_changes gives a table a trigger function, the recorder, which inserts an event for each changed row.
 -- A write runs no DDL. The recorder has cached statements for the table's columns, and builds new ones for each write
--- while those do not fit. _outbox_maintain renews them, and notes the migrations that may have changed rows.
+-- while those do not fit. recording_maintenance.sql renews them, and recording_snapshots.sql reads the table's rows.
 
 
 -- Definitions ---------------------------------------------------------------------------------------------------------
@@ -79,7 +79,8 @@ BEGIN
     END IF;
     RETURN EXISTS (
         SELECT FROM pg_type t WHERE t.oid = p_type AND CASE
-            WHEN typtype = 'd' OR typelem <> 0 THEN "public"._outbox_has_json_cast(greatest(typbasetype, typelem))
+            WHEN typtype = 'd' THEN "public"._outbox_has_json_cast(typbasetype)
+            WHEN typelem <> 0 THEN "public"._outbox_has_json_cast(typelem)
             WHEN typtype = 'c' THEN (
                 SELECT bool_or("public"._outbox_has_json_cast(atttypid)) FROM pg_attribute WHERE attrelid = typrelid)
             ELSE (SELECT proname FROM pg_proc WHERE oid = typoutput) <> 'hstore_out' AND EXISTS (
@@ -270,7 +271,8 @@ BEGIN
         SELECT attgenerated INTO generated FROM pg_attribute
         WHERE attrelid = p_table AND attname = parts[1] AND attnum > 0 AND NOT attisdropped;
         IF NOT FOUND THEN
-            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]);
+            RAISE undefined_column USING MESSAGE = format('table %s has no column %L', p_table, parts[1]),
+                HINT = 'To keep the field of a renamed column, list it as ''COLUMN AS FIELD''.';
         END IF;
         IF generated = 'v' THEN
             RAISE feature_not_supported USING MESSAGE = format(
@@ -325,6 +327,28 @@ BEGIN
         'GRANT EXECUTE ON FUNCTION %s TO %s', recorder, (SELECT relowner::regrole FROM pg_class WHERE oid = p_table));
     PERFORM "public"._outbox_add_triggers(p_table, recorder);
     PERFORM "public"._outbox_write_entry_points(definition ->> 'topic');
+END
+$$;
+
+-- Creates the reader and the renewer. They run as the role that started the recording, so that a relay needs no
+-- privilege on the table. Each checks the role that calls it.
+--
+-- The reader returns the key and payload of up to p_limit rows, of the table or of one partition. It is STABLE, so it
+-- shares the calling statement's snapshot. The settings give the recorder's keys and payloads.
+CREATE FUNCTION _outbox_write_entry_points(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    EXECUTE format($functions$
+        DROP FUNCTION IF EXISTS "public".%1$I, "public".%2$I;
+        CREATE FUNCTION "public".%1$I(p_limit bigint, p_partition oid DEFAULT NULL)
+        RETURNS TABLE (key text, payload text) LANGUAGE plpgsql STABLE SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
+        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
+        AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
+        CREATE FUNCTION "public".%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp
+        AS $body$ BEGIN RETURN "public"._outbox_renew_recorder(%3$L); END $body$;
+        GRANT EXECUTE ON FUNCTION "public".%1$I, "public".%2$I TO PUBLIC
+    $functions$, "public"._outbox_reader_name(p_topic), "public"._outbox_renewer_name(p_topic), p_topic);
 END
 $$;
 
@@ -892,509 +916,12 @@ CREATE FUNCTION _outbox_new_id() RETURNS uuid LANGUAGE sql AS $$
 $$;
 
 
--- Snapshots -----------------------------------------------------------------------------------------------------------
-
--- The pages of the snapshots that kept copies are reading; see outbox/store/snapshots.py. A relay inserts all pages of
--- a snapshot in one statement, and deletes them when nobody reads them. Any snapshot may be deleted at any time.
---
--- The table is therefore unlogged: a crash or failover empties it, and a standby cannot read it. It stays logged at a
--- site whose publication listed it before outbox_0020.
-CREATE UNLOGGED TABLE outbox_snapshots (
-    topic    text        NOT NULL,
-    floor    bigint      NOT NULL,  -- every change with a lower version is in the snapshot
-    position bigint      NOT NULL,  -- the number of entries in the earlier pages
-    entries  integer     NOT NULL,
-    data     bytea       NOT NULL,
-    read_at  timestamptz NOT NULL DEFAULT clock_timestamp(),
-    CONSTRAINT outbox_snapshots_pkey PRIMARY KEY (topic, floor, position)
-);
-
--- The pages are short-lived, so compressing them is not worth the time.
-ALTER TABLE outbox_snapshots ALTER data SET STORAGE EXTERNAL;
-
--- Creates the reader and the renewer. They run as the role that started the recording, so that a relay needs no
--- privilege on the table. Each checks the role that calls it.
---
--- The reader returns the key and payload of up to p_limit rows, of the table or of one partition. It is STABLE, so it
--- shares the calling statement's snapshot. The settings give the recorder's keys and payloads.
-CREATE FUNCTION _outbox_write_entry_points(p_topic text) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    EXECUTE format($functions$
-        DROP FUNCTION IF EXISTS "public".%1$I, "public".%2$I;
-        CREATE FUNCTION "public".%1$I(p_limit bigint, p_partition oid DEFAULT NULL)
-        RETURNS TABLE (key text, payload text) LANGUAGE plpgsql STABLE SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'iso_8601'
-        SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
-        AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
-        CREATE FUNCTION "public".%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp
-        AS $body$ BEGIN RETURN "public"._outbox_renew_recorder(%3$L); END $body$;
-        GRANT EXECUTE ON FUNCTION "public".%1$I, "public".%2$I TO PUBLIC
-    $functions$, "public"._outbox_reader_name(p_topic), "public"._outbox_renewer_name(p_topic), p_topic);
-END
-$$;
-
--- Returns whether a role can read all of a table's rows by itself.
-CREATE FUNCTION _outbox_reads_all_rows(p_role oid, p_table regclass)
-RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_table_privilege(p_role, p_table, 'SELECT') AND has_schema_privilege(p_role, relnamespace, 'USAGE') AND (
-        NOT relrowsecurity
-        OR NOT relforcerowsecurity AND pg_has_role(p_role, relowner, 'USAGE')
-        OR EXISTS (SELECT FROM pg_catalog.pg_roles WHERE oid = p_role AND (rolsuper OR rolbypassrls)))
-    FROM pg_catalog.pg_class WHERE oid = p_table
-$$;
-
--- Returns whether a role may call a table's reader. A privilege on a whole table is never enough, because default
--- privileges, a restore and GRANT ON ALL TABLES give those to roles that nobody chose. None of them makes a role an
--- owner, as outbox_relay is, or grants a privilege on a column.
-CREATE FUNCTION _outbox_may_take_snapshot(p_role oid, p_table regclass)
-RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_table_privilege(p_role, '"public".outbox_snapshots', 'INSERT') AND (
-        "public"._outbox_reads_all_rows(p_role, p_table)
-        OR EXISTS (
-            SELECT FROM pg_catalog.pg_class
-            WHERE oid IN ('"public".outbox'::regclass, '"public".outbox_snapshots'::regclass)
-                AND pg_has_role(p_role, relowner, 'USAGE'))
-        OR EXISTS (
-            SELECT FROM pg_catalog.pg_attribute, aclexplode(attacl)
-            WHERE attrelid = '"public".outbox_snapshots'::regclass AND attname = 'data' AND privilege_type = 'INSERT'
-                AND pg_has_role(p_role, grantee, 'USAGE')))
-$$;
-
--- Returns the roles whose privileges on a table nobody has chosen: default privileges name the role, or it has
--- TRUNCATE, which is left from GRANT ALL. PUBLIC is 0.
-CREATE FUNCTION _outbox_implicit_grantees(p_table regclass) RETURNS SETOF oid LANGUAGE sql STABLE AS $$
-    SELECT DISTINCT grantee FROM pg_catalog.pg_class, aclexplode(relacl)
-    WHERE oid = p_table AND NOT pg_has_role(grantee, relowner, 'USAGE') AND (privilege_type = 'TRUNCATE' OR grantee IN (
-        SELECT given.grantee FROM pg_catalog.pg_default_acl, aclexplode(defaclacl) AS given
-        WHERE defaclnamespace IN (0, relnamespace) AND defaclobjtype = 'r'))
-$$;
-
--- Returns why a role must not take a snapshot of a table, or NULL. The stored pages contain all of the table's rows.
-CREATE FUNCTION _outbox_snapshot_refusal(p_role name, p_table regclass)
-RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN "public"._outbox_may_take_snapshot(quote_ident(p_role)::regrole, p_table) IS NOT TRUE THEN format(
-        'role %1$I cannot take snapshots of table %2$s; '
-        'run GRANT SELECT, INSERT, UPDATE, DELETE, INSERT (data) ON "public".outbox_snapshots TO %1$I', p_role, p_table)
-    WHEN roles IS NOT NULL THEN format(
-        'a snapshot of table %s would show rows to roles that cannot read them in the table; '
-        'run REVOKE ALL ON "public".outbox_snapshots FROM %s', p_table, roles)
-    END
-    FROM (
-        SELECT string_agg(CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, ', ' ORDER BY grantee)
-        FROM "public"._outbox_implicit_grantees('"public".outbox_snapshots') AS grantee
-        WHERE has_table_privilege(grantee, '"public".outbox_snapshots', 'SELECT')
-            AND NOT "public"._outbox_reads_all_rows(grantee, p_table)
-            AND NOT "public"._outbox_may_take_snapshot(grantee, p_table)
-    ) exposed (roles)
-$$;
-
--- Returns a reader's query, if the session's role may take snapshots. Here, current_user is the reader's owner.
-CREATE FUNCTION _outbox_rows_query(p_topic text, p_partition oid) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE
-    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
-    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
-    refusal text;
-    sql record;
-    filter text;
-BEGIN
-    IF recording.relation IS NULL THEN
-        RAISE undefined_table USING MESSAGE = format('topic %s has no recorded table', p_topic);
-    END IF;
-    refusal := "public"._outbox_snapshot_refusal(caller, recording.relation);
-    IF refusal IS NOT NULL THEN
-        RAISE insufficient_privilege USING MESSAGE = refusal;
-    END IF;
-    EXECUTE format('SELECT * FROM "public"._outbox_expressions(NULL::%s, $1, $2)', recording.relation)
-    INTO sql USING recording.relation, recording.definition;
-    IF sql.key IS NULL THEN
-        RAISE undefined_column USING MESSAGE = format('table %s has lost a column of its key', recording.relation);
-    END IF;
-    IF p_partition IS NOT NULL THEN
-        -- The constraint lets the planner skip other partitions. That of another table could run the caller's code.
-        filter := concat_ws(' AND ', 'WHERE r.tableoid = ' || p_partition, (
-            SELECT pg_get_partition_constraintdef(member) FROM "public"._outbox_members(recording.relation) AS member
-            WHERE member = p_partition));
-    END IF;
-    RETURN format('SELECT %s, %s FROM %s r %s LIMIT $1', sql.key, sql.payload, recording.relation, filter);
-END
-$$;
-
-
--- What a copy cannot follow -------------------------------------------------------------------------------------------
-
--- A migration can change rows without firing a trigger. This table remembers each recording's last shape, so that such
--- a change is found by comparison. No event depends on it: _outbox_note_shape adds a missing row.
-CREATE TABLE outbox_recordings (
-    topic        text    NOT NULL,
-    name         text    NOT NULL,                -- the table's
-    shape        jsonb   NOT NULL,                -- see _outbox_shape and _outbox_flag
-    stale        text,                            -- why the events may no longer describe the rows
-    is_filled    boolean NOT NULL DEFAULT true,   -- whether every row was recorded with all of today's fields
-    is_repairing boolean NOT NULL DEFAULT false,  -- whether `outbox record-rows` has begun since the last such change
-    stopped      text,                            -- unused since outbox_0021
-    repaired     bigint  NOT NULL DEFAULT 0,      -- a version from the end of the last `outbox record-rows`
-    listed       bigint  NOT NULL DEFAULT 0,      -- a version from the last call that added a field
-    changed      bigint  NOT NULL DEFAULT 0,      -- a version from after the last difference; kept copies then resync
-    slow         text,                            -- why the last renewal has left writes on the slower path
-    CONSTRAINT outbox_recordings_pkey PRIMARY KEY (topic)
-);
-
-CREATE FUNCTION _outbox_can_note() RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT has_table_privilege('"public".outbox_recordings', 'UPDATE')
-$$;
-
--- Describes a recorded table, or returns NULL if there is none. Waits for no lock. The status calls this for every
--- table, and planning would take most of that time.
---
--- catalog   changes in a restore or pg_upgrade, after which OIDs cannot be compared
--- system    the cluster's identifier, if it is readable, because restores into two new clusters can assign equal OIDs
--- columns   see _outbox_columns
--- parts     the partitions, or else the table itself, which has an empty name
---   link         changes when a partition is attached again
---   has_rows     see _outbox_has_pages. Version 0.7.0 omitted it, and stored only the parts that had rows.
---   is_guarded   whether it has a TRUNCATE trigger
---   is_counted   whether its statistics show rows. TRUNCATE resets them, and other rewrites count the rows.
-CREATE FUNCTION _outbox_shape(p_topic text) RETURNS jsonb
-LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
-DECLARE
-    recording record;
-    system_id text;
-BEGIN
-    SELECT * INTO recording FROM "public"._outbox_definitions(p_topic);
-    IF recording.relation IS NULL THEN
-        RETURN NULL;
-    END IF;
-    BEGIN
-        SELECT system_identifier INTO system_id FROM pg_control_system();
-    EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR undefined_function THEN
-        NULL;  -- a hosted service can hide it, also from only some roles
-    END;
-    RETURN jsonb_build_object(
-        'table', recording.relation::oid,
-        'type', recording.definition -> 'type',
-        'catalog', ARRAY[recording.recorder::oid, recording.marker],
-        'system', system_id,
-        'columns', (
-            SELECT jsonb_agg(c ORDER BY place)
-            FROM "public"._outbox_columns(recording.relation, recording.definition) c),
-        'parts', (
-            SELECT coalesce(jsonb_agg(part ORDER BY relation), '[]') FROM (
-                SELECT oid AS relation, relfilenode AS file, reltuples > 0 AS is_counted,
-                       "public"._outbox_has_pages(oid) AS has_rows,
-                       CASE WHEN oid = recording.relation THEN '' ELSE relname END AS name,
-                       CASE WHEN oid = recording.relation THEN '0'::jsonb ELSE (
-                           SELECT to_jsonb(oid) FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'outbox_changes')
-                       END AS link,
-                       oid = recording.relation OR EXISTS (
-                           SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'outbox_truncate_partition'
-                       ) AS is_guarded
-                FROM pg_class c
-                WHERE oid = ANY (ARRAY(SELECT "public"._outbox_members(recording.relation))) AND relkind = 'r') part));
-END
-$$;
-
--- Returns whether a part may have rows, or NULL while another transaction has locked it exclusively.
-CREATE FUNCTION _outbox_has_pages(p_part oid) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '1ms' AS $$
-BEGIN
-    RETURN pg_relation_size(p_part) > 0;
-EXCEPTION WHEN lock_not_available THEN
-    RETURN NULL;
-END
-$$;
-
--- Returns whether the OIDs of two shapes can be compared.
-CREATE FUNCTION _outbox_is_same_catalog(p_known jsonb, p_shape jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
-    SELECT p_known -> 'catalog' = p_shape -> 'catalog' AND (p_known ->> 'system' = p_shape ->> 'system') IS NOT FALSE
-$$;
-
--- Pairs the parts of two shapes.
-CREATE FUNCTION _outbox_pair_parts(p_known jsonb, p_shape jsonb)
-RETURNS TABLE (earlier jsonb, part jsonb) LANGUAGE sql IMMUTABLE AS $$
-    WITH identity (attribute) AS (
-        SELECT CASE WHEN "public"._outbox_is_same_catalog(p_known, p_shape) THEN 'link' ELSE 'name' END
-    )
-    SELECT earlier, part
-    FROM (SELECT earlier, earlier ->> attribute AS id FROM identity, jsonb_array_elements(p_known -> 'parts') earlier) e
-    FULL JOIN (SELECT part, part ->> attribute AS id FROM identity, jsonb_array_elements(p_shape -> 'parts') part) p
-    USING (id)
-$$;
-
--- Returns a row for each difference of two shapes that may have changed rows without events. Kept copies resync after
--- any. It is NULL if no row is known to be concerned, and otherwise a reason for the report.
---
--- A conversion rebuilds the marker, and changes the type or rewrites the table. A longer varchar does only the first,
--- and VACUUM FULL only the last. A rewrite that has counted no rows came before the first ones, as in a new database.
-CREATE FUNCTION _outbox_differences(p_known jsonb, p_shape jsonb) RETURNS SETOF text LANGUAGE sql STABLE AS $$
-    WITH parts AS (
-        SELECT earlier, part, earlier ->> 'name' AS name,
-               CASE WHEN is_same_catalog THEN (earlier ->> 'relation')::oid END AS relation,
-               is_same_catalog AND part -> 'file' <> earlier -> 'file' AS is_rewritten,
-               earlier IS NOT NULL AND earlier -> 'has_rows' IS DISTINCT FROM 'false' AS had_rows,
-               part -> 'has_rows' <> 'false' AS has_rows, part -> 'is_counted' = 'true' AS is_counted,
-               p_known ? ('truncated ' || (earlier ->> 'relation')) AS is_truncated
-        FROM "public"._outbox_pair_parts(p_known, p_shape),
-             "public"._outbox_is_same_catalog(p_known, p_shape) AS is_same_catalog
-    )
-    SELECT 'it was written while its recording had a fault' WHERE p_known ? 'gap'
-    UNION ALL
-    SELECT NULL WHERE NOT "public"._outbox_is_same_catalog(p_known, p_shape)
-    UNION ALL
-    SELECT CASE WHEN had_rows AND NOT is_truncated OR "public"._outbox_has_pages(relation) THEN
-        format('its partition %I was detached or dropped', name) END
-    FROM parts WHERE part IS NULL
-    UNION ALL
-    SELECT CASE WHEN had_rows AND NOT is_truncated AND NOT is_counted THEN
-        format('its partition %I was emptied, and has no TRUNCATE trigger', name) END
-    FROM parts WHERE is_rewritten AND part -> 'is_guarded' = 'false'
-    UNION ALL
-    SELECT (SELECT format('its column %I was converted or replaced', now.name) FROM parts
-            WHERE had_rows OR has_rows AND (is_counted OR is_rewritten IS NOT TRUE) LIMIT 1)
-    FROM jsonb_to_recordset(p_known -> 'columns') AS was (place integer, attnum integer, type text, marker oid)
-    JOIN jsonb_to_recordset(p_shape -> 'columns')
-        AS now (place integer, attnum integer, type text, marker oid, name text) USING (place)
-    WHERE now.name IS NOT NULL AND CASE
-        WHEN NOT "public"._outbox_is_same_catalog(p_known, p_shape) THEN now.type IS DISTINCT FROM was.type
-        WHEN now.attnum IS DISTINCT FROM was.attnum THEN true
-        ELSE now.marker <> was.marker AND (now.type <> was.type OR (SELECT bool_or(is_rewritten) FROM parts))
-    END
-$$;
-
--- Stores the table's shape, and notes its differences from the stored one. Returns false if a part is locked.
---
--- The catalog does not show whether a new partition had its rows before it was attached. A caller who has compared
--- them with the events lists it in p_recorded or p_unrecorded. Until then, it is left out.
-CREATE FUNCTION _outbox_note_shape(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    known jsonb := (SELECT shape FROM "public".outbox_recordings WHERE topic = p_topic FOR UPDATE);
-    present jsonb := "public"._outbox_shape(p_topic);
-    table_name text := (present ->> 'table')::oid::regclass;
-    reasons text[];
-    parts jsonb;
-    reason text;
-BEGIN
-    IF present IS NULL OR present -> 'parts' @> '[{"has_rows": null}]' THEN
-        RETURN present IS NULL;
-    END IF;
-    IF known IS NULL THEN
-        INSERT INTO "public".outbox_recordings (topic, name, shape) VALUES (p_topic, table_name, present)
-        ON CONFLICT DO NOTHING;
-        RETURN true;
-    END IF;
-    SELECT coalesce(jsonb_agg(part ORDER BY member), '[]'),
-           array_agg(format('its partition %I may have been attached with rows', part ->> 'name'))
-               FILTER (WHERE is_new AND member = ANY (p_unrecorded))
-    INTO parts, reasons
-    FROM "public"._outbox_pair_parts(known, present), CAST(part ->> 'relation' AS oid) AS member,
-         CAST(earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> '' AS boolean) AS is_new
-    WHERE part IS NOT NULL AND (NOT is_new OR member = ANY (p_recorded || p_unrecorded));
-    reasons := reasons || ARRAY(SELECT "public"._outbox_differences(known, present));
-    reason := (array_remove(reasons, NULL))[1];
-    present := jsonb_set(present, '{parts}', parts);
-    UPDATE "public".outbox_recordings
-    SET name = table_name, shape = present,
-        stale = coalesce(reason, stale), is_repairing = is_repairing AND reason IS NULL,
-        changed = CASE WHEN cardinality(reasons) > 0 THEN "public"._outbox_next_version() ELSE changed END
-    WHERE topic = p_topic AND (name, shape) <> (table_name, present);
-    RETURN true;
-END
-$$;
-
--- Adds flags to the stored shape, for the next comparison. They are the only state that a write changes, and it never
--- waits to do so.
---
--- gap              a write was not recorded reliably, and the fault may be undone before anyone sees it
--- truncated OID    the partition's rows were recorded as deleted, so it can be dropped
-CREATE FUNCTION _outbox_flag(p_definition jsonb, p_flags text[]) RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    IF "public"._outbox_can_note() THEN
-        UPDATE "public".outbox_recordings SET shape = shape || jsonb_object(p_flags, p_flags)
-        WHERE topic = (
-            SELECT topic FROM "public".outbox_recordings WHERE topic = p_definition ->> 'topic' AND NOT shape ?& p_flags
-            FOR UPDATE SKIP LOCKED);
-    END IF;
-EXCEPTION WHEN serialization_failure THEN
-    RAISE LOG 'cannot note a fault of topic %: %', p_definition ->> 'topic', SQLERRM;
-END
-$$;
-
--- Compares a new recording with the topic's earlier one. p_is_continuous says that it replaces one without a fault.
-CREATE FUNCTION _outbox_note_call(p_table regclass, p_topic text, p_is_continuous boolean)
-RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    earlier record;
-    present jsonb := "public"._outbox_shape(p_topic);
-    has_rows boolean;
-    has_same_columns boolean;
-    has_new_field boolean;
-    reason text;
-BEGIN
-    IF NOT "public"._outbox_can_note() THEN
-        RAISE WARNING 'role % cannot write to outbox_recordings, so stale copies of table % can go unreported',
-            current_user, p_table USING HINT = 'Grant it the role outbox_writer; see `outbox roles`.';
-        RETURN;
-    END IF;
-    DELETE FROM "public".outbox_recordings WHERE topic = p_topic RETURNING * INTO earlier;
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s)', p_table) INTO has_rows;
-    WITH was AS (
-        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(earlier.shape -> 'columns')
-            AS c (place integer, field text, attnum integer, type text)
-    ), now AS (
-        SELECT *, coalesce('field ' || field, 'key ' || place) AS id FROM jsonb_to_recordset(present -> 'columns')
-            AS c (place integer, field text, attnum integer, type text)
-    )
-    SELECT bool_and(coalesce((was.attnum, was.type) = (now.attnum, now.type), starts_with(id, 'field'))),
-           bool_or(was.attnum IS NULL AND now.attnum IS NOT NULL)
-    INTO has_same_columns, has_new_field FROM was FULL JOIN now USING (id);
-    reason := CASE
-        WHEN earlier.topic IS NULL OR NOT (has_rows OR earlier.shape @? '$.parts[*] ? (!(@.has_rows == false))') THEN
-            NULL
-        WHEN NOT p_is_continuous THEN 'it can have changed while it was not recorded'
-        WHEN NOT has_same_columns THEN 'its primary key or a listed column was converted or replaced'
-    END;
-    PERFORM "public"._outbox_note_shape(p_topic);
-    UPDATE "public".outbox_recordings
-    SET stale = coalesce(reason, earlier.stale), repaired = coalesce(earlier.repaired, 0),
-        changed = CASE WHEN reason IS NULL THEN coalesce(earlier.changed, 0) ELSE "public"._outbox_next_version() END,
-        -- A new partition is still left out.
-        shape = jsonb_set(shape, '{parts}', (
-            SELECT coalesce(jsonb_agg(part), '[]') FROM jsonb_array_elements(shape -> 'parts') AS part
-            WHERE earlier.topic IS NULL OR part -> 'has_rows' = 'false' OR part ->> 'name' = ''
-                OR earlier.shape -> 'parts' @> jsonb_build_array(jsonb_build_object('name', part -> 'name')))),
-        listed = CASE WHEN has_new_field THEN "public"._outbox_next_version() ELSE coalesce(earlier.listed, 0) END,
-        is_filled = NOT has_rows
-            OR (earlier.is_filled AND NOT has_new_field AND earlier.shape -> 'type' = present -> 'type') IS TRUE
-    WHERE topic = p_topic;
-END
-$$;
-
--- Returns why changes of a recorded table can be missed, or NULL. Takes no lock.
-CREATE FUNCTION _outbox_fault(p_topic text) RETURNS text
-LANGUAGE plpgsql STABLE SET plan_cache_mode = force_generic_plan AS $$
-DECLARE
-    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
-    root pg_class := (SELECT c FROM pg_class c WHERE oid = recording.relation);
-    key pg_constraint := (SELECT c FROM pg_constraint c WHERE conrelid = root.oid AND contype = 'p');
-    row_trigger pg_trigger := (SELECT t FROM pg_trigger t WHERE tgrelid = root.oid AND tgname = 'outbox_changes');
-    has_statement_triggers boolean := row_trigger.tgqual IS NOT NULL;
-    triggers record;
-BEGIN
-    SELECT count(*) FILTER (WHERE tgrelid = root.oid AND tgname <> 'outbox_truncate_partition') AS on_root,
-           bool_or(tgenabled IN ('D', 'R')) AS is_disabled,
-           bool_and(tgenabled = 'A') FILTER (WHERE tgname = 'outbox_changes') AS is_always
-    INTO triggers FROM pg_trigger
-    WHERE tgfoid = recording.recorder AND tgrelid = ANY (ARRAY(SELECT "public"._outbox_members(root.oid)));
-    RETURN CASE
-        WHEN triggers.on_root < CASE WHEN has_statement_triggers THEN 5 ELSE 2 END OR row_trigger.oid IS NULL THEN
-            'one of its triggers was dropped'
-        WHEN triggers.is_disabled THEN 'its trigger is disabled'
-        WHEN key.condeferrable > row_trigger.tgdeferrable OR key.conkey IS DISTINCT FROM ARRAY(
-            SELECT attnum FROM "public"._outbox_columns(root.oid, recording.definition)
-            WHERE field IS NULL ORDER BY place)
-        THEN 'its primary key has changed'
-        WHEN NOT has_table_privilege(recording.owner, root.oid, 'SELECT')
-            OR NOT has_schema_privilege(recording.owner, root.relnamespace, 'USAGE')
-            OR root.relrowsecurity
-                AND (root.relforcerowsecurity OR NOT pg_has_role(recording.owner, root.relowner, 'USAGE'))
-                AND (SELECT NOT rolsuper AND NOT rolbypassrls FROM pg_roles WHERE oid = recording.owner)
-        THEN 'the role that records it cannot read all its rows'
-        WHEN root.relpersistence <> 'p' THEN 'it is unlogged, so its rows can vanish in a crash'
-        WHEN root.relispartition OR has_statement_triggers AND root.oid IN (SELECT inhrelid FROM pg_inherits) THEN
-            'it has become a partition or child of another table'
-        WHEN root.relkind = 'r' AND root.oid IN (SELECT inhparent FROM pg_inherits) THEN 'other tables inherit from it'
-        WHEN (has_statement_triggers OR NOT triggers.is_always) AND "public"._outbox_is_subscribed(root.oid) THEN
-            'a subscription writes to it'
-    END;
-END
-$$;
-
-
--- Maintenance ---------------------------------------------------------------------------------------------------------
-
--- Replaces a recorder that does not fit its table. Returns why writes still take the slower path, or NULL. Here,
--- current_user is the renewer's owner.
-CREATE FUNCTION _outbox_renew_recorder(p_topic text) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE
-    caller name := coalesce(nullif(current_setting('role'), 'none'), session_user);
-    recording record := (SELECT d FROM "public"._outbox_definitions(p_topic) d);
-    name text;
-    body text;
-BEGIN
-    IF NOT has_table_privilege(caller, '"public".outbox_recordings', 'SELECT')
-        AND NOT pg_has_role(caller, recording.owner, 'USAGE')
-    THEN
-        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot read outbox_recordings', caller);
-    END IF;
-    IF recording.relation IS NULL THEN
-        RETURN NULL;
-    END IF;
-    -- This blocks no write. It keeps a concurrent call from being overwritten with its earlier definition.
-    EXECUTE format('LOCK TABLE ONLY %s IN ACCESS SHARE MODE', recording.relation);
-    IF NOT EXISTS (SELECT FROM "public"._outbox_definitions(p_topic) d WHERE d = recording) THEN
-        RAISE lock_not_available;
-    END IF;
-    name := recording.relation;
-    body := "public"._outbox_body(recording.relation, jsonb_set(
-        recording.definition, '{names}', (recording.definition -> 'names') - name || to_jsonb(name)));
-    IF body <> (SELECT prosrc FROM pg_proc WHERE oid = recording.recorder) THEN
-        -- The lock for creating the outbox's partitions, which an operator takes to suspend DDL.
-        IF NOT pg_try_advisory_xact_lock(hashtextextended(format('make %s outbox', (parse_ident('"public"'))[1]), 0))
-        THEN
-            RETURN 'another session holds the lock that suspends DDL';
-        END IF;
-        PERFORM "public"._outbox_replace_recorder(p_topic, body);
-    END IF;
-    RETURN CASE WHEN row_security_active(recording.relation) THEN 'row-level security hides rows from its role' END;
-END
-$$;
-
--- Renews a recorder and notes its table's shape. Returns false, without effect, if that would wait for a lock.
-CREATE FUNCTION _outbox_maintain(p_topic text, p_recorded oid[] DEFAULT '{}', p_unrecorded oid[] DEFAULT '{}')
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '100ms' AS $$
-DECLARE
-    renewer regproc := to_regproc('"public".' || "public"._outbox_renewer_name(p_topic));
-    obstacle text;
-BEGIN
-    BEGIN
-        IF renewer IS NOT NULL THEN  -- outbox_0021 may have been unable to create it
-            EXECUTE format('SELECT %s()', renewer) INTO obstacle;
-        END IF;
-    EXCEPTION
-        WHEN lock_not_available THEN
-            RAISE;
-        WHEN OTHERS THEN  -- as when an event trigger refuses DDL
-            obstacle := SQLERRM;
-    END;
-    IF "public"._outbox_can_note() THEN
-        IF NOT "public"._outbox_note_shape(p_topic, p_recorded, p_unrecorded) THEN
-            RAISE lock_not_available;
-        END IF;
-        UPDATE "public".outbox_recordings SET slow = obstacle WHERE topic = p_topic AND slow IS DISTINCT FROM obstacle;
-    END IF;
-    RETURN true;
-EXCEPTION WHEN lock_not_available OR read_only_sql_transaction THEN
-    RETURN false;
-END
-$$;
-
--- Maintains the tables in the search path, for Django's migrate, which can run once for each tenant's schema.
-CREATE FUNCTION _outbox_renew_visible() RETURNS void LANGUAGE sql AS $$
-    SELECT "public"._outbox_maintain(definition ->> 'topic') FROM "public"._outbox_definitions()
-    WHERE pg_table_is_visible(relation)
-$$;
-
-
 -- Default privileges may withhold EXECUTE. The public functions and the tables decide what a role can do.
 GRANT EXECUTE ON FUNCTION
     _outbox_recorder_name, _outbox_reader_name, _outbox_renewer_name, _outbox_definitions, _outbox_columns,
     _outbox_has_json_cast, _outbox_narrow_casts, _outbox_members, _outbox_is_subscribed, _outbox_check_table,
-    _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_add_triggers, _outbox_stop, _outbox_expressions,
-    _outbox_column_name, _outbox_find_marker, _outbox_type_form, _outbox_can_read, _outbox_can_insert,
-    _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps, _outbox_digest, _outbox_body,
-    _outbox_replace_recorder, _outbox_is_marked, _outbox_truncate, _outbox_next_version, _outbox_new_id,
-    _outbox_write_entry_points, _outbox_reads_all_rows, _outbox_may_take_snapshot, _outbox_implicit_grantees,
-    _outbox_snapshot_refusal, _outbox_rows_query, _outbox_can_note, _outbox_shape, _outbox_has_pages,
-    _outbox_is_same_catalog, _outbox_pair_parts, _outbox_differences, _outbox_note_shape, _outbox_flag,
-    _outbox_note_call, _outbox_fault, _outbox_renew_recorder, _outbox_maintain, _outbox_renew_visible
+    _outbox_list_key, _outbox_list_fields, _outbox_start, _outbox_write_entry_points, _outbox_add_triggers,
+    _outbox_stop, _outbox_expressions, _outbox_column_name, _outbox_find_marker, _outbox_type_form, _outbox_can_read,
+    _outbox_can_insert, _outbox_payload_limit, _outbox_refuse, _outbox_insert_events, _outbox_steps, _outbox_digest,
+    _outbox_body, _outbox_replace_recorder, _outbox_is_marked, _outbox_truncate, _outbox_next_version, _outbox_new_id
 TO PUBLIC;

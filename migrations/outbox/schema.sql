@@ -6,7 +6,7 @@
 -- Producers insert events into outbox, in their own transactions. The relay seals the committed events into batches,
 -- publishes them to Redis, and tracks each consumer group's progress, which decides what retention may remove.
 -- There are no foreign keys, because batches can outlive the partitions that they refer to.
--- No role is granted a table here; see docs/operations/roles.md. recorded_tables.sql and upgrades.sql continue this file.
+-- No role is granted a table here; see docs/operations/roles.md. The other .sql files continue this one.
 
 
 -- Events --------------------------------------------------------------------------------------------------------------

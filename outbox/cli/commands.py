@@ -229,10 +229,10 @@ def run_migrate(
     """
     from outbox.doctor import check_grants
     from outbox.doctor.search_path import check_search_path
+    from outbox.doctor.table_checks import maintain_recorded_tables
     from outbox.postgres import connections
     from outbox.postgres import schema as schemas
     from outbox.settings import database_url_from_environment
-    from outbox.store.recording_maintenance import RecordingMaintenance
 
     configured = option or os.environ.get(f"{branch.upper()}_SCHEMA")
     schema = check_schema(configured or "public")
@@ -243,10 +243,10 @@ def run_migrate(
         url = database_url_from_environment()
         revision = schemas.upgrade(url, branch, schema=schema)
         with connections.connect(url, f"{branch} migrate", autocommit=True) as connection:
-            if branch == "outbox":
-                RecordingMaintenance(schema).maintain_all(connection)
             findings = list(check_grants(connection, branch, schema, roles))
             findings += check_search_path(connection, branch, is_schema_set=bool(configured))
+            if branch == "outbox":
+                findings += maintain_recorded_tables(connection, schema)
     for finding in findings:
         if finding.level != "ok":
             typer.echo(f"warning: {finding.what}\n  -> {finding.do}", err=True)

@@ -11,6 +11,7 @@ from outbox.errors import TransportError
 from outbox.postgres.roles import SNAPSHOTS, missing_privileges
 from outbox.store import Connection, Store
 from outbox.store.recorded_tables import RecordedTable, recorded_tables
+from outbox.store.recording_maintenance import RecordingMaintenance
 from outbox.store.snapshots import Snapshots
 from outbox.text.counts import format_count
 from outbox.transport import Router, topic_of
@@ -43,6 +44,17 @@ def check_recorded_tables(connection: Connection, store: Store, router: Router) 
         yield from _check_snapshot_rights(connection, store.schema, recorded)
     if not problems:
         yield ok("table-unrecorded", f"{format_count(len(recorded), 'recorded table')} checked")
+
+
+def maintain_recorded_tables(connection: Connection, schema: str) -> Iterator[Finding]:
+    """Maintain the tables for `outbox migrate`, and report what remains. It does not know their consumers."""
+    for topic in RecordingMaintenance(schema).maintain_all(connection):
+        yield warning(
+            "table-unrecorded",
+            f"the table of topic {topic} was not maintained, because it is locked or the database is read-only",
+            "A relay maintains it later, or you can run `outbox migrate` again.",
+        )
+    yield from table_problems(recorded_tables(connection, schema), read_topics=())
 
 
 def _check_snapshot_rights(connection: Connection, schema: str, tables: Sequence[RecordedTable]) -> Iterator[Finding]:

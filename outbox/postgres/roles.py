@@ -45,7 +45,7 @@ MAINTENANCE: Final[Privileges] = {
 }
 #: For the report of stale copies.
 _REPORTING: Final[Privileges] = {"outbox_recordings": "SELECT"}
-#: Additional privileges for kept copies. See also `_outbox_may_take_snapshot` in ``recorded_tables.sql``.
+#: Additional privileges for kept copies. See also `_outbox_may_take_snapshot` in ``recording_snapshots.sql``.
 SNAPSHOTS: Final[Privileges] = {
     "outbox_recordings": "SELECT, INSERT, UPDATE",
     "outbox_snapshots": "SELECT, INSERT, UPDATE, DELETE",

@@ -23,7 +23,8 @@ _KINDS: Final = """
 """
 
 #: A successor is an unrecorded table that has one of the recorded table's names. The CASE keeps the usual
-#: match, the recorded table itself, from reading the other definitions.
+#: match, the recorded table itself, from reading the other definitions. Only a definition that outbox_0021 could not
+#: convert lacks ``casts``.
 _DEFINED: Final = """
     WITH recordings AS MATERIALIZED (
         SELECT *, definition ->> 'topic' AS topic FROM {schema}._outbox_definitions({topic})

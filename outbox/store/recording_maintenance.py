@@ -1,4 +1,4 @@
-"""Renew the trigger functions of recorded tables, and note their migrations; see ``recorded_tables.sql``.
+"""Renew the trigger functions of recorded tables, and note their migrations; see ``recording_maintenance.sql``.
 
 Invariants:
 
@@ -47,8 +47,8 @@ _SURVEY: Final = """
 
 _NEW_PARTITIONS: Final = """
     SELECT (part ->> 'relation')::oid
-    FROM {schema}.outbox_recordings, {schema}._outbox_pair_parts(shape, {schema}._outbox_shape(topic))
-    WHERE topic = {topic} AND earlier IS NULL AND part -> 'has_rows' = 'true' AND part ->> 'name' <> ''
+    FROM {schema}.outbox_recordings, {schema}._outbox_pairs(shape, {schema}._outbox_shape(topic))
+    WHERE topic = {topic} AND is_new
 """
 
 #: The reader shares this statement's snapshot, so a recorded row's event is visible too.
@@ -97,11 +97,13 @@ class RecordingMaintenance:
         """Return the tables' conditions by topic. Reads only the catalog and ``outbox_recordings``."""
         return {topic: Condition(*condition) for topic, *condition in self._execute(connection, _SURVEY)}
 
-    def maintain_all(self, connection: Connection) -> None:
-        """Maintain each table that is not locked, and leave its new partitions to a relay."""
-        topics = self._execute(connection, "SELECT definition ->> 'topic' FROM {schema}._outbox_definitions()")
-        for (topic,) in topics:
-            self._maintain(connection, topic, [], [])
+    def maintain_all(self, connection: Connection) -> list[str]:
+        """Maintain each table, and leave its new partitions to a relay. Return the topics of the locked ones."""
+        locked = []
+        for (topic,) in self._execute(connection, "SELECT definition ->> 'topic' FROM {schema}._outbox_definitions()"):
+            if not self._maintain(connection, topic, [], []):
+                locked.append(topic)
+        return locked
 
     def maintain(self, connection: Connection, topic: str) -> bool:
         """Maintain a table, and compare its new partitions with the events. Return False if it is locked."""

@@ -50,7 +50,7 @@ class Comparison:
         outboxes: If several outboxes publish the topic, their names. Extra rows were then not looked for.
         is_fill: The copy was new or had gained a column, so its missing and different rows were not wrong.
         shared_with: The copies of other topics in the same table. Extra rows were then not looked for either.
-        changed: The `Recording.changed` with which it began. None if a worker of 0.7.0 reports it.
+        changed: The `Recording.changed` with which it began. A worker of 0.7.0 reports 0.
     """
 
     cause: Cause
@@ -59,7 +59,7 @@ class Comparison:
     outboxes: list[str] = field(default_factory=list)
     is_fill: bool = False
     shared_with: list[str] = field(default_factory=list)
-    changed: int | None = None
+    changed: int = 0
 
     @property
     def wrong_rows(self) -> dict[str, int]:

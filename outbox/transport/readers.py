@@ -26,14 +26,14 @@ class Readers:
     def comparisons(self, consumer: str) -> list[Comparison]:
         return [copy.last for copy in self.copies[consumer] if copy.last]
 
-    def awaiting(self, changed: int) -> list[str]:
-        """Return the consumers whose copies were not compared since this `Recording.changed`."""
+    def awaiting(self, changed: int | None) -> list[str]:
+        """Return the consumers whose copies were not compared since this `Recording.changed`, which may be unknown."""
+        if changed is None:
+            return list(self.copies)
         return [name for name in self.copies if all(last.changed != changed for last in self.comparisons(name))]
 
-    @property
-    def outdated(self) -> list[str]:
-        """The consumers whose workers have version 0.7.0, and so do not resync after a migration."""
-        return [name for name in self.copies if any(last.changed is None for last in self.comparisons(name))]
+    def is_resyncing(self, consumer: str) -> bool:
+        return any(copy.progress for copy in self.copies[consumer])
 
     @property
     def unswept(self) -> list[str]:

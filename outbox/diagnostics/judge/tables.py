@@ -11,6 +11,7 @@ from outbox.store.recorded_tables import RecordedTable
 from outbox.transport.readers import Readers
 
 _REMOVE_CONSUMERS: Final = "remove any consumers of the topic (docs/how-to/services.md)"
+_DERIVED_TABLES: Final = "tables that handlers derive keep missed deletions (docs/how-to/rebuild.md)"
 
 
 def table_problems(
@@ -30,8 +31,9 @@ def cast_problem(table: RecordedTable) -> Finding:
     return warning(
         "table-unrecorded",
         f"events of table {table.name} can have inexact values of {', '.join(table.cast_columns)}, because they use "
-        "the type's own cast to json",
-        f"Once any handlers accept the type's text form, restart the recording in one transaction{_call(table, stop)}. "
+        "the type's own cast to json; a value that the cast refuses, such as a PostGIS curve, fails its write",
+        "The remedy changes the payloads to the type's text form. Once all handlers accept that, and kept copies store "
+        f"the column as that type and not as JSON, restart the recording in one transaction{_call(table, stop)}. "
         f"{_repair(table)}.",
     )
 
@@ -72,22 +74,25 @@ def _wrong_copies(table: RecordedTable, is_read: bool, readers: Readers) -> Find
 
 
 def _stale(table: RecordedTable, readers: Readers) -> Finding | None:
-    """Report a change of rows that has no events. It is an error unless the repair needs nobody's help."""
+    """Report a change of rows that has no events. It is an error until every reader has begun to resync."""
     because = f"because {table.stale}"
     if readers.others:
         what = f"{_consumers(readers.others)} can have wrong data from table {table.name}, {because}"
-        return error("table-unrecorded", what, f"{_repair(table)}.")
+        return error("table-unrecorded", what, f"Run `{_record_rows(table)}`; {_DERIVED_TABLES}.")
     what = f"copies of table {table.name} can be wrong, {because}"
     if not readers.copies:
         return error("table-unrecorded", what, f"{_repair(table)}.")
-    if readers.outdated:
-        remedy = f"Upgrade {_consumers(readers.outdated)} from 0.7.0, or run `{_record_rows(table)}`."
-        return error("table-unrecorded", what, remedy)
-    if table.changed is None:
-        remedy = "They resync once a relay has noted the change. If this lasts, run `outbox doctor` as its role."
-        return error("table-unrecorded", what, remedy)
-    if awaiting := readers.awaiting(table.changed):
-        return warning("table-unrecorded", what, f"Wait for the automatic resync of {_consumers(awaiting)}.")
+    awaiting = readers.awaiting(table.changed)
+    if idle := [name for name in awaiting if not readers.is_resyncing(name)]:
+        return error(
+            "table-unrecorded",
+            what,
+            f"Wait for the automatic resync of {_consumers(idle)}, which begins within a minute. If it does not, check "
+            "that the relay and the workers are running and are newer than 0.7.0, and run `outbox doctor` as the "
+            f"relay's role. With 0.7.0, run `{_record_rows(table)}`.",
+        )
+    if awaiting:
+        return warning("table-unrecorded", what, f"Wait for the resync of {_consumers(awaiting)} to finish.")
     if readers.unswept:
         return warning(
             "table-unrecorded",
@@ -120,7 +125,8 @@ def _impairment(table: RecordedTable) -> Finding | None:
         return warning(
             "table-unrecorded",
             f"writes to table {table.name} are slower, because its trigger function cannot be renewed: {table.slow}",
-            "No event is lost. A relay tries again every minute, or you can run `outbox migrate`.",
+            "No event is lost. Once that cause has ended, a relay renews the function within a minute, or you can run "
+            "`outbox migrate`.",
         )
     return None
 
@@ -162,10 +168,8 @@ def _consumers(names: Sequence[str]) -> str:
 
 
 def _repair(table: RecordedTable) -> str:
-    return (
-        f"Kept copies resync by themselves. If handlers read the topic, run `{_record_rows(table)}`; tables that they "
-        "derive keep missed deletions (docs/how-to/rebuild.md)"
-    )
+    for_handlers = f"If handlers read the topic, run `{_record_rows(table)}`; {_DERIVED_TABLES}"
+    return f"Kept copies resync by themselves. {for_handlers}"
 
 
 def _record_rows(table: RecordedTable) -> str:

@@ -4,6 +4,7 @@ import pytest
 
 from consumer import Consumer, Order
 from outbox.diagnostics.judge.tables import table_problems
+from outbox.doctor.table_checks import check_recorded_tables
 from outbox.store import Store
 from outbox.store.recorded_tables import recorded_tables
 from outbox.store.recording_maintenance import RecordingMaintenance
@@ -51,6 +52,7 @@ def until_resynced(services):
 def test_conversion_is_repaired_without_an_event_and_the_report_ends(services):
     services.create()
     services.start()
+    services.run_for(10)
     services.catalog.execute(CONVERT)
     assert [problem.level for problem in problems(services)] == ["error"]
     assert until_resynced(services).differences == Differences(different=3)
@@ -83,6 +85,7 @@ def test_rows_of_a_dropped_partition_are_reported_and_kept(services):
 
 def test_consumer_with_handlers_is_named_until_the_rows_are_recorded(services):
     services.create()
+    services.catalog.record_rows()
     services.start()
     services.worker(with_handlers())
     services.run_for(10)
@@ -92,6 +95,7 @@ def test_consumer_with_handlers_is_named_until_the_rows_are_recorded(services):
     [problem] = problems(services)
     assert problem.level == "error"
     assert problem.what.startswith("consumer search can")
+    assert problem in list(check_recorded_tables(services.catalog, Store(), services.loops[0]._context.transport))
     services.catalog.record_rows()
     assert problems(services) == []
 
@@ -112,11 +116,12 @@ def test_consumer_with_handlers_that_joins_later_is_told_to_record_the_rows(serv
 def test_change_survives_a_restart_of_the_relay_and_a_loss_of_redis_while_the_worker_is_stopped(services):
     services.create()
     worker = services.start()
+    services.run_for(10)
     services.stop(worker)
     services.catalog.execute(CONVERT)
     until(services, lambda: is_reported(services))
     services.run_for(30, step_seconds=5)
-    assert [problem.level for problem in problems(services)] == ["warning"]
+    assert [problem.level for problem in problems(services)] == ["error"]
 
     services.stop(services.loops[0])
     services.redis.delete(*services.redis.scan_iter(f"{services.prefix}*"))
@@ -168,3 +173,14 @@ def test_idle_relay_maintains_nothing_and_repeats_a_refused_renewal_once_a_minut
     services.catalog.execute("DROP EVENT TRIGGER refuse")
     calls_in(90)
     assert services.catalog.problems() == []
+
+
+def test_maintenance_that_fails_is_logged_and_repeated_while_events_flow(services, caplog):
+    services.create()
+    services.start()
+    services.catalog.execute(f"{CONVERT}; ALTER TABLE outbox_recordings ADD CONSTRAINT broken CHECK (changed = 0)")
+    until(services, lambda: "cannot check the recorded tables" in caplog.text)
+    services.catalog.execute("UPDATE products SET cents = 0 WHERE id = 1")
+    services.until(lambda: services.store.value("SELECT cents = 0 FROM prices WHERE id = 1"))
+    services.catalog.execute("ALTER TABLE outbox_recordings DROP CONSTRAINT broken")
+    until(services, lambda: not services.differing())

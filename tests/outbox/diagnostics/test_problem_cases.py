@@ -16,6 +16,7 @@ from outbox.store.recorded_tables import RecordedTable
 from outbox.transport import GroupState, StreamState
 from outbox.transport.copies import Comparison, Differences, Progress
 from outbox.transport.losses import LossRecord
+from outbox.transport.readers import readers_by_topic
 from outbox.transport.reports import LOST, LOST_APPLIED, AbsentOutbox, ReuseSummary, ScheduleSummary
 from outbox.transport.workers import WorkerReport
 from tests.outbox.diagnostics.sites import (
@@ -86,11 +87,10 @@ def converted(*consumers, changed=7):
     return recorded_table(TOPIC, consumers, stale="its column cents was converted", changed=changed)
 
 
-def compared(changed, **fields):
+def compared(changed, progress=None, **fields):
     """Return the report of a kept copy whose last resync followed this change."""
-    return report(
-        copies=[replace(kept_copy(), last=Comparison("restore", 0, Differences(), changed=changed, **fields))]
-    )
+    last = Comparison("restore", 0, Differences(), changed=changed, **fields)
+    return report(copies=[replace(kept_copy(), last=last, progress=progress)])
 
 
 def copying(**fields):
@@ -217,8 +217,8 @@ CASES = {
         "conversion, for a resynced copy": (converted(compared(7)), None),
         "conversion, for both": (converted(compared(7), report("search")), "error"),
         "conversion that no relay has noted": (converted(compared(6), changed=None), "error"),
-        "conversion before the resync": (converted(compared(6)), "warning"),
-        "conversion, for a worker of 0.7.0": (converted(compared(None)), "error"),
+        "conversion before the resync": (converted(compared(6)), "error"),
+        "conversion during the resync": (converted(compared(6, Progress("restore"))), "warning"),
         "conversion in one of several outboxes": (converted(compared(7, outboxes=["eu", "us"])), "warning"),
         "refused renewal": (recorded_table(slow="the schema is frozen"), "warning"),
         "trigger function of 0.7.0": (recorded_table(is_renewable=False), "warning"),
@@ -571,3 +571,9 @@ def test_only_its_own_team_is_told_to_correct_a_topic():
     [theirs] = judge(beside(report("search", ["ordres"])))
     [ours] = judge(producer(ledger=tables("ordres"), reports=reports(report(topics=[TOPIC, "ordres"]))))
     assert ["restart the consumer" in each.do for each in (theirs, ours)] == [False, True]
+
+
+def test_relay_keeps_a_report_while_a_copy_cannot_find_extra_rows():
+    for outboxes, is_repaired in ([], True), (["eu", "us"], False):
+        readers = readers_by_topic([], [compared(7, outboxes=outboxes)])[TOPIC]
+        assert readers.have_repaired(7) == is_repaired

@@ -10,6 +10,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from outbox.postgres import schema
+from outbox.store.recorded_tables import recorded_tables
 from tests.outbox.recorded_tables.database import LOG_DDL, PRODUCTS, connect, deleted, saved
 from tests.outbox.recorded_tables.test_conversion import HEALTHY, create, install_release, written_events
 from tests.outbox.recorded_tables.test_renewal import BODY, RENAME, is_write_slow
@@ -66,6 +67,24 @@ def test_write_that_overlaps_the_upgrade_neither_delays_it_nor_fails(db):
         write.result()
     assert db.take_events() == [saved(1, 2)]
     assert db.value(BODY) == converted
+
+
+def test_upgrade_waits_for_a_write_that_has_renewed_the_function(db):
+    """Its role cannot write to outbox_recordings, whose lock would have the same effect."""
+    owner = f"owner_{secrets.token_hex(4)}"
+    db.execute(f"CREATE ROLE {owner}; GRANT ALL ON SCHEMA public TO {owner}; GRANT ALL ON outbox TO {owner}")
+    db.execute(f"SET ROLE {owner}; {PRODUCTS}")
+    db.record()
+    db.execute(f"{RENAME}; RESET ROLE")
+    with connect(db.url) as writer, ThreadPoolExecutor(1) as pool:
+        writer.execute("INSERT INTO products VALUES (1, 1)")
+        upgrade = pool.submit(schema.upgrade, db.url, "outbox")
+        try:
+            eventually(writer.is_blocking, poll_seconds=0.005)
+        finally:
+            writer.commit()
+        upgrade.result()
+    assert [table.is_renewable for table in recorded_tables(db, "public")] == [True]
 
 
 def test_table_that_cannot_be_converted_records_as_fast_and_without_ddl(empty_database_url):

@@ -3,6 +3,7 @@
 # ruff: noqa: S608 - the statements are composed of constants
 
 import secrets
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import psycopg
@@ -14,6 +15,7 @@ from outbox.store.recording_maintenance import RecordingMaintenance
 from tests.outbox.recorded_tables.database import LOG_DDL, PARTITIONED, PRODUCTS, connect, saved
 from tests.support import cached_cli
 from tests.support.snippets import shown
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -31,6 +33,13 @@ def recorded(db, table=PRODUCTS):
     db.execute(f"{table}; INSERT INTO products VALUES (1, 1), (11, 11)")
     db.record()
     db.maintain()
+
+
+def migrate(db):
+    """Run the command, and return its warnings."""
+    done = cached_cli.invoke(app, ["migrate"], env={"DATABASE_URL": db.url})
+    assert done.exit_code == 0, done.output
+    return done.stderr
 
 
 def is_write_slow(db, statement="UPDATE products SET price = price + 1 WHERE id = 1"):
@@ -134,10 +143,10 @@ def test_refused_renewal_is_reported_and_no_write_repeats_it(own_db):
     assert own_db.value("SELECT last_value FROM attempts") == 1
     [problem] = own_db.problems()
     assert "the schema is frozen" in problem.what
+    assert "the schema is frozen" in migrate(own_db)
 
     own_db.execute("DROP EVENT TRIGGER refuse")
-    done = cached_cli.invoke(app, ["migrate"], env={"DATABASE_URL": own_db.url})
-    assert done.exit_code == 0, done.output
+    assert "warning" not in migrate(own_db)
     assert own_db.problems() == []
     assert not is_write_slow(own_db)
 
@@ -157,6 +166,7 @@ def test_maintenance_gives_way_to_a_lock_without_a_trace(own_db, holder):
     with connect(own_db.url) as other:
         other.execute(holder)
         assert not RecordingMaintenance("public").maintain(own_db, "products")
+        assert "was not maintained" in migrate(own_db)
         other.rollback()
     assert is_write_slow(own_db)
     assert own_db.problems() == []
@@ -178,6 +188,21 @@ def test_writes_pass_a_maintenance_and_the_next_one_replaces_it_if_it_is_killed(
     own_db.maintain()
     assert own_db.value("SELECT changed FROM outbox_recordings") > 0
     assert not is_write_slow(own_db, write)
+
+
+def test_renewal_that_has_waited_for_a_call_does_not_undo_it(own_db):
+    recorded(own_db)
+    renewer = own_db.value("SELECT _outbox_renewer_name('products')")
+    with connect(own_db.url) as migration, ThreadPoolExecutor(1) as pool:
+        migration.record(columns=["note"])
+        renewal = pool.submit(own_db.execute, f"SELECT {renewer}()")
+        try:
+            eventually(migration.is_blocking)
+        finally:
+            migration.commit()
+        assert isinstance(renewal.exception(), psycopg.errors.LockNotAvailable)
+    own_db.execute("INSERT INTO products VALUES (2, 2, 'new')")
+    assert own_db.take_events() == [("saved", "2", {"note": "new"})]
 
 
 def test_relay_maintains_another_roles_table_and_a_stranger_cannot(own_db):

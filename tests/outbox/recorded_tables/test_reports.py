@@ -224,7 +224,12 @@ def test_repair_directly_after_an_attachment_covers_it(own_db):
 
 @pytest.mark.parametrize(
     "steps",
-    [["TRUNCATE low; DROP TABLE low"], [LATER, f"{FILL}; DROP TABLE later"], [LATER, FILL, "VACUUM FULL later"]],
+    [
+        ["TRUNCATE low; DROP TABLE low"],
+        [LATER, f"{FILL}; DROP TABLE later"],
+        [LATER, FILL, "VACUUM FULL later"],
+        [LATER, FILL, "DELETE FROM later", "VACUUM FULL later"],
+    ],
 )
 def test_change_that_is_probably_harmless_makes_only_kept_copies_check(own_db, steps):
     recorded(own_db, PARTITIONED)
