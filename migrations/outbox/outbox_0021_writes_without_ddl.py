@@ -310,7 +310,7 @@ BEGIN
         SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
         AS $body$ BEGIN RETURN QUERY EXECUTE {s}._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
         CREATE FUNCTION {s}.%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp
+        SET search_path = pg_catalog, pg_temp SET quote_all_identifiers = off
         AS $body$ BEGIN RETURN {s}._outbox_renew_recorder(%3$L); END $body$;
         GRANT EXECUTE ON FUNCTION {s}.%1$I, {s}.%2$I TO PUBLIC
     $functions$, {s}._outbox_reader_name(p_topic), {s}._outbox_renewer_name(p_topic), p_topic);
@@ -887,10 +887,10 @@ DECLARE
     name text;
     body text;
 BEGIN
-    IF NOT has_table_privilege(caller, '{s}.outbox_recordings', 'SELECT')
+    IF NOT has_table_privilege(caller, '{s}.outbox_recordings', 'UPDATE')
         AND NOT pg_has_role(caller, recording.owner, 'USAGE')
     THEN
-        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot read outbox_recordings', caller);
+        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot write to outbox_recordings', caller);
     END IF;
     IF recording.relation IS NULL THEN
         RETURN NULL;

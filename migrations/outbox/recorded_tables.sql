@@ -345,7 +345,7 @@ BEGIN
         SET extra_float_digits = 1 SET bytea_output = 'hex' SET row_security = off
         AS $body$ BEGIN RETURN QUERY EXECUTE "public"._outbox_rows_query(%3$L, p_partition) USING p_limit; END $body$;
         CREATE FUNCTION "public".%2$I() RETURNS text LANGUAGE plpgsql SECURITY DEFINER
-        SET search_path = pg_catalog, pg_temp
+        SET search_path = pg_catalog, pg_temp SET quote_all_identifiers = off
         AS $body$ BEGIN RETURN "public"._outbox_renew_recorder(%3$L); END $body$;
         GRANT EXECUTE ON FUNCTION "public".%1$I, "public".%2$I TO PUBLIC
     $functions$, "public"._outbox_reader_name(p_topic), "public"._outbox_renewer_name(p_topic), p_topic);

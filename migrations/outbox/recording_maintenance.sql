@@ -293,10 +293,10 @@ DECLARE
     name text;
     body text;
 BEGIN
-    IF NOT has_table_privilege(caller, '"public".outbox_recordings', 'SELECT')
+    IF NOT has_table_privilege(caller, '"public".outbox_recordings', 'UPDATE')
         AND NOT pg_has_role(caller, recording.owner, 'USAGE')
     THEN
-        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot read outbox_recordings', caller);
+        RAISE insufficient_privilege USING MESSAGE = format('role %I cannot write to outbox_recordings', caller);
     END IF;
     IF recording.relation IS NULL THEN
         RETURN NULL;

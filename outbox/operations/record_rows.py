@@ -66,7 +66,11 @@ def open_table(connection: Connection, schema: str, name: str) -> ExistingRows:
         SettingsError: The table does not exist, its changes are not being recorded, or the role lacks a privilege.
         SchemaError: The outbox's tables are missing or have an incompatible revision.
     """
-    tables = {table.oid: table for table in recorded_tables(connection, schema) if table.is_recorded}
+    try:
+        tables = {table.oid: table for table in recorded_tables(connection, schema) if table.is_recorded}
+    except psycopg.ProgrammingError:  # an earlier revision lacks functions and columns
+        check_revision(connection, "outbox", schema)
+        raise
     oid = table_oid(connection, name)
     if oid in tables:  # before the revision, which a role without privileges cannot read
         check_access(connection, schema, tables[oid])

@@ -24,16 +24,18 @@ _SAMPLE_ROWS: Final = 1000
 _RECENT_EVENTS: Final = 100_000
 
 #: Any change of a catalog row gives it another xmin. Comparing those costs far less than `_outbox_shape`.
-#: A table with a locked part is left out, because it cannot be maintained yet.
+#: A table with a locked part is left out, because it cannot be maintained yet. Trying the table itself first saves
+#: a wait for each of its partitions.
 _SURVEY: Final = """
     SELECT topic,
            hashtextextended(concat(
-               shape, slow, relation, parts,
+               shape, slow, relation, parts, {schema}._outbox_can_note(),
                (SELECT xmin FROM pg_catalog.pg_proc WHERE oid = recorder),
                ARRAY(SELECT xmin FROM pg_catalog.pg_attribute WHERE attrelid = relation ORDER BY attnum),
                ARRAY(SELECT oid FROM pg_catalog.pg_constraint WHERE conrelid = relation AND contype = 'p')), 0),
            slow IS NOT NULL, CASE WHEN stale IS NOT NULL THEN changed END
-    FROM {schema}._outbox_definitions()
+    FROM (SELECT * FROM {schema}._outbox_definitions()
+          WHERE {schema}._outbox_has_pages(relation) IS NOT NULL OFFSET 0) d
     CROSS JOIN concat(definition ->> 'topic') AS topic
     CROSS JOIN LATERAL (
         SELECT array_agg(concat_ws(' ', member, (SELECT xmin FROM pg_catalog.pg_class WHERE oid = member), has_pages)
@@ -51,15 +53,17 @@ _NEW_PARTITIONS: Final = """
     WHERE topic = {topic} AND is_new
 """
 
-#: The reader shares this statement's snapshot, so a recorded row's event is visible too.
+#: The reader shares this statement's snapshot, so a recorded row's event is visible too. An event from before the last
+#: change does not count, because that change may have detached the same rows.
 _IS_RECORDED: Final = """
     WITH sample AS MATERIALIZED (
         SELECT key FROM {reader}({rows}, {partition}::oid)
     ), latest AS (
         SELECT DISTINCT ON (key) key, type FROM {schema}.outbox
         WHERE topic = {topic} AND key IN (TABLE sample)
+            AND version > (SELECT changed FROM {schema}.outbox_recordings WHERE topic = {topic})
             AND position > coalesce((SELECT max(position) FROM {schema}.outbox) - {events}::bigint, 0)
-        ORDER BY key, version DESC NULLS LAST
+        ORDER BY key, version DESC
     )
     SELECT NOT EXISTS (TABLE sample EXCEPT SELECT key FROM latest WHERE type = {saved})
 """
@@ -77,7 +81,7 @@ class Condition:
     """What a relay polls about a recorded table.
 
     Attributes:
-        digest: Changes with anything that maintenance depends on, except privileges.
+        digest: Changes with anything that maintenance depends on, except the recording role's privileges.
         is_slow: The last renewal has failed.
         reported_change: `RecordedTable.changed`, while the table is reported as stale.
     """

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from outbox.errors import SchemaError
 from outbox.postgres import schema
 from outbox.store.recorded_tables import recorded_tables
 from tests.outbox.recorded_tables.database import LOG_DDL, PRODUCTS, connect, deleted, saved
@@ -85,6 +86,13 @@ def test_upgrade_waits_for_a_write_that_has_renewed_the_function(db):
             writer.commit()
         upgrade.result()
     assert [table.is_renewable for table in recorded_tables(db, "public")] == [True]
+
+
+def test_record_rows_asks_for_the_migration(db):
+    db.execute(PRODUCTS)
+    db.record()
+    with pytest.raises(SchemaError, match="outbox migrate"):
+        db.record_rows()
 
 
 def test_table_that_cannot_be_converted_records_as_fast_and_without_ddl(empty_database_url):

@@ -209,7 +209,7 @@ def test_relay_maintains_another_roles_table_and_a_stranger_cannot(own_db):
     prefix = f"r{secrets.token_hex(4)}"
     own_db.execute(role_scripts.script("outbox", role_scripts.ROLES, prefix=prefix))
     own_db.execute(f"""
-        CREATE ROLE {prefix}_stranger;
+        CREATE ROLE {prefix}_stranger IN ROLE pg_read_all_data;
         CREATE ROLE {prefix}_owner IN ROLE {prefix}_writer;
         GRANT CREATE ON SCHEMA public TO {prefix}_owner;
         SET ROLE {prefix}_owner;
@@ -229,6 +229,15 @@ def test_relay_maintains_another_roles_table_and_a_stranger_cannot(own_db):
     own_db.execute("DROP TABLE later")
     [problem] = own_db.problems()
     assert "later was detached or dropped" in problem.what
+
+
+def test_relay_maintains_again_once_it_is_granted_the_missing_privilege(db, roles):
+    _, relay = roles
+    recorded(db)
+    db.execute(f"GRANT SELECT ON outbox_recordings TO {relay}; SET ROLE {relay}")
+    before = RecordingMaintenance("public").survey(db)["products"]
+    db.execute(f"RESET ROLE; GRANT UPDATE ON outbox_recordings TO {relay}; SET ROLE {relay}")
+    assert RecordingMaintenance("public").survey(db)["products"].digest != before.digest
 
 
 def test_reader_ignores_the_constraint_of_another_tables_partition(db):

@@ -212,6 +212,25 @@ def test_first_writes_to_an_attached_partition_are_not_reported(own_db, monkeypa
     assert own_db.value("SELECT changed FROM outbox_recordings") == 0
 
 
+def test_partition_that_is_attached_again_is_reported_although_its_rows_have_earlier_events(own_db):
+    recorded(own_db, PARTITIONED)
+    own_db.execute("ALTER TABLE products DETACH PARTITION low")
+    own_db.record_rows()
+    assert reports(own_db) == []
+    own_db.execute("ALTER TABLE products ATTACH PARTITION low FOR VALUES FROM (0) TO (10)")
+    own_db.maintain()
+    [report] = reports(own_db)
+    assert "low may have been attached with rows" in report
+
+
+def test_rollover_that_also_drops_an_empty_partition_is_not_reported(own_db):
+    recorded(own_db, PARTITIONED)
+    own_db.execute(f"TRUNCATE low; DROP TABLE low; {STANDALONE}; {ATTACH}; {FILL}")
+    own_db.maintain()
+    own_db.maintain()
+    assert reports(own_db) == []
+
+
 def test_repair_directly_after_an_attachment_covers_it(own_db):
     recorded(own_db, PARTITIONED)
     own_db.execute(f"{STANDALONE}; {FILL}; {ATTACH}")
