@@ -10,6 +10,7 @@
 * `names`: the outbox's name.
 * `partitions`, `retention`: creating partitions and removing expired rows.
 * `recorded_tables`, `existing_rows`: tables that record their own changes, and the rows that they had before.
+* `recording_maintenance`: renewing their trigger functions, and noting their migrations.
 * `table_events`: reading events back in tests.
 * `snapshots`: recorded tables' rows, as pages for kept copies.
 * `events`, `reconciliation`, `status`: operator queries.

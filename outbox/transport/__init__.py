@@ -8,6 +8,7 @@
 * `losses`: the record of each outbox's latest data loss in Redis.
 * `reports`, `outcomes`, `workers`: consumers' status reports, their events' outcomes, and the list of running workers.
 * `copies`: the state of kept copies in those reports.
+* `readers`: which consumers of a recorded table have caught up with its migration, according to those reports.
 * `presence`: the subscriptions by which workers detect each other's death.
 * `memory`: an in-process implementation for tests.
 """
