@@ -2,7 +2,9 @@
 
 Invariants:
 
-* Nothing here blocks a write, or waits for a lock for longer than a second.
+* A recorded table is locked only in ACCESS SHARE mode, so only its TRUNCATE and DDL wait. The check of a new
+  partition holds that lock while it scans the outbox.
+* No statement waits for a recorded table's lock for longer than a second.
 * Every step can be repeated, or run by several processes at once. All state is in ``outbox_recordings``.
 """
 
