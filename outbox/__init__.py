@@ -7,15 +7,17 @@ through `transport` (Redis).
 `errors`, `defaults`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler`, `loggers`, `clock`, `posix`, `text`,
 `table_names` and `test_runners` are shared with the consumer.
 
-Applications also use `jobs`, `migrate`, `tables`, `testing` and the `embedded` servers. `commands`, `logs`, `replay`
-and `schema` re-export public names.
+Applications also use `jobs`, `migrate`, `tables`, `testing` and the `embedded` servers. `commands`, `context`, `logs`,
+`replay` and `schema` re-export public names.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from outbox import context
 from outbox.envelope import Envelope, Event, Job
+from outbox.envelope.event_type import EventType
 from outbox.errors import InvalidEvent, NoTransaction, OutboxError, SchemaError, SettingsError
 
 if TYPE_CHECKING:
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Envelope",
     "Event",
+    "EventType",
     "InvalidEvent",
     "Job",
     "NoTransaction",
@@ -31,6 +34,7 @@ __all__ = [
     "SchemaError",
     "SettingsError",
     "Writer",
+    "context",
     "record",
     "record_async",
 ]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import psycopg
 
 from outbox.envelope import DEFAULT_MAX_PAYLOAD_BYTES, Event
+from outbox.envelope.context import with_context
 from outbox.envelope.events import mark_recorded
 from outbox.errors import InvalidEvent
 from outbox.inserts import DRIVERS, InsertRow, insert, insert_expression, insert_parameters
@@ -157,7 +158,7 @@ class Writer:
         for event in events:
             mark_recorded(event)
         trace_headers = otel.current_headers()
-        return [_row(event, trace_headers) for event in events]
+        return [_row(with_context(event), trace_headers) for event in events]
 
     def _validate(self, events: tuple[Event, ...]) -> None:
         if len(events) > _MAX_EVENTS:

@@ -12,7 +12,6 @@
 * `celery_names`: the remedies for Celery's methods and options.
 * `signatures`: validation of handler signatures and annotations.
 * `parameter_order`: detection of parameters in the wrong order.
-* `payloads`, `pydantic_reader`: decoding of typed payloads.
 * `payload_digests`: the digests by which workers compare their payload types.
 * `session_config`: the class and options of handlers' sessions.
 """

@@ -23,14 +23,14 @@ from annotated_types import BaseMetadata, GroupedMetadata
 from pydantic.fields import FieldInfo
 from pydantic_core import SchemaError
 
-from consumer.handlers.payloads import Payload, is_pydantic_type, value_converter, value_reader
-from consumer.handlers.pydantic_reader import PydanticReader
 from consumer.handlers.signatures import resolve_annotation, signature_of
 from consumer.handlers.tags import MIN_TAG_BYTES, TEXT_TYPES, Tagger, untag
 from outbox.envelope import Job, decode_json, encode_json
 from outbox.envelope.events import encoded_job
 from outbox.envelope.lower_bound import is_oversized
+from outbox.envelope.payload_types import Payload, is_pydantic_type, value_converter, value_reader
 from outbox.envelope.pydantic_json import is_pydantic
+from outbox.envelope.pydantic_reader import PydanticReader
 from outbox.envelope.size import check_size
 from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 

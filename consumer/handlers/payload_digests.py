@@ -17,7 +17,7 @@ import msgspec
 from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 
-from consumer.handlers.payloads import Payload, is_pydantic_type, type_parts
+from outbox.envelope.payload_types import Payload, is_pydantic_type, type_parts
 from outbox.envelope.pydantic_json import schema_nodes
 
 
@@ -51,7 +51,7 @@ def payload_digests(payloads: Iterable[tuple[str, Payload | None]]) -> dict[str,
 
 
 def _describe(kind: Any) -> bytes:
-    """Hash a type with the library that decodes it, as `payloads.value_reader` chooses one."""
+    """Hash a type with the library that decodes it, as `value_reader` chooses one."""
     if not is_pydantic_type(kind):
         with suppress(Exception):  # msgspec does not support the type
             return _hash(_msgspec_parts(kind))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from datetime import timedelta, tzinfo
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Concatenate, Literal, Protocol, TypeVar, overload
 
 from consumer.copies.definition import KeptCopy
 from consumer.handlers.arguments import Arguments
@@ -19,6 +19,7 @@ from consumer.handlers.tasks import P, R, Task
 from consumer.handlers.validation import (
     check_called,
     check_database_type,
+    check_handled,
     check_hook,
     check_ignored_order,
     check_job_type,
@@ -35,7 +36,8 @@ from consumer.handlers.validation import (
     warn_of_pattern,
 )
 from consumer.schedules import Schedule, parse_rule
-from outbox.envelope import QUEUE_PREFIX, is_queue
+from outbox.envelope import QUEUE_PREFIX, Envelope, is_queue
+from outbox.envelope.event_type import EventType
 from outbox.errors import SettingsError
 
 Handler = Callable[[Any, Any], object]
@@ -47,6 +49,23 @@ W = TypeVar("W", bound=Wrapper)
 L = TypeVar("L", bound=Lifespan)
 _Periodic = TypeVar("_Periodic", bound=Handler | Callable[[Any], object] | Callable[[], object])
 _Callback = TypeVar("_Callback", bound=Callable[[Any, Any, Any], object] | Callable[[Any, Any], object])
+T = TypeVar("T")
+
+
+class _HandlerDecorator(Protocol[T]):
+    """Makes type checkers compare a handler's payload type with that of its `EventType`."""
+
+    def __call__(
+        self, function: Callable[Concatenate[Envelope[T], P], R], /
+    ) -> Callable[Concatenate[Envelope[T], P], R]: ...
+
+
+class _BatchDecorator(Protocol[T]):
+    """The same for a batch handler."""
+
+    def __call__(
+        self, function: Callable[Concatenate[list[Envelope[T]], P], R], /
+    ) -> Callable[Concatenate[list[Envelope[T]], P], R]: ...
 
 
 class Consumer:
@@ -104,7 +123,19 @@ class Consumer:
         self.schedules: list[Schedule] = []
         self.copies: list[KeptCopy] = []  # internal
 
-    @explaining_options
+    @overload
+    def on(
+        self,
+        type: EventType[T],
+        *,
+        order: Order | None = None,
+        across_types: bool | None = None,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> _HandlerDecorator[T]: ...
+
+    @overload
     def on(
         self,
         type: str,
@@ -114,7 +145,19 @@ class Consumer:
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
-    ) -> Callable[[F], F]:
+    ) -> Callable[[F], F]: ...
+
+    @explaining_options
+    def on(
+        self,
+        type: str | EventType,
+        *,
+        order: Order | None = None,
+        across_types: bool | None = None,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Any:
         """Register the handler of an event type: ``handler(event)`` or ``handler(event, session)``, which may be async.
 
         Each call has its own transaction, which also writes the ledger row, and commits when the handler returns. If
@@ -125,11 +168,12 @@ class Consumer:
         a new Session or AsyncSession of the annotated class, whose ``commit()`` only flushes and whose ``rollback()``
         fails the event.
 
-        If the event is annotated with ``Envelope[Payment]``, its payload is a `Payment`; events that do not match are
-        dead-lettered immediately.
+        The payload is decoded as the class of the `outbox.EventType`, or else as that of the annotation, such as
+        ``Envelope[Payment]``. Events that do not match are dead-lettered immediately.
 
         Args:
-            type: The exact event type, or ``"*"`` for every type that has no handler of its own and is not ignored.
+            type: An `outbox.EventType`, which matches its topic and type. A string matches exactly that type in any
+                topic, and ``"*"`` matches every type that has no handler of its own and is not ignored.
             order: See `Order`. The default is `Order.ANY`, but a worker warns if a handler of a recorded table's events
                 leaves it out.
             across_types: For `Order.LATEST`. The handlers that set it to True share one version per key, so that a late
@@ -143,11 +187,24 @@ class Consumer:
         Raises:
             SettingsError: The type is already handled or ignored; the function takes other arguments, is a
                 generator, or is async with `raw` or without greenlet; its annotations show that the session precedes
-                the event; or an annotation or argument is invalid.
+                the event; an annotation or argument is invalid; or the `outbox.EventType` has a topic that the consumer
+                does not read, or another payload class than the annotation.
         """
         return self._register("on", type, retry, timeout_seconds, order=order, across_types=across_types, raw=raw)
 
-    @explaining_options
+    @overload
+    def on_batch(
+        self,
+        type: EventType[T],
+        *,
+        order: Order | None = None,
+        across_types: bool | None = None,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> _BatchDecorator[T]: ...
+
+    @overload
     def on_batch(
         self,
         type: str,
@@ -157,7 +214,19 @@ class Consumer:
         raw: bool = False,
         retry: Retry | None = None,
         timeout_seconds: float | None = None,
-    ) -> Callable[[F], F]:
+    ) -> Callable[[F], F]: ...
+
+    @explaining_options
+    def on_batch(
+        self,
+        type: str | EventType,
+        *,
+        order: Order | None = None,
+        across_types: bool | None = None,
+        raw: bool = False,
+        retry: Retry | None = None,
+        timeout_seconds: float | None = None,
+    ) -> Any:
         """Register a batch handler for set-based statements: ``handler(events, session)``.
 
         The events, a ``list[Envelope[Payment]]``, share one transaction and its row locks. They are sorted by key, each
@@ -444,7 +513,7 @@ class Consumer:
     def _register(
         self,
         method: str,
-        type: str,
+        type: str | EventType,
         retry: Retry | None,
         timeout_seconds: float | None,
         *,
@@ -455,7 +524,7 @@ class Consumer:
         payload: Arguments | None = None,
     ) -> Callable[[F], F]:
         check_called(self.name, method, type)
-        check_type(self.name, type)
+        check_handled(self.name, type, self.topics)
         check_method(self.name, method, has_queues=self.has_queues)
         is_order_stated = order is not None
         order = Order.ANY if order is None else order
@@ -483,22 +552,24 @@ class Consumer:
 
         return register
 
-    def ignore(self, *types: str, order: Order = Order.ANY) -> None:
+    def ignore(self, *types: str | EventType, order: Order = Order.ANY) -> None:
         """Acknowledge events of these types without processing them.
 
         Events that are neither handled nor ignored are parked for CONSUMER_NO_HANDLER_SECONDS, then dead-lettered.
 
         Args:
+            types: As for `on`, each is an `outbox.EventType` or a string.
             order: With `Order.NEXT`, each event counts as a step in its key's sequence. Use it for types that take a
                 version but need no work.
 
         Raises:
-            SettingsError: A type already has a handler, or the order is not supported.
+            SettingsError: A type has a handler or a topic that is not read, or the order is not supported.
         """
         check_ignored_order(self.name, order, has_queues=self.has_queues)
         for type in types:
-            check_type(self.name, type)
-            self.handler_table.ignore(type, is_step=order is Order.NEXT)
+            check_called(self.name, "ignore", type)
+            check_handled(self.name, type, self.topics)
+            self.handler_table.ignore(type, order)
             warn_of_pattern(self.name, type)
 
     @property
@@ -528,7 +599,7 @@ class Consumer:
     @property
     def types(self) -> list[str]:
         """The types that have a handler or are ignored."""
-        return list(dict.fromkeys([*self.handler_table.handlers, *self.handler_table.ignored]))
+        return self.handler_table.types()
 
     @property
     def asynchronous(self) -> bool:
@@ -555,4 +626,4 @@ class Consumer:
 
     def ignores(self, type: str) -> bool:
         """Whether events of the type are acknowledged without doing anything, unless a kept copy receives them."""
-        return type in self.handler_table.ignored
+        return type in self.handler_table.ignored_types()

@@ -10,13 +10,14 @@ import sys
 import typing
 from collections.abc import Callable
 from importlib.util import find_spec
-from types import SimpleNamespace
+from types import SimpleNamespace, UnionType
 from typing import Any
 
 import msgspec
 
-from consumer.handlers.payloads import Payload, is_pydantic_type
 from outbox.envelope import Envelope
+from outbox.envelope.event_type import EventType
+from outbox.envelope.payload_types import Payload, is_pydantic_type
 from outbox.errors import SettingsError
 
 if sys.version_info >= (3, 14):
@@ -28,6 +29,7 @@ else:
     signature_of = inspect.signature
 
 LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
+_UNTYPED = (Any, object)
 
 
 def is_asynchronous(function: object, raw: bool, transactional: bool = True) -> bool:
@@ -111,18 +113,63 @@ def _accepts(function: Callable[..., object], count: int) -> bool:
     return True
 
 
-def payload_of(function: Callable[..., object], batch: bool, has_session: bool = True) -> Payload | None:
-    """Return the payload type from a handler's annotation, or None if it specifies none.
+def payload_of(
+    function: Callable[..., object], batch: bool, has_session: bool = True, declaration: EventType | None = None
+) -> Payload | None:
+    """Return the payload type from a handler's declaration or else its annotation, or None if neither specifies one.
 
     Raises:
-        SettingsError: The handler takes other arguments, or its annotation is unresolvable or invalid.
+        SettingsError: The handler takes other arguments, or its annotation is unresolvable, invalid or another type's.
     """
+    kind = _annotated_payload(function, batch, has_session)
+    if declaration is not None and declaration.payload not in _UNTYPED:
+        if not _admits(kind, declaration.payload):
+            declared = _format_annotation(declaration.payload)
+            raise SettingsError(
+                f"is annotated with a payload of {_format_annotation(kind)}, but its EventType declares {declared}: "
+                f"write Envelope[{declared}]"
+            )
+        kind = declaration.payload
+    if kind in _UNTYPED:
+        return None
+    try:
+        return Payload(kind)
+    except Exception as error:
+        raise SettingsError(f"{_format_annotation(kind)} cannot be the type of a payload: {error}") from error
+
+
+def _admits(annotated: Any, declared: Any) -> bool:
+    """Return whether the annotation names, for each member of the declared type, that member or a base class of it."""
+    accepted = _members(annotated)
+    if annotated == declared or Any in accepted or object in accepted:
+        return True
+    for member in _members(declared):
+        cls = typing.get_origin(member) or member
+        if not any(each in accepted for each in (member, *getattr(cls, "__mro__", ()))):
+            return False
+    return True
+
+
+def _members(kind: Any) -> list[Any]:
+    """Return the members of a union, or the type itself, without aliases and metadata."""
+    origin = typing.get_origin(kind)
+    if origin in (typing.Union, UnionType):
+        return [member for each in typing.get_args(kind) for member in _members(each)]
+    if origin is typing.Annotated:
+        return _members(typing.get_args(kind)[0])
+    if origin is None and hasattr(kind, "__value__"):  # declared with the `type` statement
+        return _members(kind.__value__)
+    return [type(None) if kind is None else kind]
+
+
+def _annotated_payload(function: Callable[..., object], batch: bool, has_session: bool) -> Any:
+    """Return the type in a handler's ``Envelope[…]``, or Any."""
     if not callable(function):
         raise SettingsError("cannot be called")
     try:
         signature = signature_of(function)
     except (TypeError, ValueError):  # some builtins have no signature
-        return None
+        return Any
     expected = "(events) or (events, session)" if batch else "(event) or (event, session)"
     try:
         signature.bind(*[None] * (2 if has_session else 1))
@@ -130,7 +177,7 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
         raise SettingsError(f"must take one or two positional arguments, {expected}: {error}") from None
     first = next(iter(signature.parameters.values()))
     if first.annotation is inspect.Parameter.empty or first.kind is inspect.Parameter.VAR_POSITIONAL:
-        return None
+        return Any
     annotation = resolve_annotation(function, first)
     events = annotation
     if typing.get_origin(annotation) in LISTS:
@@ -146,14 +193,9 @@ def payload_of(function: Callable[..., object], batch: bool, has_session: bool =
     if isinstance(events, type) and events is not Envelope and _is_payload(events):
         raise SettingsError(f"receives envelopes: annotate {first.name} with Envelope[{_format_annotation(events)}]")
     if typing.get_origin(events) is not Envelope:
-        return None
+        return Any
     (kind,) = typing.get_args(events)
-    if kind in (Any, object) or isinstance(kind, typing.TypeVar):
-        return None
-    try:
-        return Payload(kind)
-    except Exception as error:
-        raise SettingsError(f"{_format_annotation(kind)} cannot be the type of a payload: {error}") from error
+    return Any if isinstance(kind, typing.TypeVar) else kind
 
 
 def session_annotation(function: Callable[..., object]) -> Any:

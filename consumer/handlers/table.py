@@ -12,10 +12,11 @@ from consumer.copies.definition import KeptCopy
 from consumer.handlers.options import Order, Retry
 from consumer.handlers.parameter_order import check_parameter_order
 from consumer.handlers.payload_digests import digest_key, payload_digests
-from consumer.handlers.payloads import Payload
 from consumer.handlers.session_config import SessionConfig
 from consumer.handlers.signatures import is_asynchronous, payload_of, session_annotation, takes_session
 from outbox.envelope import Envelope
+from outbox.envelope.event_type import EventType
+from outbox.envelope.payload_types import Payload
 from outbox.errors import SettingsError
 from outbox.text.spelling import closest_name
 
@@ -25,6 +26,7 @@ Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]
 CATCH_ALL = "*"
 #: Cached, because a whole backlog may have one unknown type.
 _similar_type = lru_cache(maxsize=256)(closest_name)
+_COMBINE = "a consumer has one per type, so call both from one function, or create a second Consumer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +34,7 @@ class Registered:
     """A handler and its options.
 
     Attributes:
-        payload: The payload type from its annotation.
+        payload: The payload type from its declaration or its annotation.
         transactional: False for a job handler that runs without a transaction.
         takes_session: False if the function takes only the event.
         around: The consumer's wrapper.
@@ -79,14 +81,15 @@ class Registered:
 class HandlerTable:
     """The handled and ignored types of one consumer.
 
-    A handler is bound to one topic, or is unbound. An event goes to the handler that is bound to its topic and type.
-    Without one, its type is either ignored or has an unbound handler, or else the catch-all handler receives it.
+    A kept copy or an `EventType` binds a type to one topic. A type that is given as a string is unbound, and its topic
+    is None. An event is handled or ignored as the binding of its topic and type says, or else as its unbound type is.
+    Failing both, the catch-all handler receives it.
 
     Attributes:
-        handlers: By type, and then by topic. The topic of an unbound handler is None.
+        handlers: By type, and then by topic.
         entries: The same handlers by topic and type, for iteration. `find` is faster without a tuple.
-        steps: The ignored types that take a version of an `Order.NEXT` sequence.
-        sharing_types: The types whose handlers have ``across_types``.
+        ignored: By topic and type, the order of ignored events. With `Order.NEXT`, each is a step in a sequence.
+        declarations: By topic and type, those of the handled and the ignored types.
     """
 
     def __init__(self, consumer_name: str, topics: Sequence[str]) -> None:
@@ -94,21 +97,21 @@ class HandlerTable:
         self._topics = frozenset(topics)
         self.handlers: dict[str, dict[str | None, Registered]] = {}
         self.entries: dict[tuple[str | None, str], Registered] = {}
-        self.ignored: set[str] = set()
-        self.steps: set[str] = set()
-        self.sharing_types: list[str] = []
+        self.ignored: dict[tuple[str | None, str], Order] = {}
+        self.declarations: dict[tuple[str, str], EventType] = {}
+        self._sharing_types: dict[str, list[str]] = {}
         self._digests: dict[str, str] = {}
 
     def add(
         self,
-        type: str,
+        handled: str | EventType,
         handler: Registered,
         config: SessionConfig,
         wrapper: Wrapper | None,
         *,
         transaction: bool | None,
     ) -> None:
-        """Store an unbound handler, completed with the options that its function's signature determines.
+        """Store a handler, completed with the options that its function's signature determines.
 
         Args:
             transaction: Whether it runs in a transaction. If None, it does if it takes a session.
@@ -116,10 +119,13 @@ class HandlerTable:
         Raises:
             SettingsError: The type is already handled or ignored, or the signature is invalid.
         """
-        if self._is_handled_everywhere(type) or type in self.ignored:
-            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler or is ignored")
+        topic, type = topic_and_type(handled)
+        declaration = handled if isinstance(handled, EventType) else None
+        self._check_unhandled(topic, type)
+        if (topic, type) in self.ignored:
+            raise SettingsError(f"consumer {self._name}: {type!r} is ignored; to handle it, remove it from ignore(…)")
         function = handler.function
-        subject = f"the handler of {type!r}, {getattr(function, '__qualname__', function)},"
+        subject = f"the handler of {type!r}, {_name_of(function)},"
         try:
             has_session = takes_session(function, optional=transaction is False)
             transactional = has_session if transaction is None else transaction
@@ -129,7 +135,7 @@ class HandlerTable:
                 raise SettingsError("takes only the event or job, so raw=True has no effect: take a connection too")
             asynchronous = is_asynchronous(function, handler.raw, transactional)
             order_problem = check_parameter_order(function, ["event"], has_session=has_session)
-            payload = handler.payload or payload_of(function, handler.batch, has_session)
+            payload = handler.payload or payload_of(function, handler.batch, has_session, declaration)
         except SettingsError as error:
             raise SettingsError(f"consumer {self._name}: {subject} {error}") from error.__cause__
         session = config.with_class(session_annotation(function))
@@ -143,18 +149,18 @@ class HandlerTable:
             around=session.wrap(wrapper),
             order_advice=order_problem and f"{subject} {order_problem}",
         )
-        self._store(None, type, completed)
-        if handler.across_types:
-            self.sharing_types.append(type)
+        self._store(topic, type, completed)
+        self._declare(handled)
 
     def bind(self, topic: str, types: Sequence[str], handler: Registered) -> None:
-        """Store the handler of some types in one topic.
+        """Store a kept copy's handler.
 
         Raises:
-            SettingsError: A type is ignored or has an unbound handler, and no other topic would remain for that.
+            SettingsError: A type is declared for that topic, or it is unbound and no other topic would remain for it.
         """
         for type in types:
-            if type in self.unbound_types() and self._unbound_topics(type) == {topic}:
+            is_displaced = type in self.unbound_types() and self._unbound_topics(type) == {topic}
+            if is_displaced or (topic, type) in self.declarations:
                 raise SettingsError(
                     f"{type!r} already has a handler or is ignored; remove it, or use a second consumer"
                 )
@@ -165,20 +171,43 @@ class HandlerTable:
         self.handlers.setdefault(type, {})[topic] = handler
         self.entries[topic, type] = handler
         self._digests = {}
+        self._sharing_types = {}
+
+    def _declare(self, handled: str | EventType) -> None:
+        if isinstance(handled, EventType):
+            self.declarations[handled.topic, handled.type] = handled
 
     def _unbound_topics(self, type: str) -> frozenset[str]:
         return self._topics.difference(self.handlers.get(type, ()))
 
-    def _is_handled_everywhere(self, type: str) -> bool:
-        return None in self.handlers.get(type, ()) or not self._unbound_topics(type)
+    def _check_unhandled(self, topic: str | None, type: str) -> None:
+        """Raise SettingsError if another registration would take the events of a new one, or lose its own to it."""
+        handlers = self.handlers.get(type, {})
+        if existing := handlers.get(topic):
+            owner = "a kept copy" if existing.copy else _name_of(existing.function)
+            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler, {owner}; {_COMBINE}")
+        if topic is None:
+            is_mixed = bool(self._declared_topics(type))
+        else:
+            is_mixed = type in self.unbound_types()
+        if is_mixed:
+            raise SettingsError(
+                f"consumer {self._name}: {type!r} is registered both as a string, which matches every topic, and as an "
+                "EventType; keep one of them, or use an EventType for each topic"
+            )
+        if not self._unbound_topics(type):
+            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler, a kept copy; {_COMBINE}")
 
-    def ignore(self, type: str, *, is_step: bool) -> None:
-        """Mark a type as ignored. Raises SettingsError if it has a handler in every topic."""
-        if self._is_handled_everywhere(type):
-            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler")
-        self.ignored.add(type)
-        if is_step:
-            self.steps.add(type)
+    def _declared_topics(self, type: str) -> list[str]:
+        return [topic for topic, declared in self.declarations if declared == type]
+
+    def ignore(self, ignored: str | EventType, order: Order) -> None:
+        """Mark a type as ignored. Raises SettingsError if it has a handler."""
+        key = topic_and_type(ignored)
+        self._check_unhandled(*key)
+        if self.ignored.get(key) is not Order.NEXT:
+            self.ignored[key] = order
+        self._declare(ignored)
 
     def configure(self, config: SessionConfig, wrapper: Wrapper | None) -> None:
         """Apply a session configuration and a wrapper to every handler."""
@@ -187,13 +216,32 @@ class HandlerTable:
             self._store(topic, type, replace(handler, session=session, around=config.wrap(wrapper)))
 
     def unbound_types(self) -> list[str]:
-        """Return the types that are ignored or have an unbound handler."""
-        handled = [type for type, by_topic in self.handlers.items() if None in by_topic]
-        return [*handled, *self.ignored]
+        """Return the types that are handled or ignored in any topic."""
+        return [type for topic, type in (*self.entries, *self.ignored) if topic is None]
 
     def bound_types(self) -> list[tuple[str, str]]:
-        """Return the topic and type of each bound handler."""
-        return [(topic, type) for topic, type in self.entries if topic is not None]
+        """Return the topic and type of each binding, whether it is handled or ignored."""
+        return [(topic, type) for topic, type in (*self.entries, *self.ignored) if topic is not None]
+
+    def ignored_types(self) -> set[str]:
+        """Return the ignored types, except those for which another topic has a declared handler."""
+        handled = {type for topic, type in self.declarations if (topic, type) in self.entries}
+        return {type for _, type in self.ignored} - handled
+
+    def sharing_types(self, topic: str) -> list[str]:
+        """Return the types whose handlers in a topic have ``across_types``."""
+        if topic not in self._sharing_types:
+            handlers = self._handlers_in(topic)
+            self._sharing_types[topic] = [type for type, handler in handlers.items() if handler.across_types]
+        return self._sharing_types[topic]
+
+    def _handlers_in(self, topic: str) -> dict[str, Registered]:
+        """Return, by type, the application's handlers that are unbound or are bound to a topic."""
+        return {
+            type: handler
+            for (its_topic, type), handler in self.entries.items()
+            if its_topic in (None, topic) and not handler.copy
+        }
 
     def find(self, topic: str | None, type: str) -> Registered | None:
         """Return the handler of an event. Without a topic, only unbound handlers match."""
@@ -203,16 +251,23 @@ class HandlerTable:
                 return by_topic[topic]
             if None in by_topic:
                 return by_topic[None]
-        if type in self.ignored or CATCH_ALL not in self.handlers:
+        if CATCH_ALL not in self.handlers or self._ignored_order(topic, type) is not None:
             return None
         return self.handlers[CATCH_ALL][None]
 
     def ignores(self, topic: str, type: str) -> bool:
-        return type in self.ignored and topic not in self.handlers.get(type, ())
+        return self._ignored_order(topic, type) is not None and topic not in self.handlers.get(type, ())
+
+    def is_step(self, topic: str | None, type: str) -> bool:
+        """Return whether a type is ignored with `Order.NEXT`."""
+        return self._ignored_order(topic, type) is Order.NEXT
+
+    def _ignored_order(self, topic: str | None, type: str) -> Order | None:
+        return self.ignored.get((topic, type), self.ignored.get((None, type)))
 
     def leaves_ledger_row(self, topic: str, type: str) -> bool:
         """An ignored event has no ledger row, unless it is a step. An event that awaits a handler has one."""
-        return type in self.steps or not self.ignores(topic, type)
+        return self.is_step(topic, type) or not self.ignores(topic, type)
 
     def payload_digests(self) -> dict[str, str]:
         """Return each payload type's digest by `digest_key`. Annotations may be unresolved before a worker starts."""
@@ -222,17 +277,28 @@ class HandlerTable:
         return self._digests
 
     def spelling_advice(self, type: str) -> str | None:
-        """Return a clause that names a registered type which resembles an unknown one, or None if there is none."""
-        if type in self.handlers:  # it is spelled correctly, but bound to another topic
+        """Return a clause that names a registration which resembles an unknown type, or None if there is none."""
+        if topics := self._declared_topics(type):
+            return f"check the topic, because the consumer's EventType for it has the topic {topics[0]!r}"
+        if type in self.handlers:  # a kept copy has it in another topic
             return None
-        similar = _similar_type(type, frozenset([*self.handlers, *self.ignored]))
+        similar = _similar_type(type, frozenset(self.types()))
         return similar and f"check the spelling, because the consumer has the similar type {similar!r}"
 
     def order(self, topic: str | None, type: str) -> Order:
         """Return the order to which events of a type are subject."""
         if handler := self.find(topic, type):
             return handler.order
-        return Order.NEXT if type in self.steps else Order.ANY
+        return Order.NEXT if self.is_step(topic, type) else Order.ANY
+
+    def types(self) -> list[str]:
+        """Return the types that have a handler or are ignored."""
+        return list(dict.fromkeys(type for _, type in (*self.entries, *self.ignored)))
+
+    def has_versions(self) -> bool:
+        """Return whether the order of any type compares versions."""
+        orders = {handler.order for handler in self.entries.values()} | set(self.ignored.values())
+        return Order.LATEST in orders or Order.NEXT in orders
 
     def unordered_types(self, topic: str, types: Iterable[str]) -> list[str]:
         """Return those of a recorded table's types whose handlers state no order, or one that its versions lack."""
@@ -242,8 +308,22 @@ class HandlerTable:
         ]
 
     def types_with_unstated_scope(self) -> list[str]:
-        """Return the `Order.LATEST` types that omit ``across_types``, if there are several types that could share."""
-        latest = {type: handler for (_, type), handler in self.entries.items() if handler.order is Order.LATEST}
-        if len(latest) == 1 and CATCH_ALL not in latest:
-            return []
-        return [type for type, handler in latest.items() if handler.across_types is None]
+        """Return the `Order.LATEST` types that omit ``across_types``, if a topic has several types that could share."""
+        unstated = []
+        for topic in sorted(self._topics):
+            handlers = self._handlers_in(topic)
+            latest = [type for type, handler in handlers.items() if handler.order is Order.LATEST]
+            if len(latest) > 1 or CATCH_ALL in latest:
+                unstated += [type for type in latest if handlers[type].across_types is None]
+        return list(dict.fromkeys(unstated))
+
+
+def topic_and_type(given: str | EventType) -> tuple[str | None, str]:
+    """Return the key of a registration. A string has no topic."""
+    if isinstance(given, EventType):
+        return given.topic, given.type
+    return None, given
+
+
+def _name_of(function: object) -> object:
+    return getattr(function, "__qualname__", function)

@@ -10,6 +10,7 @@ from consumer.handlers.options import DAY_SECONDS, Order, Retry
 from consumer.handlers.signatures import check_context_function
 from consumer.handlers.table import CATCH_ALL
 from outbox.envelope import MAX_NAME, QUEUE_PREFIX, check_topic, is_queue
+from outbox.envelope.event_type import EventType
 from outbox.errors import InvalidEvent, SettingsError
 from outbox.loggers import Logger
 from outbox.postgres.drivers import is_instance
@@ -112,12 +113,29 @@ def check_ignored_order(consumer: str, order: Order, *, has_queues: bool) -> Non
 
 
 def check_called(consumer: str, method: str, type: object) -> None:
-    """Refuse a decorator without parentheses, which receives the function in place of the type."""
+    """Refuse a payload's class, and a decorator without parentheses, which receives the function as the type."""
+    if inspect.isclass(type) and method != "job":
+        raise SettingsError(
+            f"consumer {consumer}: {method} needs an event type, not the class {type.__name__}: declare "
+            f'outbox.EventType("the-topic", "the.type", {type.__name__}), and pass that'
+        )
     if inspect.isroutine(type):
         kind = "job" if method == "job" else "event"
         raise SettingsError(
             f"consumer {consumer}: {method} needs the {kind} type that {type.__name__} handles: "
             f'write .{method}("the.type") instead of .{method}'
+        )
+
+
+def check_handled(consumer: str, handled: str | EventType, topics: tuple[str, ...]) -> None:
+    """Check what is given to a decorator or to `ignore`."""
+    if not isinstance(handled, EventType):
+        check_type(consumer, handled)
+    elif is_queue(topics[0]):
+        raise SettingsError(f"consumer {consumer}: reads queues, but an EventType belongs to a topic; use task or job")
+    elif handled.topic not in topics:
+        raise SettingsError(
+            f"consumer {consumer}: does not read {handled.topic!r}, the topic of {handled.type!r}; add it to topics=[…]"
         )
 
 
@@ -152,9 +170,9 @@ def check_hook(
         raise SettingsError(f"consumer {consumer}: the {method} function, {name}, {error}") from None
 
 
-def warn_of_pattern(consumer: str, type: str) -> None:
+def warn_of_pattern(consumer: str, type: str | EventType) -> None:
     """Warn instead of raising, because an asterisk is valid in an event type."""
-    if "*" in type:
+    if isinstance(type, str) and "*" in type:
         _log.warning(
             "consumer %s: %r is not a pattern and matches only events of exactly that type. Name each type, or "
             'register a handler for "*", which receives all other types',

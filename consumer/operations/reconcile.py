@@ -196,7 +196,7 @@ def reconcile(
     starts = _start_seconds(consumer, queries, ledger, clock_offsets or {})
     recorded = store.events.recorded(outbox, topics, since)
     table = consumer.handler_table
-    expected = (each for each in recorded if table.find(each.topic, each.type) or each.type in table.steps)
+    expected = (each for each in recorded if table.find(each.topic, each.type) or table.is_step(each.topic, each.type))
     unmatched = Found()
     unapplied = _unapplied(expected, queries.processed.since(ledger, ledger_since), report, unmatched)
     verdicts = defaultdict[Verdict, Found](Found)

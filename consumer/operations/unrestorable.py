@@ -92,7 +92,7 @@ def _scopes(consumer: Consumer, event: VersionedEvent) -> tuple[Entity, ...]:
     if handler.order is Order.NEXT:
         types = [SEQUENCE]
     elif handler.across_types:
-        types = [SHARED, *consumer.handler_table.sharing_types]
+        types = [SHARED, *consumer.handler_table.sharing_types(event.topic)]
     else:
         types = [event.type]
     return tuple(Entity(event.topic, each, event.key) for each in types)

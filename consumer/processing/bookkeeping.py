@@ -162,7 +162,7 @@ class Bookkeeper:
             return retry_or_dead_letter(item, item.failure, (item.handler or self._consumer).retry, self._limits)
         if item.handler:
             return APPLIED
-        if self._consumer.ignores(item.event.type):
+        if self._consumer.handler_table.ignores(item.event.topic, item.event.type):
             return IGNORED
         error = "timed out waiting for a handler for this type (CONSUMER_NO_HANDLER_SECONDS)"
         spelling = self._consumer.handler_table.spelling_advice(item.event.type)

@@ -55,7 +55,7 @@ def decode(delivery: Delivery, consumer: Consumer, limits: ProcessingLimits) -> 
             item.event = item.handler.typed(event)
         except PayloadMismatch as error:
             return _invalid(item, "payload", str(error))
-    elif consumer.ignores(event.type) and not item.leased_retry and not item.entity:
+    elif consumer.handler_table.ignores(event.topic, event.type) and not item.leased_retry and not item.entity:
         item.outcome = IGNORED  # needs no transaction
     return item
 
@@ -68,7 +68,7 @@ def _set_scope(item: Item, event: Envelope, key: str, order: Order, consumer: Co
         item.entity = Entity(event.topic, SEQUENCE, key)
     elif order is Order.LATEST and item.handler and item.handler.across_types:
         item.entity = Entity(event.topic, SHARED, key)
-        item.sharing_types = consumer.handler_table.sharing_types
+        item.sharing_types = consumer.handler_table.sharing_types(event.topic)
     elif order is Order.LATEST:
         item.entity = Entity(event.topic, event.type, key)
 
@@ -87,7 +87,8 @@ def _keeps_key_order(item: Item, event: Envelope, consumer: Consumer) -> bool:
         return True
     if item.handler:
         return item.handler.order is Order.KEY
-    return consumer.has_key_order and not consumer.ignores(event.type)  # its future handler may have Order.KEY
+    # Its future handler may have Order.KEY.
+    return consumer.has_key_order and not consumer.handler_table.ignores(event.topic, event.type)
 
 
 def _invalid(item: Item, reason: str, error: str, attempts: int | None = None) -> Item:

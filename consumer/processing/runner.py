@@ -18,7 +18,7 @@ from functools import partial
 
 import psycopg
 
-from consumer.handlers import Consumer
+from consumer.handlers import Consumer, Registered
 from consumer.processing.barrier import Barrier
 from consumer.processing.bookkeeping import Bookkeeper, select_handler
 from consumer.processing.django_support.journal import closing_statements, has_receivers
@@ -31,6 +31,7 @@ from consumer.processing.recovery import Recovery
 from consumer.processing.transactions import Invocation, Transactions
 from consumer.processing.unit_queue import UnitQueue
 from outbox import clock
+from outbox.envelope.context import RestoredContext
 from outbox.errors import DatabaseUnavailable, SettingsError
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
@@ -158,7 +159,7 @@ class UnitRunner:
 
         self._callbacks.starting(running)
         try:
-            seconds = self._call_handler(invocation, unit, running)
+            seconds = self._call_handler(handler, invocation, unit, running)
             self._commit(outcomes, invocation, seconds)
         except Exception as error:
             transactions.rollback()
@@ -169,23 +170,24 @@ class UnitRunner:
         finally:
             self._callbacks.starting(())
 
-    def _call_handler(self, invocation: Invocation, unit: Unit, running: Unit) -> float:
+    def _call_handler(self, handler: Registered, invocation: Invocation, unit: Unit, running: Unit) -> float:
         """Call the handler with the events of `running`, and return its duration in seconds."""
         for item in running:
             item.in_doubt = None  # its ledger row was inserted again, so the earlier transaction did not commit
         started = clock.monotonic()
-        self._queue.call_detachable(unit, partial(self._invoke, invocation, running))
+        self._queue.call_detachable(unit, partial(self._invoke, handler, invocation, running))
         seconds = clock.monotonic() - started
         if unit[0].is_single:
             self.call_seconds += seconds
         return seconds
 
-    def _invoke(self, invocation: Invocation, running: Unit) -> None:
+    def _invoke(self, handler: Registered, invocation: Invocation, running: Unit) -> None:
         consumer = self._steps.consumer
         events = [item.event for item in running if item.event]
         overdue = partial(self._callbacks.overdue, running)
         span = HandlerSpan(consumer.name, events, errors.for_span) if self._is_traced else nullcontext()
-        with span:
+        headers = {} if handler.batch else events[0].headers  # the events of a batch differ in their contexts
+        with span, RestoredContext(headers):
             running[0].result = invocation.call(events, overdue, is_job=consumer.has_queues)
 
     def _commit(

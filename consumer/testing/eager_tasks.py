@@ -26,6 +26,7 @@ from consumer.processing.failures.advice import unrecorded_advice
 from consumer.testing.driver_calls import DriverCalls
 from consumer.testing.events import envelope
 from outbox.envelope import Event, Job
+from outbox.envelope.context import RestoredContext, with_context
 from outbox.errors import NoTransaction
 from outbox.postgres import drivers
 from outbox.postgres.discarded import log_discarded
@@ -41,7 +42,7 @@ def eager() -> Iterator[None]:
     connection, which does not report its commits, it runs at once. If psycopg or psycopg2 then discards its
     transaction, the end of the block issues a `RuntimeWarning`.
 
-    Its arguments are encoded and decoded as for a worker, and its exceptions propagate. Retries,
+    Its arguments and its context pass as they do to a worker, and its exceptions propagate. Retries,
     timeouts, ``run_at``, ``expires``, ``unique`` and the ``around`` wrapper do not apply.
     """
     with ExitStack() as cleanup:
@@ -63,6 +64,7 @@ class _EagerMode:
         self.enqueue(task, job, database, None if has_no_django else enqueueing.current_caller(database, task.type))
 
     def enqueue(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
+        job = with_context(job)  # the commit may follow the end of the block that bound it
         call = partial(_call, task, job, database)
         writer = _CheckingWriter(self.commits, call)
         if hasattr(session, "in_atomic_block"):
@@ -74,6 +76,7 @@ class _EagerMode:
             writer.record(session, job)
 
     async def enqueue_async(self, task: tasks.Task[..., Any], job: Job, database: object, session: Any) -> None:
+        job = with_context(job)
         writer = _CheckingWriter(self.commits, lambda: await_only(_call_async(task, job, database)))
         if session is None or drivers.is_async_driver(session):
             writer.check(job)
@@ -209,7 +212,7 @@ class _Commits:
 
 def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if not inspect.iscoroutinefunction(task.handler):
-        with _own_session(database):
+        with RestoredContext(job.headers), _own_session(database):
             returned = task.handler(task.arguments.typed(envelope(job)))
         _warn_if_unrecorded(job, returned)
     elif running_loop():  # the caller blocks its own loop
@@ -222,7 +225,8 @@ def _call(task: tasks.Task[..., Any], job: Job, database: object) -> None:
 
 async def _call_async(task: tasks.Task[..., Any], job: Job, database: object) -> None:
     if inspect.iscoroutinefunction(task.handler):
-        returned = await task.handler(task.arguments.typed(envelope(job)))
+        with RestoredContext(job.headers):
+            returned = await task.handler(task.arguments.typed(envelope(job)))
         _warn_if_unrecorded(job, returned)
     else:  # as in a worker, no event loop runs in its thread
         await asyncio.to_thread(_call, task, job, database)

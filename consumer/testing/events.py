@@ -6,26 +6,43 @@ import json
 from datetime import UTC, datetime
 from typing import Any
 
-from consumer.handlers.payloads import Payload
 from outbox.envelope import Envelope, Event, decode, wire
+from outbox.envelope.context import with_context
+from outbox.envelope.event_type import EventType
+from outbox.envelope.payload_types import Payload
+from outbox.errors import InvalidEvent
 
 
 def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1, outbox: str | None = None) -> Envelope:
     """Encode and decode an event as in production, for calling a handler directly.
 
+    As `outbox.record` does, it adds the current `outbox.context` to the headers.
+
     Args:
-        payload_type: The handler's payload type, such as `Payment` for ``Envelope[Payment]``.
+        payload_type: The handler's `outbox.EventType`, or its payload type: `Payment` for ``Envelope[Payment]``.
         outbox: The value of `Envelope.outbox`.
 
     Raises:
-        PayloadMismatch: The payload does not match that type.
+        InvalidEvent: The event has another topic or type than the `outbox.EventType`.
+        PayloadMismatch: The payload does not match the payload type.
     """
+    if isinstance(payload_type, EventType):
+        _check_matches(event, payload_type)
+        payload_type = payload_type.payload
     received = decode(event.topic, stream_fields(event), delivery_count, outbox)
-    return received if payload_type in (None, Any) else Payload(payload_type).typed(received)
+    return received if payload_type in (None, Any, object) else Payload(payload_type).typed(received)
+
+
+def _check_matches(event: Event, declaration: EventType) -> None:
+    if event.topic != declaration.topic:
+        raise InvalidEvent("topic", f"is {event.topic!r}, so a handler of {declaration!r} would not receive the event")
+    if event.type != declaration.type:
+        raise InvalidEvent("type", f"is {event.type!r}, so a handler of {declaration!r} would not receive the event")
 
 
 def stream_fields(event: Event) -> dict[bytes, bytes]:
-    """Return the stream entry that the relay would write for the event."""
+    """Return the stream entry that the relay would write for the event, if it were recorded now."""
+    event = with_context(event)
     version = None if event.version is None else str(event.version)
     at = event.time or (None if event.id.version == 7 else datetime.now(UTC))  # as `outbox.record` does
     time = at and at.astimezone(UTC).isoformat()

@@ -86,7 +86,8 @@ class Rehearsal:
         """Deliver events or jobs, and retry waiting events that can now run. Delayed jobs run immediately.
 
         As in production, the consumer receives only those of its own topics or queues. A handler that returns an
-        event instead of recording it causes a `RuntimeWarning`.
+        event instead of recording it causes a `RuntimeWarning`. Within `outbox.context.bind`, the events carry its
+        values, as if they had been recorded there.
 
         Args:
             times: Deliveries per event.

@@ -21,13 +21,18 @@ On queues (topics that begin with ``queue/``), three headers are reserved for `J
 3339 in UTC with microseconds; default: immediately), ``priority`` (``high`` or ``low``; default: normal) and ``lifo``
 (``1``; default: first in, first out).
 
-No I/O here, and no third-party types other than msgspec's.
+The header ``outboxcontext`` lists the headers that belong to the context, separated by commas.
+
+No I/O here. Pydantic is imported only for an application's pydantic types.
 
 Modules:
 
 - `events`: The `Event`, `Job` and `Envelope` types.
+- `event_type`: `EventType`, which checks a payload in the producer.
+- `context`: The values that `outbox.context` binds, and their form as headers.
 - `validation`: Limits and validation rules for event fields.
 - `payload`: Lossless JSON encoding and strict decoding of payloads, using `pydantic_json` for pydantic objects.
+- `payload_types`: Decoding of payloads as a given type, using `pydantic_reader` for pydantic's types.
 - `size`: Rejection of oversized payloads before they are encoded.
 - `lower_bound`: The same for a caller that knows the writer's limit.
 - `wire_encoding`: Conversion of outbox rows to stream entries.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, get_args
@@ -140,6 +141,26 @@ class Event(_Recordable):
     def all_headers(self) -> Mapping[str, str]:
         """The headers as they are recorded."""
         return self.headers
+
+
+def _explaining_job_fields(initialize: Callable[..., None]) -> Callable[..., None]:
+    """Add the remedy to the TypeError that Python raises if `Event` is given a field of `Job`."""
+
+    @functools.wraps(initialize)
+    def explaining(*args: Any, **fields: Any) -> None:
+        try:
+            initialize(*args, **fields)
+        except TypeError as error:
+            if fields.keys().isdisjoint(("queue", "run_at", "priority", "lifo")):
+                raise
+            remedy = "events are published at once and in order; record an outbox.Job, or use a task's using(…)"
+            raise TypeError(f"{error}: {remedy}") from None
+
+    return explaining
+
+
+if not TYPE_CHECKING:
+    Event.__init__ = _explaining_job_fields(Event.__init__)
 
 
 def mark_recorded(event: Event) -> None:

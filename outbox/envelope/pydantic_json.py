@@ -26,6 +26,8 @@ import msgspec
 
 from outbox.errors import InvalidEvent
 
+#: Decodes non-integer numbers as `msgspec.Raw`, so that encoding them again preserves every digit.
+LOSSLESS = msgspec.json.Decoder(float_hook=msgspec.Raw)
 _SCALARS = frozenset([str, int, bool, type(None)])
 _LEAVES = _SCALARS | {float, Decimal, datetime, UUID}
 _COLLECTIONS = (list, tuple, set, frozenset, deque)

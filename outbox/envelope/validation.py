@@ -171,16 +171,29 @@ def check_headers(headers: Mapping[str, str], *, for_queue: bool) -> dict[str, s
     if len(headers) > MAX_HEADERS:
         raise InvalidEvent("headers", f"must have at most {MAX_HEADERS} entries, got {len(headers)}")
     for name, value in headers.items():
-        if not isinstance(name, str) or not _HEADER.fullmatch(name):
-            raise InvalidEvent("headers", f"names must match {HEADER_PATTERN} (CloudEvents), got {short_repr(name)}")
-        if name in RESERVED:
-            raise InvalidEvent(f"headers.{name}", "is reserved for an event attribute")
+        check_header("headers", name, value)
         if for_queue and name in JOB_HEADERS:
             raise InvalidEvent(f"headers.{name}", "is reserved on queues; use the corresponding outbox.Job field")
-        if not isinstance(value, str):
-            raise InvalidEvent(f"headers.{name}", f"must be a string, got {type(value).__name__}")
-        if _CONTROL.search(value):
-            raise InvalidEvent(f"headers.{name}", "must not contain control characters or lone surrogates")
-        if len(value.encode()) > MAX_HEADER_BYTES:
-            raise InvalidEvent(f"headers.{name}", f"must be at most {MAX_HEADER_BYTES} bytes")
     return dict(headers)
+
+
+def check_header(field: str, name: str, value: str) -> None:
+    """Validate one header. An error's field begins with `field`."""
+    if not isinstance(name, str) or not _HEADER.fullmatch(name):
+        raise InvalidEvent(field, _header_name_rule(name))
+    if name in RESERVED:
+        raise InvalidEvent(f"{field}.{name}", "is reserved for an event attribute")
+    if not isinstance(value, str):
+        raise InvalidEvent(f"{field}.{name}", f"must be a string, got {type(value).__name__}")
+    if _CONTROL.search(value):
+        raise InvalidEvent(f"{field}.{name}", "must not contain control characters or lone surrogates")
+    if len(value.encode()) > MAX_HEADER_BYTES:
+        raise InvalidEvent(f"{field}.{name}", f"must be at most {MAX_HEADER_BYTES} bytes")
+
+
+def _header_name_rule(name: object) -> str:
+    rule = f"names must match {HEADER_PATTERN} (CloudEvents), got {short_repr(name)}"
+    similar = re.sub(r"[^a-z0-9]", "", name.lower()) if isinstance(name, str) else ""
+    if _HEADER.fullmatch(similar) and similar not in RESERVED:
+        return f"{rule}; use only lower-case letters and digits, as in {similar!r}"
+    return rule

@@ -12,6 +12,7 @@ from sqlalchemy.event import listen, remove
 from sqlalchemy.orm import Session, SessionTransaction
 
 from outbox.envelope import Event
+from outbox.envelope.context import with_context
 from outbox.errors import SettingsError
 from outbox.postgres import drivers
 from outbox.testing.table_events import TableEvents
@@ -51,7 +52,10 @@ def capture(database_url: str | None = None) -> Iterator[CapturedEvents]:
 
 
 class CapturedEvents(Sequence[Event]):
-    """The events committed so far, in recording order. It compares equal to a list of the same events."""
+    """The events committed so far, in recording order. It compares equal to a list of the same events.
+
+    An event that was recorded with a context appears as a copy, whose headers include that context.
+    """
 
     def __init__(self, source: Capture) -> None:
         self._source = source
@@ -96,7 +100,7 @@ class Capture:
     def record(self, session: Any, connection: Any, events: Sequence[Event], rows: object) -> bool:
         if self._is_unsupported(connection):
             return False
-        self._track(session, connection, Write(events=tuple(events)))
+        self._track(session, connection, Write(events=tuple(map(with_context, events))))
         return True
 
     def claim(self, session: Any, connection: Any, key: object) -> bool | None:

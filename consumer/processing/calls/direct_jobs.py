@@ -17,6 +17,7 @@ from consumer.processing.failures import errors
 from consumer.processing.failures.policy import cause_of
 from consumer.processing.outcomes import CALLED, Item
 from outbox import clock
+from outbox.envelope.context import RestoredContext
 from outbox.telemetry.tracing import HandlerSpan, is_traced
 
 #: Called with the items of a handler call when it starts, and with none when it is over.
@@ -59,7 +60,7 @@ class DirectCaller:
         listener([item])
         started = clock.monotonic()
         try:
-            with self._span(item), self._request():
+            with self._span(item), RestoredContext(item.event.headers), self._request():
                 item.result = call_without_transaction(item.handler, item.event, partial(self._overdue, [item]))
         except Exception as error:
             item.fail(error, cause_of(error, item.handler.retry.retry_on))
@@ -79,7 +80,7 @@ class DirectCaller:
         listener([item])
         started = clock.monotonic()
         try:
-            with self._span(item), self._request():
+            with self._span(item), RestoredContext(item.event.headers), self._request():
                 overdue = partial(self._overdue, [item])
                 item.result = await call_without_transaction_async(item.handler, item.event, overdue)
         except Exception as error:

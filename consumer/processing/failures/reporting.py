@@ -12,6 +12,8 @@ from consumer.processing.failures.advice import advice_for, unrecorded_advice
 from consumer.processing.failures.errors import brief, exceeded_transaction_limit
 from consumer.processing.failures.policy import CRASH_REASONS, ProcessingLimits
 from consumer.processing.outcomes import APPLIED, DEAD, DUPLICATE, PARKED, RETRY, STALE, Cause, Failure, Item, Outcome
+from outbox.envelope import Envelope
+from outbox.envelope.context import context_of
 from outbox.loggers import Logger
 from outbox.telemetry.repeats import SECONDS, RepeatKey, RepeatLimiter, Throttle
 from outbox.text.counts import format_count
@@ -159,7 +161,7 @@ class Reporter:
         elif failure.cause in CRASH_REASONS:
             counted = f"start {retry.starts} of {self._limits.max_deliveries}"
         identifier = event.id if event else item.delivery.receipt
-        summary = f"{identifier}: {brief(failure.error)}{failure.advice_suffix}"
+        summary = f"{identifier}{_context_text(event)}: {brief(failure.error)}{failure.advice_suffix}"
         level = logging.WARNING if failure.cause is Cause.TRANSIENT else logging.ERROR
         number = self._failures[level].record(_repeat_key(item, failure), summary)
         if number <= _INDIVIDUAL_FAILURES:
@@ -167,7 +169,7 @@ class Reporter:
             _log.log(
                 level, "handler failed (%s), retrying in %.1f s: %s %s",
                 counted, retry.seconds, event and event.type, summary,
-                extra={"action": "handler_failed", "event_id": event and str(event.id), "attempts": retry.attempts},
+                extra={"action": "handler_failed", **_event_fields(event), "attempts": retry.attempts},
                 exc_info=SafeError(failure.error).exception() if shows_traceback else None,
             )  # fmt: skip
 
@@ -179,6 +181,7 @@ class Reporter:
             subject = f"{event.type} {event.id}"
             if event.key is not None:
                 subject += f" with key {event.key!r}"
+            subject += _context_text(event)
             command = f"show {name} {event.id}"
         else:
             subject = "an undecodable message"
@@ -194,7 +197,7 @@ class Reporter:
         _log.error(
             "moved to dead_letters (%s): %s from %s: %s; see: consumer dead %s",
             letter.reason, subject, source, error, command,
-            extra={"action": "dead_letter", "reason": letter.reason, "event_id": event and str(event.id)},
+            extra={"action": "dead_letter", "reason": letter.reason, **_event_fields(event)},
             exc_info=SafeError(failure.error).exception() if failure and is_first else None,
         )  # fmt: skip
 
@@ -261,14 +264,33 @@ def _log_event(level: int, action: str, text: str, item: Item, error: BaseExcept
     """Log `text`, whose one placeholder names the event."""
     event = item.event
     delivery = item.delivery
-    subject = f"{event.type} {event.id}" if event else f"{delivery.stream} {delivery.receipt}"
+    subject = f"{event.type} {event.id}{_context_text(event)}" if event else f"{delivery.stream} {delivery.receipt}"
     detail = ""
     exc_info = None
     if error is not None:
         detail = f": {brief(error)}"
         exc_info = SafeError(error).exception()
-    extra = {"action": action, "event_id": event and str(event.id)}
+    extra = {"action": action, **_event_fields(event)}
     _log.log(level, text + "%s", subject, detail, extra=extra, exc_info=exc_info)
+
+
+def _event_fields(event: Envelope | None) -> dict[str, object]:
+    """Return the fields of a log record that identify an event."""
+    if event is None:
+        return {"event_id": None}
+    fields: dict[str, object] = {"event_id": str(event.id)}
+    if values := context_of(event.headers):
+        fields["event_context"] = values
+    return fields
+
+
+def _context_text(event: Envelope | None) -> str:
+    """Return an event's context for a message, because an application's text formatter omits a record's fields."""
+    values = context_of(event.headers) if event else {}
+    if not values:
+        return ""
+    pairs = ", ".join(f"{name}={value!r}" for name, value in values.items())
+    return f" ({pairs})"
 
 
 def _is_handlers_fault(failure: Failure) -> bool:

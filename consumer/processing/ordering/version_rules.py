@@ -31,7 +31,9 @@ class VersionRules:
 
     def admit(self, raw: Connection, items: Sequence[Item], lock_seconds: float) -> dict[Item, Outcome]:
         """Lock the versions of one unit, and advance them for the items that are in order."""
-        if len(items) == 1 or CATCH_ALL in items[0].sharing_types or any(item.leased_retry for item in items):
+        sharing_types = items[0].sharing_types  # they can differ between the topics of one batch
+        is_irregular = any(item.leased_retry or item.sharing_types != sharing_types for item in items)
+        if len(items) == 1 or CATCH_ALL in sharing_types or is_irregular:
             return self._examine(raw, items, lock_seconds)
         return self._admit_batch(raw, items, lock_seconds)
 

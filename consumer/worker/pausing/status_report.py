@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from consumer.handlers import Order
 from consumer.ledger.operator.gap_reports import summarize_gap
 from consumer.ledger.operator.inspection import summarize_failures, summarize_reuse
 from consumer.ledger.operator.outcome_reports import OutcomeSnapshot, read_outcomes
@@ -57,7 +56,7 @@ class StatusReporter:
         if snapshot.may_have_gaps:
             gaps = [summary for gap in self._gateway.query(ledger.gaps.all) if (summary := summarize_gap(gap))]
         reused_versions = []
-        if any(consumer.handler_table.order(None, type) in (Order.LATEST, Order.NEXT) for type in consumer.types):
+        if consumer.handler_table.has_versions():
             reused_versions = self._gateway.query(summarize_reuse, ledger.schema, consumer.name)
         self._state = state
         self._timer.reset(_REPORT_SECONDS)
@@ -75,7 +74,7 @@ class StatusReporter:
                 pause_reason=pause.reason if pause else None,
                 reused_versions=reused_versions,
                 handled_types=consumer.handler_table.handlers,
-                ignored_types=consumer.handler_table.ignored,
+                ignored_types=consumer.handler_table.ignored_types(),
                 outcomes=snapshot.outcomes,
                 copies=self._copies.summaries,
                 paused_topics=paused_topics,

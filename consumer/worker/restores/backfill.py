@@ -62,7 +62,9 @@ class Backfiller:
         self._start_time_of = start_time_of
         self._subscription = subscription
         self._copied_topics = {copy.topic for copy in context.consumer.copies}
-        self._has_handlers = any(not each.copy for each in context.consumer.handler_table.entries.values())
+        handlers = context.consumer.handler_table.entries
+        #: The topics of the application's handlers. None stands for those that name no topic.
+        self._handled_topics = {topic for (topic, _), handler in handlers.items() if not handler.copy}
 
     def request(self, connection: Connection, gap: Gap) -> BackfillRequest:
         """Return the request for a gap's next page."""
@@ -161,14 +163,15 @@ class Backfiller:
         return [event_id for event_id, type in reply.listed if (handler := find(topic, type)) and not handler.copy]
 
     def _is_read_for_copy(self, gap: Gap) -> bool:
-        """Whether the topic has a kept copy, and the consumer has no handlers or has another topic for them."""
-        if topic_of(gap.stream) not in self._copied_topics:
+        """Whether the topic has a kept copy, and any handlers are declared for, or may belong to, another topic."""
+        topic = topic_of(gap.stream)
+        if topic not in self._copied_topics or topic in self._handled_topics:
             return False
-        return not (self._has_handlers and self._copied_topics.issuperset(self._consumer.topics))
+        return not (None in self._handled_topics and self._copied_topics.issuperset(self._consumer.topics))
 
     def _store_count(self, connection: Connection, gap: Gap, reply: BackfillReply) -> None:
         sample = self._expected(gap, reply)
-        has_only_copies = bool(self._copied_topics) and not self._has_handlers
+        has_only_copies = bool(self._copied_topics) and not self._handled_topics
         will_be_backfilled = gap.stream in self._subscription.joined  # see `GapTracker._load`
         if not reply.events or has_only_copies:
             has_skipped = False

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from outbox.envelope import Event
+from outbox.envelope.context import with_context
 from outbox.telemetry import tracing as otel
 from outbox.transport.naming import outbox_of, queue_of
 from outbox.transport.redis.scripts import msgpack_string
@@ -140,6 +141,7 @@ def parse_queue_state(stream: str, state: Sequence[Any]) -> QueueState:
 
 def job_row(job: Event) -> tuple[Any, ...]:
     """Convert a job to the row format that the relay reads (`outbox.envelope.ROW`)."""
+    job = with_context(job)
     headers = dict(otel.merge_headers(getattr(job, "all_headers", job.headers), otel.current_headers()))
     return (
         job.data,

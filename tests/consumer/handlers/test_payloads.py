@@ -17,10 +17,10 @@ import pydantic.dataclasses
 import pytest
 
 from consumer import Consumer
-from consumer.handlers.payloads import Payload
 from consumer.handlers.signatures import payload_of
 from outbox import Envelope, Event
 from outbox.envelope import decode_json
+from outbox.envelope.payload_types import Payload
 from outbox.errors import PayloadMismatch, SettingsError
 
 if TYPE_CHECKING:

@@ -21,11 +21,9 @@ import msgspec
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import SchemaValidator, core_schema
 
-from outbox.envelope.pydantic_json import is_table, schema_nodes, table_rows
+from outbox.envelope.pydantic_json import LOSSLESS, is_table, schema_nodes, table_rows
 from outbox.errors import PayloadMismatch
 
-#: Decodes non-integer numbers as `msgspec.Raw`, so that encoding them again preserves every digit.
-LOSSLESS = msgspec.json.Decoder(float_hook=msgspec.Raw)
 #: Matches every JSON number with more digits than a float preserves (15).
 _LONG_NUMBER = re.compile(rb"[:,\[]\s*-?[\d.]{16}")
 _MISSING: Any = object()

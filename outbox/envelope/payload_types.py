@@ -1,8 +1,7 @@
-"""Decode payloads as the type in a handler's annotation.
+"""Decode payloads as the type in an `EventType` or a handler's annotation.
 
-Use ``Envelope[Payment]`` for `Consumer.on` and ``list[Envelope[Payment]]`` for `Consumer.on_batch`. msgspec decodes
-dataclasses, Structs and its other supported types strictly, without coercing strings to numbers. Pydantic validates its
-own models and dataclasses as configured, even when they are nested in other types.
+msgspec decodes dataclasses, Structs and its other supported types strictly, without coercing strings to numbers.
+Pydantic validates its own models and dataclasses as configured, even when they are nested in other types.
 """
 
 from __future__ import annotations
@@ -14,15 +13,18 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import datetime, time
 from decimal import Decimal
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec import inspect as types
 
-from consumer.handlers.pydantic_reader import LOSSLESS, PydanticReader
-from outbox.envelope import Envelope, is_json
-from outbox.envelope.pydantic_json import is_pydantic
+from outbox.envelope.events import Envelope
+from outbox.envelope.pydantic_json import LOSSLESS, is_pydantic
+from outbox.envelope.validation import is_json
 from outbox.errors import PayloadMismatch, SettingsError
+
+if TYPE_CHECKING:
+    from outbox.envelope.pydantic_reader import PydanticReader
 
 _ANY = types.AnyType()
 #: The only msgspec message that quotes the payload.
@@ -42,19 +44,23 @@ class Payload:
         self._reader = value_reader(kind)
 
     def typed(self, event: Envelope) -> Envelope:
-        """Return the event with its payload converted to the type.
+        """Return the event with its payload converted to the type. Raises as `decode` does."""
+        return msgspec.structs.replace(event, payload=self.decode(event.data, event.content_type))
+
+    def decode(self, data: bytes, content_type: str) -> Any:
+        """Return an encoded payload as the type.
 
         Raises:
             PayloadMismatch: The payload does not match. The message gives the path and rule, never the value.
         """
         if self.kind is bytes:
-            if is_json(event.content_type):
-                raise PayloadMismatch("payload", f"is {event.content_type}, but the handler expects bytes")
-            return event
-        if not is_json(event.content_type):
-            raise PayloadMismatch("payload", f"is {event.content_type}, but the handler expects JSON")
+            if is_json(content_type):
+                raise PayloadMismatch("payload", f"is {content_type}, but the handler expects bytes")
+            return data
+        if not is_json(content_type):
+            raise PayloadMismatch("payload", f"is {content_type}, but the handler expects JSON")
         try:
-            return msgspec.structs.replace(event, payload=self._read(event.data))
+            return self._read(data)
         except PayloadMismatch:
             raise
         except Exception as error:  # a custom validator, whose message may quote the value
@@ -71,13 +77,20 @@ class Payload:
 def value_reader(kind: Any, *, allow_naive: bool = False) -> Callable[[bytes], Any]:
     """Return a function that decodes JSON as the type, or raises PayloadMismatch."""
     if is_pydantic_type(kind):
-        return PydanticReader(kind).read
+        return _pydantic_reader(kind).read
     try:
         return _msgspec_reader(kind, allow_naive)
     except TypeError:  # msgspec supports no union of models, for example
         if not _contains_pydantic(kind, set()):
             raise
-        return PydanticReader(kind).read
+        return _pydantic_reader(kind).read
+
+
+def _pydantic_reader(kind: Any) -> PydanticReader:
+    """Import pydantic only for its own types, because that slows down the start of a producer."""
+    from outbox.envelope.pydantic_reader import PydanticReader
+
+    return PydanticReader(kind)
 
 
 def value_converter(kind: Any) -> Callable[[Any], Any]:
@@ -104,7 +117,7 @@ def _msgspec_reader(kind: Any, allow_naive: bool) -> Callable[[bytes], Any]:
     readers = {}
     for part in _parts(info, set()):
         if cls := _pydantic_class(part):
-            readers[cls] = PydanticReader(cls)
+            readers[cls] = _pydantic_reader(cls)
         elif isinstance(part, types.CustomType):
             raise SettingsError(f"JSON cannot be decoded as {part.cls.__qualname__}")
         parts.add(type(part))
