@@ -8,6 +8,7 @@ or diagnostics of their own. Requires the `dashboard` extra.
 - `mounting`: `wsgi_app`, which runs behind another application's login.
 - `login`: the token login.
 - `security`: request checks and security headers.
+- `payloads`: withholds payloads from the users who are denied them.
 - `status`, `events`, `consumers`, `dead_letters`, `jobs`: the pages.
 - `errors`: error pages.
 - `sources`, `cache`: status queries, their cached results and their history.

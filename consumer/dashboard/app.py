@@ -14,6 +14,7 @@ from consumer.dashboard.errors import register_error_pages
 from consumer.dashboard.events import register_event_page
 from consumer.dashboard.formatting import configure_templates
 from consumer.dashboard.login import require_login
+from consumer.dashboard.payloads import hides_payloads, withhold_payloads
 from consumer.dashboard.security import is_read_only, protect
 from consumer.dashboard.sources import Sources, StatusCache
 from consumer.dashboard.status import register_status_pages
@@ -66,6 +67,7 @@ def add_pages(
     app.url_map.converters["default"] = _NameConverter
     configure_templates(app)
     protect(app, read_only=settings.dashboard_read_only)
+    withhold_payloads(app, from_everyone=settings.dashboard_hide_payloads)
     register_error_pages(app)
     register_status_pages(app, cache, databases)
     register_event_page(app, sources, cache, databases)
@@ -77,4 +79,4 @@ def add_pages(
     def template_context() -> dict[str, Any]:
         snapshot = cache.snapshot.cached
         name = snapshot.found.status.outbox if snapshot else settings.name
-        return {"read_only": is_read_only(), "outbox_name": name}
+        return {"read_only": is_read_only(), "hides_payloads": hides_payloads(), "outbox_name": name}

@@ -16,6 +16,7 @@ from consumer.dashboard.cache import CachedQuery
 from consumer.dashboard.charts import bar_chart
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases, ConsumerElsewhere
 from consumer.dashboard.formatting import position
+from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import acting_user
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.activity import Activity, PeriodCounts
@@ -91,7 +92,7 @@ def create_blueprint(
         else:
             query = CachedQuery(partial(_count_events, databases, name, by_minute), _CHART_MAX_AGE_SECONDS)
             counts = activity.setdefault((name, by_minute), query).get(_CHART_WAIT_SECONDS)
-        known = _consumer_status(status.value, name)
+        known = redact(_consumer_status(status.value, name))  # a copy's problem can quote an error
         workers = worker_reports.get()
         reported = [worker.handlers for worker in workers.value or () if worker.consumer == name]
         return render_template(

@@ -11,6 +11,7 @@ from flask.typing import ResponseReturnValue
 
 from consumer.dashboard.database import QUERY_TIMEOUT_SECONDS, ConsumerDatabases
 from consumer.dashboard.formatting import position
+from consumer.dashboard.payloads import check_selection
 from consumer.dashboard.security import require_write_access
 from consumer.ledger import Connection, Operations, Selection
 from consumer.ledger.operator.inspection import count_dead_letters
@@ -18,7 +19,7 @@ from consumer.ledger.pauses import list_pauses
 from consumer.operations.dead_letters import Progress, SelectedDeadLetters, choose, discard, requeue
 from consumer.operations.filters import parse_selection
 from consumer.operations.jobs import open_queues
-from consumer.operations.views import SKIP_EXPLANATIONS, field_pairs, field_records
+from consumer.operations.views import SKIP_EXPLANATIONS
 from consumer.operations.waiting import give_up, retry, skip_gap, without_blocked
 from outbox import clock
 from outbox.envelope import is_queue
@@ -142,8 +143,8 @@ def create_blueprint(databases: ConsumerDatabases) -> Blueprint:
             row = next(operations.dead_letters_with_fields(connection, Selection(numbers=(number,))), None)
         if row is None:
             abort(404)
-        fields = field_records(field_pairs(row[1]), payload)
-        return render_template("dead_letter.html", name=name, dead_letter=row[0], fields=fields, payload=payload)
+        letter, parts = row
+        return render_template("dead_letter.html", name=name, dead_letter=letter, parts=parts, payload=payload)
 
     @blueprint.get(_ACTION_PATH)
     def confirm(name: str, action: str) -> ResponseReturnValue:
@@ -249,6 +250,7 @@ def _selection(connection: Connection, operations: Operations) -> Selection:
     selection = parse_selection(
         connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all, error=error
     )
+    check_selection(selection)
     return replace(selection, place=place or selection.place, after=position("after") or 0, through=through)
 
 

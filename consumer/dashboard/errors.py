@@ -9,6 +9,7 @@ from flask_wtf.csrf import CSRFError
 from werkzeug.exceptions import HTTPException
 
 from consumer.dashboard.database import ConsumerElsewhere
+from consumer.dashboard.payloads import hides_payloads
 from outbox.errors import OutboxError, SettingsError
 from outbox.text.formatting import one_line
 
@@ -46,7 +47,10 @@ def register_error_pages(app: Flask) -> None:
 
     @app.errorhandler(psycopg.Error)
     def database_error(error: psycopg.Error) -> ResponseReturnValue:
-        return render_template("message.html", title="PostgreSQL request failed", message=one_line(error)), 503
+        message = one_line(error)
+        if hides_payloads() and error.diag.message_primary:  # the detail can quote a row
+            message = error.diag.message_primary
+        return render_template("message.html", title="PostgreSQL request failed", message=message), 503
 
     @app.errorhandler(ConsumerElsewhere)
     def consumer_elsewhere(error: ConsumerElsewhere) -> ResponseReturnValue:

@@ -93,8 +93,8 @@ def _reader(consumer: ConsumerStatus, topic: str) -> Reader:
         notes.append(f"{name} last reported {age} ago{stopped}. Its handlers may have changed since.")
     if other_topics := sorted(set(consumer.topics) - {topic}):
         notes.append(
-            f"{name} also reads {', '.join(other_topics)}. Handlers belong to a consumer and not to a topic, so some "
-            "of its types may not occur on this topic."
+            f"{name} also reads {', '.join(other_topics)}. Its report does not say which topic each handler is for, so "
+            "it may handle some of these types only on another topic."
         )
     ignored = consumer.ignored_in(topic)
     return Reader(name, doubt, notes, frozenset(consumer.handled_types) - ignored, ignored)

@@ -11,7 +11,14 @@ from urllib.parse import urlencode
 from flask import Flask, request
 from markupsafe import Markup, escape
 
-from consumer.operations.views import describe_attempts
+from consumer.operations.views import (
+    describe_attempts,
+    field_pairs,
+    field_records,
+    job_arguments,
+    job_fields,
+    job_summary,
+)
 from outbox import clock
 from outbox.diagnostics.judge.copies import describe_copy, describe_source
 from outbox.diagnostics.judge.failures import describe_job_status, describe_reason
@@ -30,7 +37,12 @@ def configure_templates(app: Flask) -> None:
         copy_state=describe_copy,
         count=format_number,
         duration=_duration,
+        field_pairs=field_pairs,
+        field_records=field_records,
+        job_arguments=job_arguments,
+        job_fields=job_fields,
         job_status=describe_job_status,
+        job_summary=job_summary,
         lines=_lines,
         page=_page,
         precise_time=_precise_time,

@@ -32,7 +32,7 @@ from consumer.operations.jobs.by_task import (
     select,
 )
 from consumer.operations.jobs.lookup import STORED
-from consumer.operations.views import describe_cancellations, field_records, job_arguments, job_fields, job_summary
+from consumer.operations.views import describe_cancellations, job_fields
 from outbox import clock
 from outbox.diagnostics.rates import StatusSnapshot
 from outbox.envelope import QUEUE_PREFIX
@@ -81,7 +81,7 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             max_tasks=_TASKS,
             is_live=sum(by_task.total() for by_task in counts.values()) <= _LIVE_JOBS,
             cancellable=CANCELLABLE if has_ledger and not admin.redis_error else (),
-            jobs=list(map(job_summary, jobs)),
+            listed=jobs,
             after=after,
             redis_error=admin.redis_error,
         )
@@ -103,8 +103,6 @@ def create_blueprint(databases: ConsumerDatabases, snapshot: CachedQuery[StatusS
             consumer=next(iter(details.outcomes), min(admin.owners[queue], default=None)),
             redis_error=admin.redis_error,
             payload=payload,
-            fields=field_records(job_fields(details), payload),
-            arguments=job_arguments(details) if payload else None,
         )
 
     @blueprint.get("/<queue>/<uuid:id>/cancel")

@@ -95,6 +95,7 @@ def require_login(app: Flask, settings: DashboardSettings, token: str) -> None:
                 session["next_url"] = next_url
             return redirect(url_for("login"), 303)
         g.access = "write"
+        g.hides_payloads = False
         return None
 
     @app.route("/login", methods=["GET", "POST"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Iterable
-from typing import Final, Literal
+from typing import Final, Literal, get_args
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 from flask import Flask, Response, g, request
@@ -21,6 +21,9 @@ _log = Logger("consumer.dashboard.server")
 _MIN_KEY_LENGTH: Final = 32
 _ACCESS: Final = "outbox.dashboard.access"
 
+_Access = Literal["read", "write", "read:hide-payloads", "write:hide-payloads"]
+_ANSWERS: Final = '"read", "write" or None, or "read:hide-payloads" or "write:hide-payloads"'
+
 
 class _CsrfCookie(SecureCookieSessionInterface):
     """A session for the CSRF secret and messages. The prefix and scheme are unknown until a request arrives."""
@@ -35,7 +38,7 @@ class _CsrfCookie(SecureCookieSessionInterface):
 def wsgi_app(
     *,
     secret_key: str | bytes,
-    authorize: Callable[[WSGIEnvironment], Literal["read", "write"] | None],
+    authorize: Callable[[WSGIEnvironment], _Access | None],
     settings: DashboardSettings | None = None,
 ) -> WSGIApplication:
     """Return the dashboard as a WSGI application, to mount under any prefix (``SCRIPT_NAME``).
@@ -46,7 +49,8 @@ def wsgi_app(
         secret_key: Signs the CSRF cookie. At least 32 random characters, the same on every instance. It can be the
             application's own key, because the dashboard derives another from it.
         authorize: Called with the WSGI environment of every request. Returns ``"read"``, ``"write"``, or None to deny
-            access. It can set ``environ["REMOTE_USER"]``, which is recorded with a pause.
+            access. ``"read:hide-payloads"`` and ``"write:hide-payloads"`` grant the same access without payloads and
+            error messages. It can set ``environ["REMOTE_USER"]``, which is recorded with a pause.
         settings: Default: from the environment, as for `outbox dashboard`. The token, host, port and URL are unused.
 
     Raises:
@@ -58,7 +62,7 @@ def wsgi_app(
             "generate it once with secrets.token_urlsafe(32)"
         )
     if not callable(authorize):
-        raise SettingsError('authorize: must be a function of environ that returns "read", "write" or None')
+        raise SettingsError(f"authorize: must be a function of environ that returns {_ANSWERS}")
     key = secret_key.encode() if isinstance(secret_key, str) else secret_key
     app = Flask(__name__)
     app.session_interface = _CsrfCookie()
@@ -70,14 +74,16 @@ def wsgi_app(
 
     @app.before_request
     def grant_access() -> None:
-        g.access = request.environ[_ACCESS]
+        access, _, restriction = request.environ[_ACCESS].partition(":")
+        g.access = access
+        g.hides_payloads = bool(restriction)
 
     add_pages(app, settings or DashboardSettings(), consumer_schema_name())
 
     def application(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         # Outside the dashboard's Flask context, which would hide the session of a Flask application.
         access = authorize(environ)
-        if access not in ("read", "write"):
+        if access not in get_args(_Access):
             return _denial(access)(environ, start_response)
         return app({**environ, _ACCESS: access}, start_response)
 
@@ -88,6 +94,6 @@ def _denial(access: object) -> Response:
     """Return a response in plain text, because the style sheet is denied too."""
     message = "Log in to the application with an account that has access to the dashboard."
     if access is not None:
-        message = f'authorize must return "read", "write" or None; it returned another {type(access).__name__} value.'
+        message = f"authorize must return {_ANSWERS}; it returned another {type(access).__name__} value."
         _log.error("dashboard access denied: %s", message, extra={"action": "dashboard_authorize_invalid"})
     return Response(f"Access denied. {message}\n", 403, {"Cache-Control": "no-store"}, mimetype="text/plain")

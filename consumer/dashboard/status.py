@@ -8,6 +8,7 @@ from flask.typing import ResponseReturnValue
 from consumer.dashboard import event_types, problems, summary
 from consumer.dashboard.database import ConsumerDatabases
 from consumer.dashboard.formatting import sparkline_points
+from consumer.dashboard.payloads import redact
 from consumer.dashboard.security import is_read_only
 from consumer.dashboard.sources import StatusCache
 from outbox.diagnostics.judge.losses import repaired_losses
@@ -29,7 +30,8 @@ def register_status_pages(app: Flask, cache: StatusCache, databases: ConsumerDat
 
     @app.get("/")
     def overview() -> ResponseReturnValue:
-        result, findings = cache.snapshot.get(), cache.findings.get(0)
+        result = redact(cache.snapshot.get())  # a problem can quote an error
+        findings = cache.findings.get(0)
         status = result.value.found.status if result.value else None
         topics = summary.topics(result.value.found) if result.value else []
         return render_template(

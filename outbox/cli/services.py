@@ -68,6 +68,10 @@ def dashboard(
         bool,
         typer.Option("--read-only", help="Reject all changes. See OUTBOX_DASHBOARD_READ_ONLY."),
     ] = False,
+    hide_payloads: Annotated[
+        bool,
+        typer.Option("--hide-payloads", help="Show no payloads or error messages. See OUTBOX_DASHBOARD_HIDE_PAYLOADS."),
+    ] = False,
     schema: Schema = None,
     log_level: LogLevel = "info",
     log_format: RelayLogFormat = LogFormat.TEXT,
@@ -93,6 +97,7 @@ def dashboard(
         "dashboard_host": host,
         "dashboard_port": port,
         "dashboard_read_only": read_only or None,
+        "dashboard_hide_payloads": hide_payloads or None,
     }
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     serve(DashboardSettings(**options), consumer_schema_name())

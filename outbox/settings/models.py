@@ -271,6 +271,9 @@ class DashboardSettings(RelaySettings):
     dashboard_url: str | None = Field(default=None, pattern=r"^https?://[A-Za-z0-9.-]+(:\d{1,5})?(/[\w./-]*)?$")
     #: Reject all changes (``--read-only``). Default: no.
     dashboard_read_only: bool = False
+    #: Deny every user payloads, jobs' arguments and results, and the error messages and tracebacks that may quote them
+    #: (``--hide-payloads``). Default: no.
+    dashboard_hide_payloads: bool = False
     #: PostgreSQL URLs of consumers that have their own database or schema, separated by spaces. Append
     #: ``?schema=NAME`` to a URL if its schema differs from ``CONSUMER_SCHEMA``. Default: none.
     dashboard_consumer_databases: ConsumerDatabaseUrls = ()

@@ -74,6 +74,11 @@ class Selection:
         if not all(0 < number < 1 << 63 for number in self.numbers):
             raise SettingsError("id: a dead letter number must be from 1 to 2^63 - 1")
 
+    @property
+    def searches_messages(self) -> bool:
+        """Whether `error` is compared with the text of errors, and not only with their classes."""
+        return self.error is not None and " " in self.error
+
 
 @dataclass(frozen=True, slots=True)
 class FailedMessage:
@@ -165,7 +170,7 @@ def where_clause(
     if not selection.blocked:
         clauses.append(f"NOT {IS_BLOCKED}")
     if selection.error is not None:
-        if " " in selection.error:
+        if selection.searches_messages:
             clauses.append(f"({_MATCHES_CLASS} OR {_MATCHES_MESSAGE})")
         else:
             clauses.append(_MATCHES_CLASS)
