@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Any, cast
 
 from consumer.copies.state import list_copies
 from consumer.ledger.operator.event_records import event_records, failed_events
@@ -20,6 +21,7 @@ from consumer.ledger.operator.inspection import (
     subscriptions,
     table_sizes,
 )
+from outbox.extension import ConsumerDescription, HandlerDescription
 from outbox.settings import DashboardSettings
 from outbox.store import Connection, is_readable
 from outbox.transport.copies import CopySummary
@@ -29,6 +31,7 @@ __all__ = [
     "consumers_with_writers",
     "count_dead_letters",
     "count_waiting_events",
+    "describe_consumer",
     "event_records",
     "failed_events",
     "load_dashboard",
@@ -77,6 +80,33 @@ def _copy_summaries(connection: Connection, schema: str) -> dict[str, list[CopyS
         error = next(errors, None)
         copies.setdefault(state.consumer, []).append(replace(state.summary(), error=error))
     return copies
+
+
+def describe_consumer(value: object) -> ConsumerDescription | None:
+    """Describe a `Consumer`, or return None for any other value."""
+    from consumer.handlers import Consumer  # imported late, because the relay also loads this module
+    from consumer.handlers.table import CATCH_ALL
+
+    if not issubclass(type(value), Consumer):  # `isinstance` would evaluate a lazy object
+        return None
+    consumer = cast(Consumer, value)
+    table = consumer.handler_table
+    topics = sorted(consumer.topics)
+    handlers = [
+        HandlerDescription(
+            topics=[topic for topic in topics if table.find(topic, event_type) is handler],
+            type=None if event_type == CATCH_ALL else event_type,
+            payload=handler.payload.kind if handler.payload else Any,
+        )
+        for (_, event_type), handler in table.entries.items()
+    ]
+    return ConsumerDescription(
+        name=consumer.name,
+        topics=topics,
+        declarations=list(table.declarations.values()),
+        handlers=handlers,
+        handles=lambda topic, event_type: table.find(topic, event_type) is not None,
+    )
 
 
 def load_dashboard() -> Callable[[DashboardSettings, str], None]:

@@ -1,4 +1,4 @@
-"""The extension point through which outbox commands read the consumer tables and start the dashboard.
+"""The extension point through which outbox commands read consumer tables, describe consumers and start the dashboard.
 
 `outbox` never imports `consumer` by name. The entry point ``consumer`` in the group ``outbox.extensions`` provides it.
 """
@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 from psycopg import Connection
 
+from outbox.envelope.event_type import EventType
 from outbox.errors import SettingsError
 from outbox.loggers import Logger
 from outbox.settings import DashboardSettings
@@ -125,6 +126,38 @@ class EventRecords:
     versions: list[KeyVersion]
 
 
+@dataclass(frozen=True, slots=True)
+class HandlerDescription:
+    """What one handler receives.
+
+    Attributes:
+        topics: The topics whose events of this type would reach it, sorted.
+        type: None for the catch-all handler.
+        payload: The payload type from its annotation, or `Any`.
+    """
+
+    topics: list[str]
+    type: str | None
+    payload: Any
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerDescription:
+    """What a `Consumer` object reads.
+
+    Attributes:
+        topics: Sorted.
+        declarations: Those that it handles or ignores.
+        handles: Returns whether an event of a topic and type would reach a handler.
+    """
+
+    name: str
+    topics: list[str]
+    declarations: list[EventType[Any]]
+    handlers: list[HandlerDescription]
+    handles: Callable[[str, str], bool]
+
+
 class ConsumerExtension(Protocol):
     """Read-only access to the consumer tables. None means that a table is missing from `schema` or unreadable."""
 
@@ -166,6 +199,9 @@ class ConsumerExtension(Protocol):
     def table_sizes(self, connection: Connection[Any], schema: str) -> dict[str, int] | None:
         """Return the size in bytes of each existing consumer table, including indexes and partitions."""
 
+    def describe_consumer(self, value: object) -> ConsumerDescription | None:
+        """Describe a `Consumer`, or return None for any other value. Needs no server."""
+
     def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
         """Return the function that serves the dashboard, given its settings and the consumer schema.
 
@@ -185,6 +221,9 @@ class _MissingExtension:
 
     consumers_with_writers = event_records = failed_events = received_sources = table_sizes = _unreadable
     count_dead_letters = count_waiting_events = stored_consumers = subscriptions = _unreadable
+
+    def describe_consumer(self, value: object) -> ConsumerDescription | None:
+        raise SettingsError(f"cannot describe consumers: {self._reason}")
 
     def load_dashboard(self) -> Callable[[DashboardSettings, str], None]:
         raise SettingsError(f"cannot start the dashboard: {self._reason}")

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import importlib
-import os
-import sys
-from importlib.util import find_spec
-from types import TracebackType
+from types import ModuleType
 
 from consumer.handlers import Consumer
+from outbox.cli.importing import import_module, import_or_report
 from outbox.cli.targets import split_target
-from outbox.errors import OutboxError, SettingsError
-from outbox.telemetry.logs import print_exception
+from outbox.errors import SettingsError
 
 
 def load(target: str) -> Consumer:
@@ -21,21 +17,16 @@ def load(target: str) -> Consumer:
         SettingsError: The Consumer was not found.
     """
     module_name, name = split_target(target)
-    if "" not in sys.path and os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
-    if os.environ.get("DJANGO_SETTINGS_MODULE") and find_spec("django"):
-        import django
+    return _find(import_module(module_name), module_name, name)
 
-        django.setup()  # required before importing models
-    try:
-        module = importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        if error.name and (module_name + ".").startswith(error.name + "."):
-            raise SettingsError(
-                f"there is no module {module_name!r} in {os.getcwd()!r} or on the import path; "
-                "run the command from the application's directory, or set PYTHONPATH"
-            ) from None
-        raise
+
+def load_or_report(target: str) -> Consumer:
+    """Like `load`, but if the module raises, print the traceback without the command's own frames."""
+    module_name, name = split_target(target)
+    return _find(import_or_report(module_name), module_name, name)
+
+
+def _find(module: ModuleType, module_name: str, name: str) -> Consumer:
     found = getattr(module, name, None)
     if not isinstance(found, Consumer):
         # Include the path: an installed module, such as this package, may shadow the user's.
@@ -47,26 +38,3 @@ def load(target: str) -> Consumer:
             )
         )
     return found
-
-
-def load_or_report(target: str) -> Consumer:
-    """Call `load`. If the module raises, print the traceback without the command's own frames."""
-    try:
-        return load(target)
-    except OutboxError:
-        raise
-    except Exception as error:
-        trimmed = error.with_traceback(_user_frames(error.__traceback__))
-        print_exception(trimmed)
-        module = target.partition(":")[0]
-        raise SettingsError(f"cannot import {module!r}: {type(error).__name__}: {error}") from None
-
-
-def _user_frames(frames: TracebackType | None) -> TracebackType | None:
-    """Skip the frames of this module and importlib. Return None if the target module failed to compile."""
-    while frames is not None:
-        name = frames.tb_frame.f_code.co_filename
-        if name not in (__file__, importlib.__file__) and not name.startswith("<frozen importlib"):
-            return frames
-        frames = frames.tb_next
-    return None

@@ -6,13 +6,15 @@ Each command imports what it uses when it runs, so that ``--help`` loads neither
 - `status_text`: text output of ``status`` and ``queues``.
 - `setup`: the commands ``migrate``, ``roles`` and ``acl``.
 - `record_rows`: the ``record-rows`` command.
+- `asyncapi`: the ``asyncapi`` command.
 - `development`: the ``dev`` command.
 - `services`: the commands ``relay`` and ``dashboard``.
 - `monitoring`: the commands ``status``, ``top``, ``queues`` and ``doctor``.
 - `trace`: the ``trace`` command.
 - `recovery`: the commands ``replay``, ``drop-group`` and ``new-epoch``.
 - `application`: the command groups and the entry point.
-- `commands`, `completion`, `children`, `interpreter`, `other_program`, `targets`: code shared with ``consumer``.
+- `commands`, `completion`, `children`, `importing`, `interpreter`, `other_program`, `targets`: code shared with
+  ``consumer``.
 - `top_screen`: the display of ``top``.
 """
 

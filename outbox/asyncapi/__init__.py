@@ -1,0 +1,6 @@
+"""The document that ``outbox asyncapi`` prints.
+
+* `document`: the channels, messages and operations of some modules' declarations and consumers.
+* `schemas`: a payload type's schema, in AsyncAPI's dialect.
+* `generators`: the JSON Schemas that msgspec and pydantic generate.
+"""
