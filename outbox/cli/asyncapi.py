@@ -20,7 +20,7 @@ _MODULE_NAME = re.compile(r"[\w-]+(\.[\w-]+)*")
 
 def asyncapi(
     modules: Annotated[
-        list[str], typer.Argument(metavar="MODULE...", help="Modules with an EventType or a Consumer at the top level.")
+        list[str], typer.Argument(metavar="MODULE", help="Modules with an EventType or a Consumer at the top level.")
     ],
 ) -> None:
     """Print an AsyncAPI 3 document of the event types and consumers in these modules. Needs no server.
