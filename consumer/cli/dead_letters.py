@@ -16,6 +16,7 @@ import typer
 
 from consumer.cli.options import (
     All,
+    Context,
     DryRun,
     Error,
     Groups,
@@ -63,7 +64,7 @@ app = typer.Typer(
 def list_dead_letters(
     name: Name, id: Ids = None, reason: Reason = None, type: Type = None, topic: Topic = None, key: Key = None,
     since: Since = None, until: Until = None, limit: ListLimit = None, as_json: Json = False, schema: Schema = None,
-    error: Error = None, groups: Groups = False,
+    error: Error = None, context: Context = None, groups: Groups = False,
 ) -> None:  # fmt: skip
     """List dead letters by number, without payloads. Changes nothing.
 
@@ -71,7 +72,7 @@ def list_dead_letters(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(
-            connection, operations, id, reason, type, topic, key, since, until, limit, error=error
+            connection, operations, id, reason, type, topic, key, since, until, limit, error=error, context=context
         )
         (print_groups if groups else print_failures)(connection, operations, selection, as_json, waiting=False)
 
@@ -114,6 +115,7 @@ def requeue(
         bool, typer.Option("--restart-sequence", help="Continue each key from its lowest reused version (Order.NEXT).")
     ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
+    context: Context = None,
 ) -> None:  # fmt: skip
     """Retry dead letters immediately, in number order, with their original event IDs and attempts reset.
 
@@ -126,7 +128,7 @@ def requeue(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(
-            connection, operations, id, reason, type, topic, key, since, until, limit, all, error
+            connection, operations, id, reason, type, topic, key, since, until, limit, all, error, context
         )
         reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection, by_version=past_gap or restart_sequence)
@@ -147,6 +149,7 @@ def discard(
         bool, typer.Option("--forget", help="Allow the events to be applied if redelivered, e.g. by outbox replay.")
     ] = False,
     dry_run: DryRun = False, yes: Yes = False, as_json: Json = False, schema: Schema = None, error: Error = None,
+    context: Context = None,
 ) -> None:  # fmt: skip
     """Delete dead letters. Without --forget, their events are not applied even if redelivered.
 
@@ -157,7 +160,7 @@ def discard(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(
-            connection, operations, id, reason, type, topic, key, since, until, limit, all, error
+            connection, operations, id, reason, type, topic, key, since, until, limit, all, error, context
         )
         reject_json_prompt(as_json and not yes and not dry_run)
         chosen = choose(connection, operations, selection)
@@ -187,6 +190,7 @@ def export(
         str | None, typer.Option("--output", help="File to create, with mode 0600; default: standard output.")
     ] = None,
     schema: Schema = None, error: Error = None,
+    context: Context = None,
 ) -> None:  # fmt: skip
     """Write dead letters as JSON lines, WITH THEIR PAYLOADS: raw fields in base64, and as text where they are UTF-8.
 
@@ -194,7 +198,7 @@ def export(
     """
     with open_operations(name, schema) as (connection, operations):
         selection = parse_selection(
-            connection, operations, id, reason, type, topic, key, since, until, limit, error=error
+            connection, operations, id, reason, type, topic, key, since, until, limit, error=error, context=context
         )
         written = 0
         with _open_output(output) as file, connection.transaction(), report_elapsed("exporting"):

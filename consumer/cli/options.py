@@ -76,6 +76,10 @@ Error = Annotated[
     str | None,
     typer.Option(help="Only this error class (KeyError), group ('KeyError at till.py:14') or error, as listed."),
 ]
+Context = Annotated[
+    list[str] | None,
+    typer.Option(metavar="NAME=VALUE", help="Only events with this context value, e.g. tenant=acme (may be repeated)."),
+]
 Groups = Annotated[bool, typer.Option("--groups", help="Print counts by error class and place instead.")]
 Since = Annotated[
     str | None,

@@ -33,7 +33,7 @@ _PAGE_SIZE: Final = 25
 #: Time limits for an action and for its preview, after which the page reports partial progress.
 _ACTION_SECONDS, _PREVIEW_SECONDS = 10.0, 0.2
 #: Search filters, as in `consumer dead list`.
-_FILTERS: Final = ("reason", "type", "topic", "key", "since", "until", "error", "place")
+_FILTERS: Final = ("reason", "type", "topic", "key", "since", "until", "error", "place", "context")
 _ACTION_PATH: Final = "/<name>/<any(requeue, discard, retry, 'give-up', 'skip-gap'):action>"
 
 
@@ -234,7 +234,10 @@ def _run_steps(steps: Iterator[Progress], seconds: float) -> Progress:
 
 def _filters() -> dict[str, str]:
     """Return the request's non-empty search filters."""
-    return {name: value for name in _FILTERS if (value := request.values.get(name, "").strip())}
+    filters = {name: value for name in _FILTERS if (value := request.values.get(name, "").strip())}
+    if "context" in filters:
+        filters["context"] = request.values["context"].lstrip()  # a value can end with a space
+    return filters
 
 
 def _bounds(selected: SelectedDeadLetters, seen: int) -> dict[str, str]:
@@ -245,11 +248,12 @@ def _bounds(selected: SelectedDeadLetters, seen: int) -> dict[str, str]:
 def _selection(connection: Connection, operations: Operations) -> Selection:
     """Select the checked rows, or else those that match the search."""
     search, ids, through = _filters(), request.values.getlist("id") or None, position("through")
-    reason, type, topic, key, since, until, error, place = (search.get(name) for name in _FILTERS)
+    reason, type, topic, key, since, until, error, place, context = (search.get(name) for name in _FILTERS)
     allow_all = request.method == "GET" or through is not None  # a GET changes nothing, and a preview sets the bound
     selection = parse_selection(
-        connection, operations, ids, reason, type, topic, key, since, until, allow_all=allow_all, error=error
-    )
+        connection, operations, ids, reason, type, topic, key, since, until,
+        allow_all=allow_all, error=error, context=[context] if context else None,
+    )  # fmt: skip
     check_selection(selection)
     return replace(selection, place=place or selection.place, after=position("after") or 0, through=through)
 

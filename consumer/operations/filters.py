@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 
 from consumer.ledger import Connection, Operations, Selection
+from consumer.ledger.operator.stored_context import can_be_context
 from outbox.errors import SettingsError
 
 _AGO = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)\s?(s|min|m|h|d)", re.ASCII)
@@ -25,17 +26,20 @@ def parse_selection(
     connection: Connection, operations: Operations, ids: Sequence[str] | None = None, reason: str | None = None,
     type: str | None = None, topic: str | None = None, key: str | None = None, since: str | None = None,
     until: str | None = None, limit: int | None = None, allow_all: bool = True, error: str | None = None,
+    context: Sequence[str] | None = None,
 ) -> Selection:  # fmt: skip
     """Build a Selection from the text of command-line options or form fields.
 
     Args:
         allow_all: Accept an empty filter, which selects every row.
         error: `Selection.error`, or an error class and place such as ``KeyError at till.py:14 in sell``.
+        context: Context values, each as ``NAME=VALUE``.
 
     Raises:
         SettingsError: An option is invalid, or a required filter is missing.
     """
-    if not allow_all and all(option is None for option in (ids, reason, type, topic, key, since, until, limit, error)):
+    options = (ids, reason, type, topic, key, since, until, limit, error, context or None)
+    if not allow_all and all(option is None for option in options):
         raise InvalidFilter("specify a filter (--id, --reason, --type, …) or --all")
     numbers, events = [], []
     for text in ids or ():
@@ -59,10 +63,21 @@ def parse_selection(
         key=key,
         error=error and _STORED_REASONS.get(error, error),
         place=place,
+        context=tuple(map(_parse_context, context or ())),
         limit=limit,
         since=_parse_time("--since", since, now),
         until=_parse_time("--until", until, now),
     )
+
+
+def _parse_context(text: str) -> tuple[str, str]:
+    name, separator, value = text.partition("=")
+    if not separator or not can_be_context(name, value):
+        raise InvalidFilter(
+            f"--context: must be NAME=VALUE with a name and a value that context.bind accepts, such as tenant=acme; "
+            f"got {text!r}"
+        )
+    return name, value
 
 
 def _parse_time(option: str, text: str | None, now: datetime) -> datetime | None:

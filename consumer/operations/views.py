@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import base64
 import json
+import shlex
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -86,6 +87,8 @@ def failure_line(item: FailedMessage) -> str:
         f"{format_time(item.first_failed_at)} to {format_time(item.last_failed_at)}",
         *_outbox_column(outbox_of(item.stream)),
     ]
+    if item.context:
+        columns.append(f"context {_describe_context(item.context)}")
     if item.cut:
         columns.append("truncated")
     if item.next_attempt_at is not None:
@@ -93,6 +96,11 @@ def failure_line(item: FailedMessage) -> str:
     if item.give_up_at is not None:
         columns.append(f"until {format_time(item.give_up_at)}")
     return "  ".join(columns)
+
+
+def _describe_context(context: Mapping[str, str]) -> str:
+    """Format values as --context takes them. Quotes keep one from passing for another value or column."""
+    return " ".join(plain(shlex.quote(f"{name}={value}")) for name, value in context.items())
 
 
 def _outbox_column(outbox: str | None) -> list[str]:
@@ -119,7 +127,8 @@ def failure_record(item: FailedMessage, *, traceback: bool = False) -> dict[str,
         else value
         for name, value in asdict(item).items()
     }
-    for name in ("cut",) if item.next_attempt_at or item.reason == KEY_BLOCKED else ("next_attempt_at", "give_up_at"):
+    is_waiting = item.next_attempt_at or item.reason == KEY_BLOCKED
+    for name in ("cut", "context") if is_waiting else ("next_attempt_at", "give_up_at"):
         del found[name]
     if not traceback:
         del found["traceback"]
@@ -178,6 +187,8 @@ def dead_letter_lines(name: str, letter: FailedMessage, parts: Sequence[bytes], 
     version = "-" if letter.version is None else letter.version
     yield f"  type      {plain(letter.type)}, key {plain(letter.key)}, version {version}"
     yield f"  topic     {plain(letter.topic)}, entry {plain(letter.stream_id)} of stream {plain(letter.stream)}"
+    if letter.context:
+        yield f"  context   {_describe_context(letter.context)}"
     yield f"  reason    {printed_reason(letter.reason, waiting=False)}, {describe_attempts(letter.attempts)}"
     yield from _error_lines(letter)
     yield f"  class     {plain(letter.error_class)}"

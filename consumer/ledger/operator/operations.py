@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Literal, LiteralString, NamedTuple, cast
 
@@ -25,6 +26,7 @@ from consumer.ledger.operator.selection import (
     Selection,
     where_clause,
 )
+from consumer.ledger.operator.stored_context import CONTEXT_FIELDS, read_context
 from consumer.ledger.operator.waiting_actions import WaitingActions
 from consumer.ledger.session import read_only_snapshot
 from consumer.ledger.statements import Connection, ConsumerQueries, qualify, uuid_array
@@ -98,16 +100,17 @@ class Operations(ConsumerQueries):
 
     def dead_letters(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Stream dead letters by number. Requires a transaction. Scans dead_letters_pkey or sorts index matches."""
-        for row in self._stream(connection, _DEAD_COLUMNS, *self._rows(selection, waiting=False), 1000):
-            yield FailedMessage(*row)
+        columns = f"{_DEAD_COLUMNS}, {CONTEXT_FIELDS}"
+        for row in self._stream(connection, columns, *self._rows(selection, waiting=False), 1000):
+            yield _dead_letter(row)
 
     def dead_letters_with_fields(
         self, connection: Connection, selection: Selection
     ) -> Iterator[tuple[FailedMessage, list[bytes]]]:
         """Like `dead_letters`, with alternating raw field names and values. Fetches are small: rows may be large."""
-        columns = f"{_DEAD_COLUMNS}, traceback, fields"
+        columns = f"{_DEAD_COLUMNS}, traceback, {CONTEXT_FIELDS}, fields"
         for *row, fields in self._stream(connection, columns, *self._rows(selection, waiting=False), 10):
-            yield FailedMessage(*row), fields
+            yield _dead_letter(row), fields
 
     def waiting(self, connection: Connection, selection: Selection) -> Iterator[FailedMessage]:
         """Like `dead_letters`, for waiting events."""
@@ -278,6 +281,12 @@ class Operations(ConsumerQueries):
             ORDER BY 1 DESC, 2
         """
         return self._run(connection, statement, {"consumer": self.consumer}).fetchall()
+
+
+def _dead_letter(row: Sequence[Any]) -> FailedMessage:
+    """Convert a row whose last column is `CONTEXT_FIELDS`."""
+    *columns, context_fields = row
+    return replace(FailedMessage(*columns), context=read_context(context_fields))
 
 
 def _blocked_key(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Final, Literal, LiteralString
 
+from consumer.ledger.operator.stored_context import MATCHES_CONTEXT, can_be_context
 from consumer.ledger.statements import uuid_array
 from outbox.errors import SettingsError
 from outbox.text.exceptions import storable
@@ -40,6 +41,7 @@ class Selection:
         numbers, events: Row numbers and event IDs. A row may match either.
         error: An error class, with or without its module, or a whole error or its first words, as lists print it.
         place: A code location, such as ``till.py:14 in sell`` or ``till.py:14``, or `NO_PLACE`.
+        context: Names and values that the event's context must all have. Reads the fields of each candidate row.
         blocked: Include the waiting events that are parked behind an earlier event or a missing version.
         since, until: Timezone-aware bounds on the dead-letter time or last failure. `until` is exclusive.
         after, through: Only numbers above `after` and up to `through`, for pagination.
@@ -54,6 +56,7 @@ class Selection:
     key: str | None = None
     error: str | None = None
     place: str | None = None
+    context: tuple[tuple[str, str], ...] = ()
     blocked: bool = True
     since: datetime | None = None
     until: datetime | None = None
@@ -67,6 +70,9 @@ class Selection:
             # Undecodable terminal input arrives as lone surrogates.
             if value is not None and storable(value) != value:
                 raise SettingsError(f"{name}: must be Unicode text without NUL")
+        for name, value in self.context:
+            if not can_be_context(name, value):
+                raise SettingsError(f"context: no context can have this name or value: {name!r}")
         for name in ("since", "until"):
             value = getattr(self, name)
             if value is not None and value.tzinfo is None:
@@ -95,6 +101,7 @@ class FailedMessage:
         next_attempt_at: When a waiting event is due.
         give_up_at: When a parked event is dead-lettered.
         causes, traceback: Of the handler's exception. Only queries that return the fields load the traceback.
+        context: A dead letter's context values. Queries for waiting events and blockers do not load them.
     """
 
     number: int
@@ -116,6 +123,7 @@ class FailedMessage:
     give_up_at: datetime | None = None
     causes: list[str] | None = None
     traceback: str | None = None
+    context: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +168,7 @@ def where_clause(
     consumer: str, selection: Selection, topic: LiteralString, time: LiteralString
 ) -> tuple[str, Parameters]:
     """Return a WHERE clause and its parameters. `topic` and `time` are the SQL expressions to filter on."""
-    clauses: list[LiteralString] = ["consumer = %(consumer)s"]
+    clauses = ["consumer = %(consumer)s"]
     if selection.numbers or selection.events:
         clauses.append("(id = ANY (%(numbers)s::bigint[]) OR event_id = ANY (%(events)s::uuid[]))")
     if selection.after:
@@ -184,6 +192,8 @@ def where_clause(
         clauses.append("type = %(type)s")
     if selection.key is not None:
         clauses.append("key = %(key)s")
+    if selection.context:
+        clauses.append(MATCHES_CONTEXT)
     if selection.since is not None:
         clauses.append(f"{time} >= %(since)s")
     if selection.until is not None:
@@ -194,6 +204,8 @@ def where_clause(
         "words": f"{selection.error} ".removesuffix("… "),  # whole words, unless a list has shortened the error
         "numbers": list(selection.numbers),
         "events": uuid_array(selection.events),
+        "context_names": [name.encode() for name, _ in selection.context],
+        "context_values": [value.encode() for _, value in selection.context],
         "consumer": consumer,
     }
     return "WHERE " + " AND ".join(clauses), parameters

@@ -61,6 +61,7 @@ def test_list_filters_dead_letters(cli: DeadLetterCommands) -> None:
         "stream_id": "",
         "cut": False,
         "causes": [],
+        "context": {},
     }
     assert f"{first}  failed  payments credited  key A  version 7  {event}  8 attempts  ValueError: " in lines[0]
     assert lines[2].split("  ")[-1].endswith("to 2026-01-31T09:00:00Z")
