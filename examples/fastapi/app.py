@@ -13,7 +13,7 @@ from sqlmodel.ext.asyncio.session import AsyncSession
 
 from consumer import Consumer, Envelope
 from consumer.background import BackgroundServices
-from examples.fastapi.services import OrderDetails, award_points, place_order
+from examples.fastapi.services import PLACED, OrderDetails, award_points, place_order
 
 url = make_url(os.environ.get("DATABASE_URL", "postgresql:///shop"))
 engine = create_async_engine(url.set(drivername="postgresql+psycopg"))
@@ -22,7 +22,7 @@ SessionLocal = async_sessionmaker(engine, class_=AsyncSession, expire_on_commit=
 loyalty = Consumer("loyalty", topics=["orders"], database=SessionLocal)
 
 
-@loyalty.on("order.placed")
+@loyalty.on(PLACED)
 async def reward_order(event: Envelope[OrderDetails], session: AsyncSession) -> None:
     await award_points(session, event.payload.customer, event.payload.amount_cents // 100)
 

@@ -4,7 +4,7 @@ from pydantic import BaseModel, Field
 from sqlmodel.ext.asyncio.session import AsyncSession
 
 from examples.fastapi.models import Award, Purchase
-from outbox import Event, record_async
+from outbox import EventType, record_async
 
 
 class OrderDetails(BaseModel):
@@ -14,9 +14,12 @@ class OrderDetails(BaseModel):
     amount_cents: int = Field(gt=0, le=1_000_000_00)
 
 
+PLACED = EventType("orders", "order.placed", OrderDetails)
+
+
 async def place_order(session: AsyncSession, order: OrderDetails) -> None:
     session.add(Purchase(customer=order.customer, amount_cents=order.amount_cents))
-    await record_async(session, Event(topic="orders", type="order.placed", key=order.customer, payload=order))
+    await record_async(session, PLACED(order, key=order.customer))
     await session.commit()
 
 

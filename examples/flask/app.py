@@ -4,6 +4,7 @@ from flask import Blueprint, Flask, abort, request
 from sqlalchemy import URL
 
 from consumer import Consumer, Envelope
+from examples.flask.events import PLACED, OrderPlaced
 from examples.flask.models import db
 from examples.flask.services import award_points, place_order
 
@@ -31,9 +32,9 @@ def create_tables() -> None:
 loyalty = Consumer("loyalty", topics=["orders"], database=db)
 
 
-@loyalty.on("order.placed")
-def reward_order(event: Envelope) -> None:
-    award_points(event.payload["customer"], event.payload["amount_cents"] // 100)
+@loyalty.on(PLACED)
+def reward_order(event: Envelope[OrderPlaced]) -> None:
+    award_points(event.payload.customer, event.payload.amount_cents // 100)
 
 
 def create_app(database_url: str | URL) -> Flask:

@@ -1,13 +1,13 @@
 """Service functions for views and handlers. Each commits its own work."""
 
+from examples.flask.events import PLACED, OrderPlaced
 from examples.flask.models import Award, Purchase, db
-from outbox import Event, record
+from outbox import record
 
 
 def place_order(customer: str, amount_cents: int) -> None:
     db.session.add(Purchase(customer=customer, amount_cents=amount_cents))
-    payload = {"customer": customer, "amount_cents": amount_cents}
-    record(db.session, Event(topic="orders", type="order.placed", key=customer, payload=payload))
+    record(db.session, PLACED(OrderPlaced(customer, amount_cents), key=customer))
     db.session.commit()
 
 

@@ -2,6 +2,7 @@
 
 The code to copy:
 
+* `events`     the declarations of the events, which both services import
 * `payments`   the producer, which commits a business row and its event together
 * `wallets`    the consumer, which applies each event exactly once
 * `settings`   the database URL, which each service reads from its own environment

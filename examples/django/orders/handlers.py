@@ -3,11 +3,12 @@
 from django.utils import timezone
 
 from consumer import Consumer, Envelope
+from examples.django.orders.events import PLACED, OrderPlaced
 from examples.django.orders.services import add_to_total
 
 totals = Consumer("totals", topics=["orders"], database="default")
 
 
-@totals.on("order.placed")
-def add_order(event: Envelope) -> None:
-    add_to_total(event.payload["customer"], event.payload["amount_cents"], event.time or timezone.now())
+@totals.on(PLACED)
+def add_order(event: Envelope[OrderPlaced]) -> None:
+    add_to_total(event.payload.customer, event.payload.amount_cents, event.time or timezone.now())

@@ -4,15 +4,15 @@ from datetime import datetime
 
 from django.db import connection, transaction
 
+from examples.django.orders.events import PLACED, OrderPlaced
 from examples.django.orders.models import Order, Total
-from outbox import Event, record
+from outbox import record
 
 
 @transaction.atomic
 def place_order(customer: str, amount_cents: int) -> Order:
     order = Order.objects.create(customer=customer, amount_cents=amount_cents)
-    payload = {"customer": customer, "amount_cents": amount_cents}
-    record(connection, Event(topic="orders", type="order.placed", key=customer, payload=payload))
+    record(connection, PLACED(OrderPlaced(customer, amount_cents), key=customer))
     return order
 
 

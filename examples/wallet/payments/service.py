@@ -2,13 +2,21 @@
 
 from sqlalchemy.orm import Session
 
+from examples.wallet.events import (
+    CUSTOMER_DELETED,
+    CUSTOMER_MOVED,
+    PAYMENT_RECEIVED,
+    CustomerDeleted,
+    CustomerMoved,
+    PaymentReceived,
+)
 from examples.wallet.payments.models import Customer, Payment
 from outbox import Event, record
 
 
 def receive_payment(session: Session, wallet_id: str, amount_halala: int) -> Event:
     """Insert a payment and record its event. Both have the same ID, which is stable across redeliveries."""
-    event = Event(topic="payments", type="payment.received", key=wallet_id, payload={"amount_halala": amount_halala})
+    event = PAYMENT_RECEIVED(PaymentReceived(amount_halala), key=wallet_id)
     session.add(Payment(id=event.id, wallet_id=wallet_id, amount_halala=amount_halala))
     record(session, event)
     return event
@@ -40,7 +48,7 @@ def delete_customer(session: Session, customer_id: str) -> Event:
     """Delete a customer. The deletion takes the next version, so it supersedes every address change."""
     customer = lock_customer(session, customer_id)
     session.delete(customer)
-    event = Event(topic="customers", type="customer.deleted", key=customer.id, version=customer.version + 1, payload={})
+    event = CUSTOMER_DELETED(CustomerDeleted(), key=customer.id, version=customer.version + 1)
     record(session, event)
     return event
 
@@ -52,10 +60,4 @@ def lock_customer(session: Session, customer_id: str) -> Customer:
 
 def moved_event(customer: Customer) -> Event:
     """Build the event that announces the customer's current address."""
-    return Event(
-        topic="customers",
-        type="customer.moved",
-        key=customer.id,
-        version=customer.version,
-        payload={"city": customer.city},
-    )
+    return CUSTOMER_MOVED(CustomerMoved(customer.city), key=customer.id, version=customer.version)

@@ -9,6 +9,14 @@ from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.orm import sessionmaker
 
 from consumer import Consumer, Envelope, Order
+from examples.wallet.events import (
+    CUSTOMER_DELETED,
+    CUSTOMER_MOVED,
+    PAYMENT_RECEIVED,
+    CustomerDeleted,
+    CustomerMoved,
+    PaymentReceived,
+)
 from examples.wallet.settings import database_url
 from examples.wallet.wallets.models import Address, Wallet
 
@@ -18,10 +26,10 @@ SessionLocal = sessionmaker(engine)
 wallet = Consumer("wallet", topics=["payments", "customers"], database=SessionLocal)
 
 
-@wallet.on("payment.received", order=Order.ANY)  # a delta: apply each event once, in any order
-def credit(event: Envelope) -> None:
+@wallet.on(PAYMENT_RECEIVED, order=Order.ANY)  # a delta: apply each event once, in any order
+def credit(event: Envelope[PaymentReceived]) -> None:
     """Credit the wallet, creating it on its first payment."""
-    amount = event.payload["amount_halala"]
+    amount = event.payload.amount_halala
     statement = insert(Wallet).values(id=event.key, balance_halala=amount)
     statement = statement.on_conflict_do_update(
         index_elements=[Wallet.id], set_={"balance_halala": Wallet.balance_halala + amount}
@@ -30,18 +38,18 @@ def credit(event: Envelope) -> None:
         session.execute(statement)
 
 
-@wallet.on("customer.moved", order=Order.LATEST, across_types=True)  # a snapshot: skip it unless its version is newer
-def move(event: Envelope) -> None:
+@wallet.on(CUSTOMER_MOVED, order=Order.LATEST, across_types=True)  # a snapshot: skip it unless its version is newer
+def move(event: Envelope[CustomerMoved]) -> None:
     """Store the customer's latest city."""
-    city = event.payload["city"]
+    city = event.payload.city
     statement = insert(Address).values(customer_id=event.key, city=city)
     statement = statement.on_conflict_do_update(index_elements=[Address.customer_id], set_={"city": city})
     with SessionLocal.begin() as session:
         session.execute(statement)
 
 
-@wallet.on("customer.deleted", order=Order.LATEST, across_types=True)
-def delete_address(event: Envelope) -> None:
+@wallet.on(CUSTOMER_DELETED, order=Order.LATEST, across_types=True)
+def delete_address(event: Envelope[CustomerDeleted]) -> None:
     """Delete the customer's address. With `across_types`, an older move that arrives later cannot bring it back."""
     with SessionLocal.begin() as session:
         session.execute(delete(Address).where(Address.customer_id == event.key))
