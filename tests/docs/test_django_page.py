@@ -32,7 +32,7 @@ def write_project(folder: Path, ports: list[str]) -> None:
         tasks = "django_tasks"
         settings += 'INSTALLED_APPS += ["django_tasks"]\n'
     with (folder / "config/settings.py").open("a") as file:
-        file.write(settings)
+        file.write(settings + shown(PAGE, "middleware"))
     for block in blocks(ROOT / PAGE):
         if block.mark == "file":
             (folder / block.name).write_text(block.text.replace("django.tasks", tasks))

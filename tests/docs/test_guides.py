@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from types import ModuleType
@@ -231,6 +232,19 @@ def test_parked_events_are_applied_after_a_deployment(
     eventually(lambda: outcomes.update(outbox_run(new)) or sum(outcomes.values()) == 3)
     assert outcomes == {"applied": 2, "ignored": 1}
     assert sorted(capsys.readouterr().out.splitlines()) == ["1 EUR", "2 USD"]
+
+
+@pytest.mark.long
+def test_both_versions_of_an_event_are_applied(
+    sessions: sessionmaker[Session], outbox_run: Callable[..., Counter[str]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    wallet = run("upgrade", "ignore", SessionLocal=sessions)["wallet"]
+    names = run("upgrade", "second-version", **run("upgrade", "fields", wallet=wallet))
+    with sessions.begin() as session:
+        record(session, names["RECEIVED"](names["Payment"](150), key="w1"))
+        record(session, names["RECEIVED_V2"](names["PaymentV2"](Decimal("2.50"), "USD"), key="w1"))
+    assert outbox_run(wallet) == {"applied": 2}
+    assert capsys.readouterr().out.splitlines() == ["150 EUR", "2.50 USD"]
 
 
 def test_example_ledger_retention_covers_outbox_retention() -> None:
