@@ -2,8 +2,8 @@
 
 `writer` records an `envelope.Event` through `inserts`. `relay` reads events through `store` (SQL) and publishes them
 through `transport` (Redis).
-`diagnostics`, `operations`, `doctor`, `metrics` and `cli` are for operators. They reach the consumer through
-`extension`.
+`diagnostics`, `operations`, `doctor`, `metrics`, `asyncapi` and `cli` are for operators. They reach the consumer
+through `extension`.
 `errors`, `defaults`, `settings`, `telemetry`, `postgres`, `retry`, `scheduler`, `loggers`, `clock`, `posix`, `text`,
 `table_names` and `test_runners` are shared with the consumer.
 

@@ -26,7 +26,6 @@ Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]
 CATCH_ALL = "*"
 #: Cached, because a whole backlog may have one unknown type.
 _similar_type = lru_cache(maxsize=256)(closest_name)
-_COMBINE = "a consumer has one per type, so call both from one function, or create a second Consumer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +120,7 @@ class HandlerTable:
         """
         topic, type = topic_and_type(handled)
         declaration = handled if isinstance(handled, EventType) else None
-        self._check_unhandled(topic, type)
+        self._check_unhandled(topic, type, "call both from one function, or register one on a second Consumer")
         if (topic, type) in self.ignored:
             raise SettingsError(f"consumer {self._name}: {type!r} is ignored; to handle it, remove it from ignore(…)")
         function = handler.function
@@ -180,12 +179,12 @@ class HandlerTable:
     def _unbound_topics(self, type: str) -> frozenset[str]:
         return self._topics.difference(self.handlers.get(type, ()))
 
-    def _check_unhandled(self, topic: str | None, type: str) -> None:
+    def _check_unhandled(self, topic: str | None, type: str, remedy: str) -> None:
         """Raise SettingsError if another registration would take the events of a new one, or lose its own to it."""
-        handlers = self.handlers.get(type, {})
-        if existing := handlers.get(topic):
-            owner = "a kept copy" if existing.copy else _name_of(existing.function)
-            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler, {owner}; {_COMBINE}")
+        existing = self.entries.get((topic, type))
+        if existing and not existing.copy:
+            owner = _name_of(existing.function)
+            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler, {owner}; {remedy}")
         if topic is None:
             is_mixed = bool(self._declared_topics(type))
         else:
@@ -195,8 +194,10 @@ class HandlerTable:
                 f"consumer {self._name}: {type!r} is registered both as a string, which matches every topic, and as an "
                 "EventType; keep one of them, or use an EventType for each topic"
             )
-        if not self._unbound_topics(type):
-            raise SettingsError(f"consumer {self._name}: {type!r} already has a handler, a kept copy; {_COMBINE}")
+        if existing or not self._unbound_topics(type):
+            raise SettingsError(
+                f"consumer {self._name}: {type!r} already has a handler, a kept copy; use a second Consumer"
+            )
 
     def _declared_topics(self, type: str) -> list[str]:
         return [topic for topic, declared in self.declarations if declared == type]
@@ -204,7 +205,7 @@ class HandlerTable:
     def ignore(self, ignored: str | EventType, order: Order) -> None:
         """Mark a type as ignored. Raises SettingsError if it has a handler."""
         key = topic_and_type(ignored)
-        self._check_unhandled(*key)
+        self._check_unhandled(*key, "remove that handler, or do not ignore the type")
         if self.ignored.get(key) is not Order.NEXT:
             self.ignored[key] = order
         self._declare(ignored)

@@ -102,6 +102,5 @@ def _decoder_of(kind: Any) -> Payload | None:
     try:
         return Payload(kind)
     except Exception as error:
-        raise InvalidEvent(
-            "payload", f"{inspect.formatannotation(kind)} cannot be a payload's type: {error}"
-        ) from error
+        name = inspect.formatannotation(kind)
+        raise InvalidEvent("payload", f"{name} cannot be the type of a payload: {error}") from error

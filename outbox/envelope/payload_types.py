@@ -254,7 +254,10 @@ def _reject_ambiguous(value: Any, path: str, allow_naive: bool) -> None:
 
 def is_pydantic_type(kind: Any) -> bool:
     """Whether a type is a pydantic model or dataclass, or consists of such (``Deposit | Refund``)."""
-    return is_pydantic(typing.get_origin(kind) or kind) or any(map(is_pydantic_type, typing.get_args(kind)))
+    cls = typing.get_origin(kind) or kind
+    if isinstance(cls, msgspec.StructMeta):  # pydantic cannot decode a generic Struct, whatever its arguments are
+        return False
+    return is_pydantic(cls) or any(map(is_pydantic_type, typing.get_args(kind)))
 
 
 def _contains_pydantic(kind: Any, seen: set[type]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import subprocess
@@ -16,6 +17,7 @@ import psycopg
 import pytest
 
 from consumer.ledger.schedules import Schedules, tick_id
+from outbox import EventType, context, record
 from outbox.diagnostics.trace import trace
 from outbox.postgres import schema as schemas
 from pytest_outbox import missing
@@ -204,6 +206,26 @@ def test_tick_that_a_release_picks_up_runs_once_on_a_new_worker(deployment: Depl
     deployment.stop(old + new)
     effects = harness.db.execute("SELECT event_id FROM public.effects").fetchall()
     assert effects == [(tick_id("ledger", "interest", tick),)]
+
+
+@pytest.mark.parametrize("commit", ["79d3a988"])
+def test_release_reads_a_context_as_headers_and_stores_the_same_rows_without_one(deployment, release):
+    harness = deployment.harness
+    deployment.migrate(ROOT)
+    deployment.run(release, "tests.faults.headers")
+    deployment.run(ROOT, "tests.faults.headers")
+    rows = harness.db.execute(
+        "SELECT (event_id, topic, type, key, version, data, content_type, time, source, headers)::text "
+        "FROM public.outbox ORDER BY position"
+    ).fetchall()
+    assert len(rows) == 6
+    assert rows[:3] == rows[3:]
+
+    deployment.start(release, "outbox relay", "consumer run tests.faults.headers:ledger")
+    with context.bind(tenant="acme"), harness.db.transaction():
+        record(harness.db, EventType("accounts", "credited", list[int])([1]))
+    received = eventually(lambda: harness.one("SELECT min(type) FROM public.effects"))
+    assert json.loads(received) == [[1], {"tenant": "acme", "outboxcontext": "tenant"}]
 
 
 #: 0.4.0 has the even turns, of which the first precedes the migration. The current code has the odd ones.

@@ -4,7 +4,7 @@ import pytest
 
 from consumer import Consumer
 from consumer.ledger.gaps import Gaps
-from outbox import Event, record
+from outbox import Event, EventType, record
 from tests.consumer.copies.test_shared_types import copy_products
 
 pytestmark = pytest.mark.long
@@ -12,10 +12,10 @@ pytestmark = pytest.mark.long
 GAPS = Gaps("store")
 
 
-def with_handler(*topics):
+def with_handler(*topics, handled="recalled"):
     consumer = Consumer("store", topics=topics)
     copy_products(consumer)
-    consumer.on("recalled")(lambda event: None)
+    consumer.on(handled)(lambda event: None)
     return consumer
 
 
@@ -46,11 +46,15 @@ def test_skipped_events_are_a_gap_only_if_one_has_a_handler(services, type, stat
     assert gap_states(services) == states
 
 
-@pytest.mark.parametrize(("topics", "states"), [(["products", "orders"], []), (["products"], ["expired"])])
-def test_copy_is_filled_again_if_its_lost_events_have_expired(services, topics, states):
+@pytest.mark.parametrize(("topics", "handled", "states"), [
+    (["products", "orders"], "recalled", []),
+    (["products"], "recalled", ["expired"]),
+    (["products", "orders"], EventType("products", "recalled", dict), ["expired"]),
+])  # fmt: skip
+def test_copy_is_filled_again_if_its_lost_events_have_expired(services, topics, handled, states):
     services.create()
     services.relay(stream_keep_seconds=0)
-    services.worker(with_handler(*topics))
+    services.worker(with_handler(*topics, handled=handled))
     first = services.until_compared()
     services.store.execute("CREATE TABLE old_prices AS TABLE prices; CREATE TABLE old AS TABLE entity_versions")
     services.catalog.execute("UPDATE products SET cents = 1; DELETE FROM products WHERE id = 3")

@@ -565,3 +565,24 @@ def test_flush_empties_a_recorded_table_above_read_committed(project):
         """,
     )
     assert "Ran 2 tests" in project.manage("test").stderr
+
+
+@both_modes
+def test_task_has_the_context_of_its_call(project, transaction):
+    tasks = """
+        from outbox import context
+
+        @task
+        def whose():
+            return context.get("tenant")
+    """
+    _start(project, tasks, TRANSACTION=transaction)
+    program = """
+        from outbox import context
+        from shop.work import whose
+
+        with context.bind(tenant="acme"):
+            inside = whose.enqueue()
+        show(finished(inside).return_value, finished(whose.enqueue()).return_value)
+    """
+    assert project.shell(program) == [["acme", None]]

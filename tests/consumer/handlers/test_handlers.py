@@ -147,7 +147,7 @@ def test_a_type_is_not_both_handled_and_ignored(wallet: Consumer) -> None:
     wallet.ignore("refunded")
     with pytest.raises(SettingsError, match="'paid'"):
         wallet.ignore("other", "paid")
-    with pytest.raises(SettingsError, match="'refunded' already has a handler or is ignored"):
+    with pytest.raises(SettingsError, match="'refunded' is ignored; .* remove it from ignore"):
         wallet.on("refunded")(nothing)
 
 
