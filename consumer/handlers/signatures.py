@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections.abc
-import dataclasses
 import functools
 import inspect
 import sys
@@ -13,11 +12,9 @@ from importlib.util import find_spec
 from types import SimpleNamespace, UnionType
 from typing import Any
 
-import msgspec
-
 from outbox.envelope import Envelope
 from outbox.envelope.event_type import EventType
-from outbox.envelope.payload_types import Payload, is_pydantic_type
+from outbox.envelope.payload_types import UNTYPED, Payload, decoder_of, is_record
 from outbox.errors import SettingsError
 
 if sys.version_info >= (3, 14):
@@ -29,7 +26,6 @@ else:
     signature_of = inspect.signature
 
 LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
-_UNTYPED = (Any, object)
 
 
 def is_asynchronous(function: object, raw: bool, transactional: bool = True) -> bool:
@@ -122,7 +118,7 @@ def payload_of(
         SettingsError: The handler takes other arguments, or its annotation is unresolvable, invalid or another type's.
     """
     kind = _annotated_payload(function, batch, has_session)
-    if declaration is not None and declaration.payload not in _UNTYPED:
+    if declaration is not None and declaration.payload not in UNTYPED:
         if not _admits(kind, declaration.payload):
             declared = _format_annotation(declaration.payload)
             raise SettingsError(
@@ -130,12 +126,7 @@ def payload_of(
                 f"write Envelope[{declared}]"
             )
         kind = declaration.payload
-    if kind in _UNTYPED:
-        return None
-    try:
-        return Payload(kind)
-    except Exception as error:
-        raise SettingsError(f"{_format_annotation(kind)} cannot be the type of a payload: {error}") from error
+    return decoder_of(kind)
 
 
 def _admits(annotated: Any, declared: Any) -> bool:
@@ -190,7 +181,7 @@ def _annotated_payload(function: Callable[..., object], batch: bool, has_session
         raise SettingsError(
             f"receives a list of events: annotate {first.name} with list[{_format_annotation(annotation)}]"
         )
-    if isinstance(events, type) and events is not Envelope and _is_payload(events):
+    if isinstance(events, type) and events is not Envelope and is_record(events):
         raise SettingsError(f"receives envelopes: annotate {first.name} with Envelope[{_format_annotation(events)}]")
     if typing.get_origin(events) is not Envelope:
         return Any
@@ -204,10 +195,6 @@ def session_annotation(function: Callable[..., object]) -> Any:
         return resolve_annotation(function, list(signature_of(function).parameters.values())[1])
     except (TypeError, ValueError, IndexError, SettingsError):
         return None
-
-
-def _is_payload(kind: type) -> bool:
-    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or is_pydantic_type(kind)
 
 
 def resolve_annotation(function: Callable[..., object], parameter: inspect.Parameter) -> Any:

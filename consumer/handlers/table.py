@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
@@ -26,6 +27,8 @@ Wrapper = Callable[[Any, Any], Iterator[object] | AbstractContextManager[object]
 CATCH_ALL = "*"
 #: Cached, because a whole backlog may have one unknown type.
 _similar_type = lru_cache(maxsize=256)(closest_name)
+#: As in ``order.placed.v2``. It affects only advice.
+_VERSION_SUFFIX = re.compile(r"[._-]v\d+$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,6 +287,8 @@ class HandlerTable:
         if type in self.handlers:  # a kept copy has it in another topic
             return None
         similar = _similar_type(type, frozenset(self.types()))
+        if similar and _VERSION_SUFFIX.sub("", similar) == _VERSION_SUFFIX.sub("", type):
+            return f"it may be another version of {similar!r}"
         return similar and f"check the spelling, because the consumer has the similar type {similar!r}"
 
     def order(self, topic: str | None, type: str) -> Order:

@@ -129,8 +129,13 @@ def check_called(consumer: str, method: str, type: object) -> None:
 
 def check_handled(consumer: str, handled: str | EventType, topics: tuple[str, ...]) -> None:
     """Check what is given to a decorator or to `ignore`."""
-    if not isinstance(handled, EventType):
+    if isinstance(handled, str):
         check_type(consumer, handled)
+    elif not isinstance(handled, EventType):
+        raise SettingsError(
+            f"consumer {consumer}: an event type is one string or one outbox.EventType, not {type(handled).__name__}; "
+            "to handle several types with one function, decorate it once for each"
+        )
     elif is_queue(topics[0]):
         raise SettingsError(f"consumer {consumer}: reads queues, but an EventType belongs to a topic; use task or job")
     elif handled.topic not in topics:

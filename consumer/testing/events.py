@@ -9,7 +9,7 @@ from typing import Any
 from outbox.envelope import Envelope, Event, decode, wire
 from outbox.envelope.context import with_context
 from outbox.envelope.event_type import EventType
-from outbox.envelope.payload_types import Payload
+from outbox.envelope.payload_types import UNTYPED, Payload
 from outbox.errors import InvalidEvent
 
 
@@ -30,7 +30,7 @@ def envelope(event: Event, payload_type: Any = None, *, delivery_count: int = 1,
         _check_matches(event, payload_type)
         payload_type = payload_type.payload
     received = decode(event.topic, stream_fields(event), delivery_count, outbox)
-    return received if payload_type in (None, Any, object) else Payload(payload_type).typed(received)
+    return received if payload_type in (None, *UNTYPED) else Payload(payload_type).typed(received)
 
 
 def _check_matches(event: Event, declaration: EventType) -> None:

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from outbox.asyncapi.schemas import payload_schema, unused_name
 from outbox.envelope.event_type import EventType
+from outbox.envelope.payload_types import UNTYPED
 from outbox.errors import SettingsError
 from outbox.extension import ConsumerDescription, HandlerDescription, consumer_extension
 
@@ -150,7 +151,7 @@ class _Document:
 
 def _content(kind: Any, channel: str, key: str, origin: str) -> _Object:
     """Return the fields of a message that its payload type determines."""
-    if kind is Any or kind is object:
+    if kind in UNTYPED:
         return {}
     if kind is bytes:  # each event has its own content type
         return {"payload": {"type": "string", "format": "binary"}}

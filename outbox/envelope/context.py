@@ -37,7 +37,7 @@ def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]
     any context variable, an asyncio task inherits the values, but a thread pool does not.
 
     Args:
-        values: Names are lower-case letters and digits, as for headers. An integer or UUID is converted to a string,
+        values: Names are lowercase letters and digits, as for headers. An integer or UUID is converted to a string,
             and None removes an outer value. They appear in logs and on the dashboard, so do not bind secrets.
 
     Raises:
@@ -45,6 +45,8 @@ def bind(**values: str | int | uuid.UUID | None) -> AbstractContextManager[None]
     """
     texts = {name: key_text(value) for name, value in values.items()}
     for name, text in texts.items():
+        if not isinstance(text, str | None):
+            raise InvalidEvent(f"context.{name}", f"must be a string, integer, UUID or None, got {type(text).__name__}")
         _check(name, "" if text is None else text)
     return _Binding(texts)
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, Generic, overload
 
-from outbox.envelope.events import Event, uuid7
-from outbox.envelope.payload_types import Payload
+from outbox.envelope.events import Event, explaining_job_fields, uuid7
+from outbox.envelope.payload_types import decoder_of, is_record
 from outbox.envelope.validation import JSON, check_text, check_topic, is_queue
-from outbox.errors import InvalidEvent, PayloadMismatch
+from outbox.errors import InvalidEvent, PayloadMismatch, SettingsError
 
 if sys.version_info >= (3, 13):
     from typing import TypeVar
@@ -53,8 +53,12 @@ class EventType(Generic[T]):
         self.topic = topic
         self.type = type
         self.payload = payload
-        self._decoder = _decoder_of(payload)
+        try:
+            self._decoder = decoder_of(payload)
+        except SettingsError as error:
+            raise InvalidEvent("payload", str(error)) from error.__cause__
 
+    @explaining_job_fields
     def __call__(
         self,
         payload: T,
@@ -70,7 +74,8 @@ class EventType(Generic[T]):
         """Return an `Event`, after decoding its payload as a consumer will. The arguments are those of `Event`.
 
         Raises:
-            InvalidEvent: A field is invalid, or a consumer could not decode the payload. The error names the field.
+            InvalidEvent: A field is invalid, a consumer could not decode the payload, or the payload has another class
+                than the declared one. The error names the field.
         """
         event = Event(
             topic=self.topic,
@@ -84,23 +89,25 @@ class EventType(Generic[T]):
             headers={} if headers is None else headers,
             content_type=content_type,
         )
-        if self._decoder is not None:
-            try:
-                self._decoder.decode(event.data, content_type or JSON)
-            except PayloadMismatch as error:
-                raise InvalidEvent(error.field, f"{error.rule}; consumers of {self.type} would reject it") from None
+        self._check_payload(event)
         return event
+
+    def _check_payload(self, event: Event) -> None:
+        if self._decoder is None:
+            return
+        try:
+            received = self._decoder.decode(event.data, event.content_type or JSON)
+        except PayloadMismatch as error:
+            raise InvalidEvent(error.field, f"{error.rule}; consumers of {self.type} would reject it") from None
+        # Decoding ignores unknown fields, so a subclass or a dictionary could publish more than is declared.
+        given = builtins.type(event.payload)
+        declared = builtins.type(received)
+        if is_record(declared) and not issubclass(declared, given):
+            raise InvalidEvent(
+                "payload",
+                f"is of class {given.__name__}, whose fields would be published, but consumers of {self.type} read "
+                f"{declared.__name__}; pass {declared.__name__}(…)",
+            )
 
     def __repr__(self) -> str:
         return f"EventType({self.topic!r}, {self.type!r}, {inspect.formatannotation(self.payload)})"
-
-
-def _decoder_of(kind: Any) -> Payload | None:
-    """Return the decoder of a payload type, or None if the type admits every payload."""
-    if kind in (Any, object):
-        return None
-    try:
-        return Payload(kind)
-    except Exception as error:
-        name = inspect.formatannotation(kind)
-        raise InvalidEvent("payload", f"{name} cannot be the type of a payload: {error}") from error

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, get_args
+from typing import TYPE_CHECKING, Any, Generic, cast, get_args
 
 import msgspec
 
@@ -143,24 +143,27 @@ class Event(_Recordable):
         return self.headers
 
 
-def _explaining_job_fields(initialize: Callable[..., None]) -> Callable[..., None]:
-    """Add the remedy to the TypeError that Python raises if `Event` is given a field of `Job`."""
+_F = TypeVar("_F", bound=Callable[..., Any])
 
-    @functools.wraps(initialize)
-    def explaining(*args: Any, **fields: Any) -> None:
+
+def explaining_job_fields(function: _F) -> _F:
+    """Add the remedy to the TypeError that Python raises if an event is given a field of `Job`."""
+
+    @functools.wraps(function)
+    def explaining(*args: Any, **fields: Any) -> Any:
         try:
-            initialize(*args, **fields)
+            return function(*args, **fields)
         except TypeError as error:
             if fields.keys().isdisjoint(("queue", "run_at", "priority", "lifo")):
                 raise
-            remedy = "events are published at once and in order; record an outbox.Job, or use a task's using(…)"
+            remedy = "only a job has a queue, a delay or a priority; record an outbox.Job, or use a task's using(…)"
             raise TypeError(f"{error}: {remedy}") from None
 
-    return explaining
+    return cast(_F, explaining)
 
 
 if not TYPE_CHECKING:
-    Event.__init__ = _explaining_job_fields(Event.__init__)
+    Event.__init__ = explaining_job_fields(Event.__init__)
 
 
 def mark_recorded(event: Event) -> None:

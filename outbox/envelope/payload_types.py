@@ -7,6 +7,7 @@ Pydantic validates its own models and dataclasses as configured, even when they 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import re
 import typing
 from collections.abc import Callable, Iterator, Mapping
@@ -26,6 +27,8 @@ from outbox.errors import PayloadMismatch, SettingsError
 if TYPE_CHECKING:
     from outbox.envelope.pydantic_reader import PydanticReader
 
+#: The types that admit every payload.
+UNTYPED = (Any, object)
 _ANY = types.AnyType()
 #: The only msgspec message that quotes the payload.
 _QUOTING = re.compile(r"(Invalid (?:enum )?value) .*", re.DOTALL)
@@ -72,6 +75,25 @@ class Payload:
 
     def _read(self, data: bytes) -> Any:
         return self._reader(data)
+
+
+def decoder_of(kind: Any) -> Payload | None:
+    """Return the decoder of a payload type, or None if the type admits every payload.
+
+    Raises:
+        SettingsError: The type cannot be decoded from a payload.
+    """
+    if kind in UNTYPED:
+        return None
+    try:
+        return Payload(kind)
+    except Exception as error:
+        raise SettingsError(f"{inspect.formatannotation(kind)} cannot be the type of a payload: {error}") from error
+
+
+def is_record(kind: type) -> bool:
+    """Return whether a class is a Struct, a dataclass or a pydantic model."""
+    return issubclass(kind, msgspec.Struct) or dataclasses.is_dataclass(kind) or is_pydantic(kind)
 
 
 def value_reader(kind: Any, *, allow_naive: bool = False) -> Callable[[bytes], Any]:

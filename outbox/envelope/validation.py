@@ -195,5 +195,5 @@ def _header_name_rule(name: object) -> str:
     rule = f"names must match {HEADER_PATTERN} (CloudEvents), got {short_repr(name)}"
     similar = re.sub(r"[^a-z0-9]", "", name.lower()) if isinstance(name, str) else ""
     if _HEADER.fullmatch(similar) and similar not in RESERVED:
-        return f"{rule}; use only lower-case letters and digits, as in {similar!r}"
+        return f"{rule}; use only lowercase letters and digits, as in {similar!r}"
     return rule

@@ -88,6 +88,12 @@ def test_parked_event_names_the_declared_topic(shop, caplog):
     assert "has the topic 'orders'" in caplog.text
 
 
+def test_new_version_is_not_called_a_misspelling(shop):
+    shop.on("order.placed")(nothing)
+    assert "another version" in shop.handler_table.spelling_advice("order.placed.v2")
+    assert "spelling" in shop.handler_table.spelling_advice("order.plaecd")
+
+
 def test_ignored_step_counts_only_in_its_topic(shop):
     shop.on("deleted", order=Order.NEXT)(nothing)
     shop.ignore(ORDER_SAVED, order=Order.NEXT)
@@ -169,6 +175,8 @@ def test_mistaken_argument_names_the_remedy(method):
         getattr(Consumer("shop", queues=["orders"]), method)(ORDER_SAVED)
     with pytest.raises(SettingsError, match=r"EventType\(.*Invoice\)"):
         getattr(Consumer("shop", topics=["invoices"]), method)(Invoice)
+    with pytest.raises(SettingsError, match=r"one outbox\.EventType, not list"):
+        getattr(Consumer("shop", topics=["invoices"]), method)([INVOICE_SAVED, INVOICE_DELETED])
 
 
 ROW_SAVED = EventType("orders", "order.saved", dict)

@@ -100,6 +100,30 @@ def test_payload_that_a_consumer_would_reject_is_refused(kind, payload, field):
     assert "secret" not in str(raised.value)
 
 
+class StoredDeposit(Deposit):
+    card: str = "secret"
+
+
+@dataclass
+class Awarded:
+    points: int
+
+
+@pytest.mark.parametrize(("kind", "payload"), [
+    (Deposit | Refund, StoredDeposit(cents=1)), (Placed, Awarded(1)), (Placed, {"points": 1, "att": None}),
+])  # fmt: skip
+def test_payload_of_another_class_is_refused_although_it_decodes(kind, payload):
+    with pytest.raises(InvalidEvent, match=f"of class {type(payload).__name__}"):
+        EventType("orders", "changed", kind)(payload)
+
+
+def test_generic_model_needs_no_arguments_in_the_call():
+    class Box(pydantic.BaseModel, Generic[T]):
+        item: T
+
+    assert EventType("orders", "boxed", Box[int])(Box(item=1)).data == b'{"item":1}'
+
+
 @pytest.mark.parametrize(("arguments", "field"), [
     (("my orders", "placed", Placed), "topic"), (("queue/mail", "placed", Placed), "topic"),
     (("orders", "", Placed), "type"), (("orders", "*", Placed), "type"),
@@ -121,6 +145,8 @@ def test_envelope_refuses_an_event_of_another_declaration(topic, type, field):
 def test_field_of_a_job_names_the_remedy():
     with pytest.raises(TypeError, match=r"run_at.*outbox\.Job"):
         Event(topic="orders", type="placed", payload={}, run_at=datetime.now(UTC))
+    with pytest.raises(TypeError, match=r"priority.*outbox\.Job"):
+        PLACED(Placed(1), priority="high")
     with pytest.raises(TypeError, match=r"'keys'[^:]*$"):
         Event(topic="orders", type="placed", payload={}, keys=1)
 
