@@ -228,9 +228,10 @@ class HandlerTable:
         return [(topic, type) for topic, type in (*self.entries, *self.ignored) if topic is not None]
 
     def ignored_types(self) -> set[str]:
-        """Return the ignored types, except those for which another topic has a declared handler."""
-        handled = {type for topic, type in self.declarations if (topic, type) in self.entries}
-        return {type for _, type in self.ignored} - handled
+        """Return the ignored types, except those that a handler of the application receives in another topic."""
+        types = {type for _, type in self.ignored}
+        found = [(type, self.find(topic, type)) for type in types for topic in self._topics]
+        return types - {type for type, handler in found if handler and not handler.copy}
 
     def sharing_types(self, topic: str) -> list[str]:
         """Return the types whose handlers in a topic have ``across_types``."""

@@ -135,7 +135,7 @@ class Rehearsal:
         own = tuple(event for event in events if event.topic in consumer.topics)
         names = [queue_of(topic) for topic in consumer.topics]
         for event in events:
-            if event.topic in consumer.topics or consumer.ignores(event.type):
+            if event.topic in consumer.topics or consumer.handler_table.ignores(event.topic, event.type):
                 continue
             name = queue_of(event.topic)
             near = closest_name(name, names)

@@ -133,6 +133,8 @@ def test_report_does_not_call_a_handled_type_ignored(shop):
     shop.on(ORDER_SAVED)(nothing)
     shop.ignore(INVOICE_SAVED, INVOICE_DELETED)
     assert shop.handler_table.ignored_types() == {"deleted"}
+    shop.on("*")(nothing)
+    assert shop.handler_table.ignored_types() == set()
 
 
 @pytest.mark.long

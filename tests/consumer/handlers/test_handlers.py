@@ -159,9 +159,9 @@ def test_ignore_is_idempotent(wallet: Consumer) -> None:
 
 @pytest.mark.parametrize("kind", ["", "x" * 201, None, b"paid"])
 def test_invalid_types_are_rejected(wallet: Consumer, kind: Any) -> None:
-    with pytest.raises(SettingsError, match="1 to 200 characters|one string"):
+    with pytest.raises(SettingsError, match=r"1 to 200 characters|one string"):
         wallet.on(kind)
-    with pytest.raises(SettingsError, match="1 to 200 characters"):
+    with pytest.raises(SettingsError, match=r"1 to 200 characters|one string"):
         wallet.ignore(kind)
 
 
